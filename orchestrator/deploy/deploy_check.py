@@ -59,6 +59,7 @@ from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_lock_rows
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, Snapshot, StoreError
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
+from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 # Transactions that are read at once; an input may have 4 MiB
@@ -511,7 +512,7 @@ class _Replay:
 
     def _check_complete(self, what: str, remedy: str, model: BaseModel, payload: bytes) -> None:
         """A model ignores fields that it lacks, so a renamed field would get its default."""
-        if not self._is_defined or (encoded := encode_plain(model)) == payload:
+        if not self._is_defined or (encoded := encode_unchecked(model)) in (payload, b""):
             return
         for field, now in _differences(decode_plain(payload), decode_plain(encoded)):
             if now is _ABSENT:

@@ -62,7 +62,7 @@ from raytx.orchestrator.values.value_types import (
     Secret,
     class_named,
     is_kept,
-    is_native,
+    packed_natively,
 )
 
 __all__ = [
@@ -264,7 +264,9 @@ def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
     """
     try:
         plain = encode_in_order(data)
-        if is_native(data) or not (keeps_types or any(is_record(one) for _, one in parts_of(data))):
+        if packed_natively(data) or not (
+            keeps_types or any(is_record(one) for _, one in parts_of(data))
+        ):
             return plain
         form = TypedForm(lambda part: _instance(part, ()) if _needs_name(part) else None)
         patch = patch_between(decode_plain(plain), form.of(data))
@@ -286,13 +288,13 @@ class _Search:
         # The classes whose instances are stored with their names
         self._named: set[type] = set()
         # By the id of the part, which is kept so that its id is not used again
-        self._instances: dict[int, tuple[Any, Instance | None]] = {}
+        self._instances: dict[int, tuple[Any, Instance | ValueError | None]] = {}
 
     def run(self, *, shows_types: bool) -> tuple[bytes, Any]:
         found = self._compare(lambda: self._plain, has_types=False)
         self._notes.members = self._codec.members_note(found.differences if found else ())
         is_same = found is not None and not found.differences
-        if not is_same or (shows_types and not is_native(self._codec.dump(self._value))):
+        if not is_same or (shows_types and not packed_natively(self._codec.dump(self._value))):
             self._notes.shows_types = shows_types
             self._name(one.sent for one in (found.differences if found else ()))
             if typed := self._with_patch():
@@ -384,8 +386,14 @@ class _Search:
         if type(part) not in self._named or not self._can_name(part):
             return None
         if id(part) not in self._instances:
-            self._instances[id(part)] = part, _instance(part, self._codec.classes)
-        return self._instances[id(part)][1]
+            try:
+                self._instances[id(part)] = part, _instance(part, self._codec.classes)
+            except ValueError as error:
+                # To try again for each form would take exponential time in nested models
+                self._instances[id(part)] = part, error
+        if isinstance(found := self._instances[id(part)][1], ValueError):
+            raise found
+        return found
 
 
 class _Reading:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from raytx.orchestrator.values.plain import SCALARS, encode_in_order, field_name, to_plain
-from raytx.orchestrator.values.value_types import is_kept
+from raytx.orchestrator.values.value_types import is_kept, packed_natively
 
 # The models in a value whose `model_fields_set` differs after reading, as a tree. Its keys are
 # field names and positions. Under None, a model has the names to remove and the names to add
@@ -67,13 +67,15 @@ class Comparison:
             return self._differs(sent, read)
         if is_record(sent):
             return self._records(sent, read)
+        # Large untyped data is mostly native, and msgpack compares it a hundred times as fast
+        if type(sent) in (dict, list) and _pack_alike(sent, read):
+            return {}
         if isinstance(sent, dict):
             return self._maps(sent, read) if isinstance(read, dict) else {}
         if isinstance(sent, _COLLECTIONS) and isinstance(read, _COLLECTIONS):
             return self._collections(sent, read)
-        if _is_equal(sent, read) or (type(sent) is not type(read) and _is_converted(sent, read)):
-            return {}
-        return self._differs(sent, read)
+        is_converted = type(sent) is not type(read) and _is_converted(sent, read)
+        return {} if is_converted or _is_equal(sent, read) else self._differs(sent, read)
 
     def _may_become(self, sent: Any, read: Any) -> bool:
         if self._has_class is None or is_record(sent) or not self._has_class(sent):
@@ -179,6 +181,11 @@ def _field_names(kind: type) -> tuple[str, ...] | None:
 def _sorted(items: Iterable[Any]) -> list[Any]:
     # Members with the same plain form, such as a charge and a refund, differ in their class
     return sorted(items, key=lambda item: (encode_in_order(item), type(item).__name__))
+
+
+def _pack_alike(sent: Any, read: Any) -> bool:
+    packed = packed_natively(sent)
+    return bool(packed) and packed == packed_natively(read)
 
 
 def _is_equal(sent: Any, read: Any) -> bool:

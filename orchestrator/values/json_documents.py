@@ -12,7 +12,7 @@ import io
 import json
 import math
 from base64 import b64encode
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from functools import cache
@@ -272,7 +272,7 @@ def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name
             for key, other in zip(form, names, strict=True)
         }
     elif isinstance(form, list):
-        is_collection = isinstance(source, list | tuple | set | frozenset)
+        is_collection = isinstance(source, list | tuple | set | frozenset | deque)
         is_parallel = is_collection and len(source) == len(form)
         pairs = zip(form, source if is_parallel else [None] * len(form), strict=True)
         form = [_merged(item, other, finish) for item, other in pairs]

@@ -12,13 +12,14 @@ import msgspec
 from pydantic import BaseModel, RootModel
 
 from raytx.orchestrator.values.comparison import fields_of, is_record
-from raytx.orchestrator.values.plain import SCALARS, decode_plain, to_plain
+from raytx.orchestrator.values.plain import decode_plain, to_plain
 from raytx.orchestrator.values.schemas import converting_fields
 from raytx.orchestrator.values.value_types import (
     BEGINS_EXACT,
     Instance,
     join_notes,
     map_extension,
+    packed_natively,
     read_extension,
     set_extension,
     split_notes,
@@ -94,6 +95,8 @@ def patch_between(plain: Any, typed: Any) -> Any:
     """
     if type(plain) is not type(typed):
         return [typed]
+    if (packed := packed_natively(typed)) and packed == packed_natively(plain):
+        return None
     if type(plain) is dict and _keys(key for key in plain if key in typed) == _keys(typed):
         parts = {
             key: patch_between(part, typed[key]) if key in typed else []
@@ -102,7 +105,7 @@ def patch_between(plain: Any, typed: Any) -> Any:
     elif type(plain) is list and len(plain) == len(typed):
         parts = dict(enumerate(map(patch_between, plain, typed)))
     else:
-        return None if type(plain) in (*SCALARS, bytes) and plain == typed else [typed]
+        return [typed]
     return {key: patch for key, patch in parts.items() if patch is not None} or None
 
 
@@ -157,12 +160,13 @@ class TypedForm:
 
     def of(self, value: Any) -> Any:
         """Convert a value from its fields, without the serializers of its model."""
+        if packed_natively(value):
+            return value
         if (instance := self._instance_of(value)) is not None:
             return with_extensions(instance)
-        if isinstance(value, RootModel):
-            return self.of(value.root)
         if is_record(value):
-            return self._map(self._kept(value, fields_of(value)))
+            content = self._kept(value, fields_of(value))
+            return self.of(value.root) if isinstance(value, RootModel) else self._map(content)
         if isinstance(value, dict):
             return self._map(value)
         if isinstance(value, list | tuple | set | frozenset | deque):

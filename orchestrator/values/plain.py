@@ -29,6 +29,7 @@ from raytx.orchestrator.values.value_types import (
     Secret,
     encode_secret,
     has_notes,
+    packed_natively,
     read_extension,
     with_extensions,
 )
@@ -71,8 +72,7 @@ def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
     so it changes only with `sorts_numbers`.
     """
     payload = encode_plain(value)
-    sets = (part for _, part in parts_of(value) if isinstance(part, set | frozenset))
-    if any(sorts_numbers or not _hashes_alike(one) for one in sets):
+    if any(sorts_numbers or not _hashes_alike(one) for one in _sets_in(value)):
         return encode_plain(_sorted_sets(value, sorts_numbers=sorts_numbers))
     return payload
 
@@ -226,6 +226,15 @@ def in_order(value: Any) -> Any:
     if isinstance(value, set | frozenset) and not _SAME_EVERYWHERE.issuperset(map(type, value)):
         return sorted(map(_sorted_sets, value), key=_ENCODER.encode)
     return value
+
+
+def _sets_in(value: Any) -> Iterator[Any]:
+    if isinstance(value, set | frozenset):
+        yield value
+    if type(value) not in (dict, list) or not packed_natively(value):
+        for _, part in _members(value):
+            if type(part) not in SCALARS:
+                yield from _sets_in(part)
 
 
 def _sorted_sets(value: Any, *, sorts_numbers: bool = False) -> Any:

@@ -79,16 +79,14 @@ def encode_secret(value: Any) -> Ext:
     )
 
 
-def is_native(value: Any) -> bool:
-    """Whether msgpack has a type for every part of a value.
-
-    False as well if it may contain bytes: a bytearray looks the same, and would be read as bytes.
-    """
+def packed_natively(value: Any) -> bytes:
+    """The msgpack of a value if that has a type for every part of it; otherwise b""."""
     try:
         packed = packb(value, None, NATIVE_ONLY)
     except TypeError:
-        return False
-    return not may_contain_bytes(packed)
+        return b""
+    # A bytearray looks like bytes, and would be read as bytes
+    return b"" if may_contain_bytes(packed) and "bytearray(" in repr(value) else packed
 
 
 def may_contain_bytes(packed: bytes) -> bool:

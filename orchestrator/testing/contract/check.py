@@ -28,7 +28,6 @@ from raytx.orchestrator.core.saga import (
     Saga,
     Step,
     decode_plain,
-    encode_plain,
 )
 from raytx.orchestrator.core.tx import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -54,6 +53,7 @@ from raytx.orchestrator.testing.contract.rules import (
     sample_queries,
     takes_snapshots,
 )
+from raytx.orchestrator.values.codec import encode_data
 
 if TYPE_CHECKING:
     from raytx.orchestrator.testing.scratch_database import ScratchDatabase
@@ -160,7 +160,7 @@ def check_service(
     prepares = service.operations()
     queries = {f"query_{name}": name for name in service.models_of_queries()}
     asked = {
-        queries[method]: [encode_plain(request) for request in given]
+        queries[method]: [encode_data(request) for request in given]
         for method, given in requests.items()
         if method in queries
     }
@@ -172,13 +172,13 @@ def check_service(
             f"it has {', '.join(prepares)}"
         )
     samples = [
-        Sample(name, prepares[name], encode_plain(request))
+        Sample(name, prepares[name], encode_data(request))
         for name, given in requests.items()
         for request in given
     ]
     initial = ContractHarness(service, Setup(seed))
     for number, (name, request) in enumerate(opening, OPENING):
-        _run_opening(initial, number, Sample(name, prepares[name], encode_plain(request)))
+        _run_opening(initial, number, Sample(name, prepares[name], encode_data(request)))
     setup = Setup(seed, ignore_keys, ignore_attributes)
     harness = ContractHarness(service, setup, initial.journal.entries)
     return _check(harness, samples, _case_numbers(cases, case), asked, None)

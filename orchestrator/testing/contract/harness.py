@@ -22,7 +22,7 @@ from raytx.orchestrator.core.messages import (
     Status,
 )
 from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import decode_plain, encode_plain
+from raytx.orchestrator.core.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
 from raytx.orchestrator.storage.memory.journal import Journal
@@ -30,6 +30,7 @@ from raytx.orchestrator.testing.contract.report import Rule, Verdicts, differenc
 from raytx.orchestrator.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
 from raytx.orchestrator.testing.simulation.outside import ProviderBooks
 from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.plain import encode_unchecked
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.operation import BoundService
@@ -324,4 +325,4 @@ def _codec_problem(model: BaseModel, what: str) -> str:
 
 
 def _encoded(call: HandlerCall) -> list[bytes]:
-    return [encode_plain(model) for model in (call.request, call.result) if model is not None]
+    return [encode_unchecked(model) for model in (call.request, call.result) if model is not None]

@@ -10,7 +10,7 @@ from raytx.orchestrator.admin.audit_rules import Found, judge, judge_unknown, pl
 from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.core.records import Begun, LoggedStep, State, StoredTransaction
-from raytx.orchestrator.core.saga import Context, Step, decode_plain, encode_plain
+from raytx.orchestrator.core.saga import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -264,9 +264,7 @@ def _requests(
             for other in sorted(saga.ancestors[name])
             if (found := rows[other]) is not None
         }
-        asked = decode_plain(
-            encode_plain(saga.by_name[name].request(Context(begun.transaction, data, results)))
-        )
+        asked = decode_plain(saga.by_name[name].build(Context(begun.transaction, data, results)))
         if row.request != asked:
             ran = f"{begun.transaction} {name} ran with {row.request!r}"
             yield "R", f"{ran}, but its request builder makes {asked!r}"

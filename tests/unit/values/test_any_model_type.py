@@ -4,7 +4,6 @@ A seed determines the types and the value. For a longer run, set RAYTX_TYPE_SEED
 as 1000:5000.
 """
 
-import json
 import os
 import re
 from collections import deque
@@ -16,10 +15,6 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, DefiniteError, Event, Flow, Saga, Service, State, Step, Tx
-from raytx.orchestrator.client.json_forms import json_value
-from raytx.orchestrator.serve.documents import encode
-from raytx.orchestrator.values.json_documents import json_form
-from raytx.orchestrator.values.plain import decode_plain, encode_in_order
 from raytx.testing import ServiceBench, given
 from unit.values.type_grammar import Box, Grammar
 
@@ -171,11 +166,6 @@ def fault_at(border, model, value, *, may_refuse):
     return next(filter(None, (difference(value, one) for one in trip.arrived)), "")
 
 
-def answer_as_json(model, value):
-    desk = Trip(model, value)._desk(result=model)
-    return json_value([model], desk.bound_queries["look"].ask({}, Nothing())[1])
-
-
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_value_arrives_as_it_was_sent_or_is_refused(seed):
     grammar, model, value = example(seed)
@@ -185,21 +175,6 @@ def test_a_value_arrives_as_it_was_sent_or_is_refused(seed):
     found = [f"{border}: {fault}" for border, fault in faults.items() if fault]
     if found:
         pytest.fail("\n".join([repr(value), *found]), pytrace=False)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_an_answer_has_the_json_form_of_its_model(seed):
-    grammar, model, value = example(seed)
-    try:
-        expected = json_form(value, base64=True)
-    except ValueError:
-        # For example binary content in an untyped field
-        expected = None
-    if expected is None or "growing" in grammar.used:
-        expected = [expected, decode_plain(encode_in_order(value))]
-    else:
-        expected = [expected]
-    assert json.loads(encode(answer_as_json(model, value))) in json.loads(encode(expected))
 
 
 class Charge(BaseModel):

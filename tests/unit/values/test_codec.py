@@ -198,6 +198,21 @@ def test_a_refusal_names_the_field_and_not_its_value(value, told):
     assert "hidden" not in str(caught.value)
 
 
+def test_the_work_for_a_refusal_does_not_explode_with_the_depth():
+    calls = []
+
+    class Node(BaseModel):
+        price: Annotated[int, AfterValidator(lambda net: calls.append(net) or net * 2)] = 0
+        below: "Node | None" = None
+
+    node = Node(price=1)
+    for _ in range(6):
+        node = Node(below=node)
+    with pytest.raises(ValueError, match=r"(below\.){6}price"):
+        carried(node)
+    assert len(calls) < 500
+
+
 def test_data_gives_the_handler_its_objects_or_else_their_plain_form():
     data = {"what": Refund(amount=5), "reference": UUID(int=7), "details": UUID(int=7)}
     entry = sent_as_data(data | {"tags": set("dcba")}, Entry)
