@@ -30,7 +30,7 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.core.saga import Saga, decode_plain
-from raytx.orchestrator.core.tx import Event, check_item
+from raytx.orchestrator.core.tx import Event, check_item, encode_again
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     ECHO_CHARS_MAX,
@@ -162,14 +162,14 @@ class Signals:
             decode_plain(request.body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise invalid_input(f"event {event.name}: its body is not msgpack: {error}") from None
-        body = event.encode_again(request.body)
+        body = encode_again(event, request.body)
         return first.body if first is not None and _is_repeat(event, first.body, body) else body
 
 
 def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
     """Whether a body equals the first one, which an earlier release may have encoded otherwise."""
     try:
-        return same_content(first, body) or same_content(event.encode_again(first), body)
+        return same_content(first, body) or same_content(encode_again(event, first), body)
     except DefiniteError:
         return False
 

@@ -160,10 +160,6 @@ class Event(Generic[BodyT]):
         """
         return self._encoded(encoded_reader(self.model), body)
 
-    def encode_again(self, payload: bytes) -> bytes:
-        """Internal: like `encode`, for a body that its sender has encoded."""
-        return self._encoded(partial(codec_of(self.model).decode, is_new=True), payload)
-
     def read(self, payload: bytes) -> BodyT:
         """Decode a body that `encode` has accepted."""
         body: BodyT = codec_of(self.model).decode(payload)
@@ -183,6 +179,12 @@ class Event(Generic[BodyT]):
                 "send a reference to the data instead",
             )
         return payload
+
+
+def encode_again(event: Event[Any], payload: bytes) -> bytes:
+    """Like `Event.encode`, for a body that its sender has encoded."""
+    validate = partial(codec_of(event.model).decode, is_new=True)
+    return event._encoded(validate, payload)  # noqa: SLF001 - a class of this module
 
 
 class Target(NamedTuple):

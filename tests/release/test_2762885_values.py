@@ -7,6 +7,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Event, Service, State
+from raytx.orchestrator.core import signals
 from raytx.orchestrator.core import tx as tx_module
 from raytx.orchestrator.core.ids import fingerprint_of
 from raytx.orchestrator.core.messages import Status, SubmitRequest
@@ -73,7 +74,7 @@ def test_an_event_that_is_sent_again_is_accepted(
     bench = FlowBench(flow_of(Number, run, events=[event]))
     bench.submit()
     with monkeypatch.context() as patch:
-        patch.setattr(Event, "encode_again", lambda _, payload: payload)
+        patch.setattr(signals, "encode_again", lambda _, payload: payload)
         bench.signal(event="sent", body=THEN[name]["event"])
     bench.wait(1)
     assert (len(bench.stored().flow.wakes), bench.marks()) == (1, [])

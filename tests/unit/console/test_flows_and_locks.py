@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
-from pydantic import BaseModel, ConfigDict, RootModel, SecretStr, create_model
+from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, create_model
 
 from raytx.orchestrator.console.event_form import fields_of
 from raytx.orchestrator.console.security import Access
@@ -337,3 +337,20 @@ class Tree(BaseModel):
 )
 def test_models_that_inputs_cannot_express(model):
     assert fields_of(model.model_json_schema()) is None
+
+
+def test_an_untouched_field_keeps_its_default_and_stays_unset():
+    class Letter(BaseModel):
+        team: str = Field(default_factory=lambda: "payments")
+        limit: int | None = Field(default_factory=lambda: 500)
+        urgent: bool | None = Field(default_factory=lambda: True)
+        text: str = "Dear customer,\nthank you"
+        copies: int | None = 2
+
+    inputs = {one.name: one for one in fields_of(Letter.model_json_schema())}
+    # A browser would remove it
+    assert "\n" not in inputs["text"].default
+    assert [one.read(one.default) for one in inputs.values()] == [{}] * len(inputs)
+    assert inputs["urgent"].choices["null"] == "None"
+    changed = inputs["urgent"].read("null") | inputs["copies"].read("") | inputs["text"].read("")
+    assert changed == {"urgent": None, "copies": None, "text": ""}

@@ -109,7 +109,9 @@ SCALARS: dict[Any, Sequence[Any]] = {
     Fraction: [Fraction(1, 3)],
 }
 CENTS = Annotated[
-    int, BeforeValidator(lambda euros: round(euros * 100)), PlainSerializer(lambda one: one / 100)
+    int,
+    BeforeValidator(lambda euros: round(euros * 100)),
+    PlainSerializer(lambda one: one / 100, float),
 ]
 JOINED = Annotated[
     list[str],
