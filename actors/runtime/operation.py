@@ -262,7 +262,7 @@ class Operation:
                 f"{self.name} returned a {type(result).__name__}, not a {self.result.__name__}"
             )
         if self.prepares:
-            return self._result_codec.encode(result, shows_types=True)
+            return self._result_codec.encode(result, is_result=True)
         return self._result_codec.encode_shown(result), None
 
 

@@ -122,7 +122,7 @@ def json_value(models: Iterable[type[BaseModel]], payload: bytes, *, redacted: b
         # The app's validators and serializers may raise anything
         with suppress(Exception):
             value = codec_of(model).decode(payload)
-            if _unordered(decode_plain(encode_in_order(value))) == _unordered(plain):
+            if _is_form_of(plain, value) or _is_form_of(plain, codec_of(model).dump(value)):
                 return redacted_form(value) if redacted else json_form(value, base64=True)
     return redact(plain) if redacted else plain
 
@@ -215,6 +215,10 @@ def _result_models(
         if isinstance(service, Service) and step.operation in service.bound:
             models.append(service.bound[step.operation].result)
     return list(dict.fromkeys(models))
+
+
+def _is_form_of(plain: Any, value: Any) -> bool:
+    return bool(_unordered(decode_plain(encode_in_order(value))) == _unordered(plain))
 
 
 def _unordered(plain: Any) -> Any:

@@ -107,13 +107,14 @@ class Codec:
         self.tells_members_apart = self.is_open and len(self.classes) > 1 and self._has("union")
 
     def encode(
-        self, value: Any, *, shows_types: bool = False, sorts_numbers: bool = False
+        self, value: Any, *, is_result: bool = False, sorts_numbers: bool = False
     ) -> tuple[bytes, Any]:
         """Return the payload of a value, and the copy that `decode` makes of it.
 
         Args:
             value: an instance of the type.
-            shows_types: if a field has several types, `decode_with_types` returns them all.
+            is_result: its plain form is shown, and not fingerprinted. So it has the output of the
+                serializers if validation needs that, and `decode_with_types` keeps its types.
             sorts_numbers: see `encode_in_order`.
 
         Raises:
@@ -124,11 +125,19 @@ class Codec:
                 return payload, self._read_stored(decode_plain(payload))
             except ValidationError as error:
                 raise ValueError(f"it could not be read back: {describe(error)}") from None
+        encode = partial(encode_in_order, sorts_numbers=sorts_numbers)
+        shows_types = is_result and self._has_several_types
         try:
-            search = _Search(self, value, partial(encode_in_order, sorts_numbers=sorts_numbers))
-            return search.run(shows_types=shows_types and self._has_several_types)
+            search = _Search(self, value, encode)
+            found = search.run(shows_types=shows_types)
+            if is_result and search.needs_serializers:
+                # A request builder may pass the plain data on to a model of the same type
+                with suppress(ValueError):
+                    search = _Search(self, value, lambda _: encode(self.dump(value)))
+                    return search.run(shows_types=shows_types)
         except RecursionError:
             raise ValueError(_TOO_DEEP) from None
+        return found
 
     def encode_validated(self, value: BaseModel, data: Any) -> bytes:
         """Like `encode`, for a model that was just validated from this data."""
@@ -144,7 +153,7 @@ class Codec:
     def encode_returned(self, value: Any) -> bytes:
         """Like `encode`, but another model may stand in for a declared one that has its fields."""
         try:
-            return self.encode(value, shows_types=True)[0]
+            return self.encode(value, is_result=True)[0]
         except ValueError:
             if self._is_model and isinstance(value, self.model):
                 raise
@@ -281,7 +290,7 @@ class _Search:
     """Looks for a payload that reads back as the value, trying the simplest ones first."""
 
     def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
-        self._codec, self._value = codec, value
+        self._codec, self._value, self.needs_serializers = codec, value, False
         self._plain, self._notes = self._plain_form(encode), Notes()
         # Why each payload failed, after the number of its faults; an error counts one more
         self._problems: list[tuple[int, str]] = []
@@ -336,6 +345,7 @@ class _Search:
             form = TypedForm(self._instance_of, dumps_all=dumps_all, omits_unset=omits_unset)
             while found := self._compare(partial(self._patched, form, dumps=dumps), has_types=True):
                 if not found.differences:
+                    self.needs_serializers = dumps
                     return found
                 if not self._name(one.sent for one in found.differences):
                     break

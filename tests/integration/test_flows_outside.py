@@ -52,7 +52,7 @@ def test_a_flow_on_the_command_line(client: Client) -> None:
 
     for name, body, error in [
         ("never", '{"isApproved": true}', "E_UNKNOWN:"),
-        ("cli", "[]", "E_INVALID_INPUT: BODY"),
+        ("cli", "[]", "it must be a JSON object"),
         ("cli", '{"isApproved": 7}', "E_INVALID_INPUT: event approval: isApproved"),
     ]:
         result = raytx(client, "signal", name, "approval", body)

@@ -136,5 +136,5 @@ def test_plain_data_is_stored_as_ever() -> None:
     quote, plain = QUOTES["plain"]
     payload, back = codec_of(Quote).encode(quote)
     assert (without_notes(payload), back) == (encode_plain(plain), quote)
-    names, _ = codec_of(Quote).encode(QUOTES["names"][0], shows_types=True)
+    names, _ = codec_of(Quote).encode(QUOTES["names"][0], is_result=True)
     assert Quote.model_validate(decode_with_types(names)) == QUOTES["names"][0]

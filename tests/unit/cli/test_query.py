@@ -79,7 +79,7 @@ def test_the_answer_is_printed_as_json_without_secrets() -> None:
         (["refuses", "balance"], 2, "error UNKNOWN_ACCOUNT: ann was never opened"),
         (["is silent", "balance"], 3, "error E_UNREACHABLE: no answer"),
         (["payment", "balance", "ann"], 2, "error E_INVALID_INPUT: JSON: line 1: not JSON"),
-        (["payment", "balance", "[]"], 2, "error E_INVALID_INPUT: JSON: write an object"),
+        (["till", "quote", "[]"], 2, "error E_INVALID_INPUT: quote: it must be a JSON object"),
         (["payment", "balance", ""], 2, "E_INVALID_INPUT: JSON: line 1: there is no JSON"),
         (["payment", "balance", "\udcff"], 2, "error E_INVALID_INPUT: JSON: "),
         (["payment"], 2, "Missing argument 'NAME'"),

@@ -26,6 +26,7 @@ from pydantic import (
 
 from raytx import Abort, App, Event, Flow, Refused, SerializableService, Service, State, Tx
 from raytx.actors import shop
+from raytx.orchestrator.client.json_forms import json_value
 from raytx.orchestrator.core.ids import fingerprint_of, input_fingerprint
 from raytx.orchestrator.values.codec import codec_of, encode_request
 from raytx.orchestrator.values.notes import Notes, same_content, with_notes
@@ -77,9 +78,11 @@ def test_the_shop_needs_no_notes():
         assert codec_of(operation.result).is_plain
 
 
-def test_callers_see_the_plain_form():
-    payload, _ = codec_of(Payment).encode(Payment(amount=12.5))
-    assert decode_plain(payload) == {"amount": 1250}
+def test_the_plain_data_of_a_result_can_be_passed_on_as_a_request():
+    payload, _ = codec_of(Payment).encode(Payment(amount=12.5), is_result=True)
+    assert decode_plain(payload) == {"amount": 12.5}
+    assert sent_as_data(decode_plain(payload), Payment).amount == 1250
+    assert json_value([Payment], payload) == {"amount": 12.5}
 
 
 def test_a_default_that_pydantic_did_not_validate_gets_its_declared_type():
