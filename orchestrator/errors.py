@@ -109,6 +109,7 @@ class ErrorCode(StrEnum):
     FLOW_FAILED = "E_FLOW_FAILED"
     REPLAY = "E_REPLAY"
     WAIT_TIMEOUT = "E_WAIT_TIMEOUT"
+    ABANDONED = "E_ABANDONED"
     UNKNOWN_EVENT = "E_UNKNOWN_EVENT"
     EVENT_CONFLICT = "E_EVENT_CONFLICT"
 
@@ -289,6 +290,11 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
         "the flow was aborted because an event did not arrive in time",
         "submit with a new key, or catch `WaitTimeout` in the flow",
+    ),
+    ErrorCode.ABANDONED: CatalogueEntry(
+        "a flow stopped waiting for this step, because another step of the same `gather` had "
+        "failed. The step is rolled back, and only `raytx show` has this code",
+        "look at the step that failed",
     ),
     ErrorCode.UNKNOWN_EVENT: CatalogueEntry(
         "the transaction's flow has no event with this name",

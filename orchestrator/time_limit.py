@@ -76,7 +76,8 @@ class TimeLimit:
         try:
             # Raising at the start of a handler leaves its exception "being handled". Like a flow's
             # coroutine, a generator keeps that state from the rest of the thread.
-            return self.call(next, (one() for one in (work,)))
+            results = (one() for one in (work,))
+            return self.call(results.__next__)
         except TookTooLongError:
             return None
 

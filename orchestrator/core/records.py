@@ -9,6 +9,7 @@ import msgspec
 
 from raytx.orchestrator.core.messages import ActKind, FlowWait, Wire
 from raytx.orchestrator.core.retry import RetryPolicy
+from raytx.orchestrator.errors import ErrorCode
 
 RECORD_SCHEMA = 1
 # Each wake gives a flow a new deadline, this long after `Woken.at_ms`
@@ -16,7 +17,7 @@ WAKE_DEADLINE_MS = 24 * 3_600_000
 # The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
 # The code in the answer to a step that its flow stopped waiting for, because its gather had failed
-UNANSWERED = "E_ABANDONED"
+UNANSWERED = ErrorCode.ABANDONED.value
 
 
 class Decision(IntEnum):

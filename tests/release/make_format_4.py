@@ -25,9 +25,6 @@ from release.postgres_dumps import make
 from release.reading import folder, raytx
 from release.theatre import Approval, Booking, approval, book
 
-NAME = "theatre"
-DUMP_FOLDER = Path(__file__).parent / "format_5"
-
 
 def write(client: Client, data: Path) -> None:
     """Two commits, one after an event; a refusal; a sleeper; and a commit whose lock row is not applied."""
@@ -53,8 +50,8 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def write_and_kill(data: Path) -> None:
-    client = connect(data, app="release.theatre:app", settings=Settings(shards=1, retention_ms=KEPT_MS))
+def write_and_kill(data: Path, app: str, write: Callable[[Client, Path], None]) -> None:
+    client = connect(data, app=app, settings=Settings(shards=1, retention_ms=KEPT_MS))
     actors = [one["pid"] for one in client.deployment.statuses()]
     try:
         write(client, data)
@@ -68,14 +65,19 @@ def write_and_kill(data: Path) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-if __name__ == "__main__":
+def main(name: str, dump_folder: Path, write: Callable[[Client, Path], None]) -> None:
+    """Write the sample of the app `release.NAME` in a process of its own, and store it for both engines."""
     if len(sys.argv) > 1:
-        write_and_kill(Path(sys.argv[1]))
+        write_and_kill(Path(sys.argv[1]), f"release.{name}:app", write)
     with PostgresServer() as server, tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch, "written")
-        written = subprocess.run([sys.executable, __file__, str(directory)], check=False)
+        written = subprocess.run([sys.executable, sys.argv[0], str(directory)], check=False)
         assert written.returncode == -signal.SIGKILL, written
-        for one in (folder(NAME), DUMP_FOLDER):
+        for one in (folder(name), dump_folder):
             one.mkdir(exist_ok=True)
-        pack(NAME, directory)
-        make(NAME, server, Path(scratch), DUMP_FOLDER)
+        pack(name, directory)
+        make(name, server, Path(scratch), dump_folder)
+
+
+if __name__ == "__main__":
+    main("theatre", Path(__file__).parent / "format_5", write)

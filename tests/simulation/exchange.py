@@ -199,7 +199,9 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
             parcel = Item(transaction=tx.transaction, name="parcel", mood=data.mood)
             await tx.step(carrier.prepare_book, parcel, timeout=timedelta(milliseconds=1_500))
         except StepFailed:
-            await use("own van")
+            # Without a further stage, only the decision rolls the parcel back
+            if data.number % 2:
+                await use("own van")
     # Only the decision rolls these back
     await _fails(tx, hold, data.number % 4 == 1, "yes")
     tx.after_commit(depot.perform_receipt, Receipt(transaction=tx.transaction, used=used))

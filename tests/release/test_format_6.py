@@ -1,0 +1,51 @@
+"""Data formats 6 and 7: abandoned steps, and values with their classes and unset fields, are read and go on."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from integration.shop import running
+from raytx import DefiniteError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.transaction_log.reader import LogReader
+from release.ferry import Berth, Crossing, Deck, boarding, cross
+from release.postgres_dumps import restore
+from release.reading import raytx, unpack, wait_until_ended
+
+WAIT_S = 60
+
+
+@pytest.fixture(params=["directory", "dump"])
+def data(request, tmp_path: Path):
+    if request.param == "directory":
+        yield unpack("ferry", tmp_path)
+        return
+    server = request.getfixturevalue("postgres")
+    yield place_at(restore("ferry", server, Path(__file__).parent / "format_7")).path
+    server.sql("DROP SCHEMA ferry CASCADE")
+
+
+def test_the_sample_is_read(data: Path) -> None:
+    with closing(LogReader(place_at(data).read_log())) as log:
+        assert {one.key: one.state for one in log.iterate()} == {"sailed": "committed", "asleep": "preparing"}
+        assert log.verify() == []
+        assert log.by_key("asleep").flow.abandoned() == {"take": True, "take.2": True}
+    assert raytx(data, "audit")["ok"]
+
+
+@pytest.mark.slow
+def test_the_sleeper_wakes_with_its_input_as_it_was_sent(head: None, data: Path) -> None:
+    with running(data, "release.ferry:app") as client:
+        # Once the sample is 90 days old, the event is too late and the sleeper wakes by its timeout
+        with suppress(DefiniteError):
+            client.signal(boarding, Crossing(place=Deck(name="2")), key="asleep").answer(WAIT_S)
+        asleep = client.submit(cross, Crossing(place=Deck(name="2")), key="asleep")
+        sailed = client.submit(cross, Crossing(place=Berth(name="1"), note=None), key="sailed")
+        assert asleep.outcome(WAIT_S).value == ["Deck", "place"]
+        assert sailed.outcome(WAIT_S).value == ["Berth", "note", "place"]
+        wait_until_ended(data)
+    audit = raytx(data, "audit")
+    assert (audit["ok"], audit["open"], audit["committed"]) == (True, 0, 2)
