@@ -5,6 +5,7 @@ compared. If the copy differs, notes are added until it does not, or else the va
 """
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass
@@ -21,8 +22,9 @@ from pydantic_core import PydanticCustomError
 from raytx.orchestrator.limits import NESTING_MAX, clipped
 from raytx.orchestrator.values.comparison import (
     Comparison,
-    Difference,
+    field_names,
     is_record,
+    records_in,
     restore_fields_set,
 )
 from raytx.orchestrator.values.notes import (
@@ -206,16 +208,19 @@ class Codec:
         model = value if self._is_model else self.model.model_construct(value)
         return model.model_dump(by_alias=False, round_trip=True, warnings=False)
 
-    def members_note(self, differences: Collection[Difference]) -> str | None:
-        """Return `Notes.members`, given the differences that the plain form alone would cause."""
-        if not self.tells_members_apart:
+    def members_note(self, value: Any) -> str | None:
+        """Return `Notes.members` for a value."""
+        if not self._twins:
             return None
-        mistaken = (one for one in differences if type(one.sent) in self.classes)
-        return " ".join(
-            f"{'.'.join(map(str, path))}={type(sent).__name__}"
-            for path, sent, read in mistaken
-            if is_record(sent) and type(sent) is not type(read)
-        )
+        return " ".join(type(one).__name__ for one in records_in(value) if type(one) in self._twins)
+
+    @cached_property
+    def _twins(self) -> frozenset[type]:
+        """The declared classes whose plain form in a union may be that of another one."""
+        names = {cls: field_names(cls) for cls in self.classes if self.tells_members_apart}
+        records = {cls: frozenset(found) for cls, found in names.items() if found is not None}
+        counts = Counter(records.values())
+        return frozenset(cls for cls, found in records.items() if counts[found] > 1)
 
     @cached_property
     def _has_several_types(self) -> bool:
@@ -301,7 +306,7 @@ class _Search:
 
     def run(self, *, shows_types: bool) -> tuple[bytes, Any]:
         found = self._compare(lambda: self._plain, has_types=False)
-        self._notes.members = self._codec.members_note(found.differences if found else ())
+        self._notes.members = self._codec.members_note(self._value)
         is_same = found is not None and not found.differences
         if not is_same or (shows_types and not packed_natively(self._codec.dump(self._value))):
             self._notes.shows_types = shows_types

@@ -1,7 +1,7 @@
 """Compares a value with its copy after storage, by value and by class."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time, timedelta
@@ -74,8 +74,14 @@ class Comparison:
             return self._maps(sent, read) if isinstance(read, dict) else {}
         if isinstance(sent, _COLLECTIONS) and isinstance(read, _COLLECTIONS):
             return self._collections(sent, read)
+        return {} if self._is_same_leaf(sent, read) else self._differs(sent, read)
+
+    def _is_same_leaf(self, sent: Any, read: Any) -> bool:
+        if isinstance(sent, Iterator):
+            # Making the plain form has used it up, so no other form has its items
+            return self._has_class is None
         is_converted = type(sent) is not type(read) and _is_converted(sent, read)
-        return {} if is_converted or _is_equal(sent, read) else self._differs(sent, read)
+        return sent is read or is_converted or _is_equal(sent, read)
 
     def _may_become(self, sent: Any, read: Any) -> bool:
         if self._has_class is None or is_record(sent) or not self._has_class(sent):
@@ -88,7 +94,7 @@ class Comparison:
         ours, theirs = fields_of(sent), fields_of(read)
         if ours.keys() != theirs.keys():
             # A declared field that `model_construct` has left out may get its default
-            declared = _field_names(type(sent)) or ()  # type: ignore[arg-type]
+            declared = field_names(type(sent)) or ()  # type: ignore[arg-type]
             for name in sorted(ours.keys() ^ theirs.keys()):
                 if name in ours or name not in declared:
                     parts = ours.pop(name, None), theirs.get(name)
@@ -156,14 +162,26 @@ def restore_fields_set(value: Any, tree: FieldsSet) -> None:
             restore_fields_set(parts[key], below)
 
 
+def records_in(value: Any) -> Iterator[Any]:
+    """Yield the models and dataclasses in a value, in the same order in every process."""
+    if is_record(value):
+        yield value
+        value = fields_of(value)
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, _COLLECTIONS):
+        for part in _sorted(value) if isinstance(value, set | frozenset) else value:
+            yield from records_in(part)
+
+
 def is_record(value: Any) -> bool:
     """Whether a value is an instance of a model or of a dataclass."""
-    return _field_names(type(value)) is not None  # type: ignore[arg-type]
+    return field_names(type(value)) is not None  # type: ignore[arg-type]
 
 
 def fields_of(record: Any) -> dict[str, Any]:
     """The fields of a model or dataclass, with extra fields and without excluded ones."""
-    names = _field_names(type(record)) or ()  # type: ignore[arg-type]
+    names = field_names(type(record)) or ()  # type: ignore[arg-type]
     if not isinstance(record, BaseModel):
         return {name: getattr(record, name) for name in names if hasattr(record, name)}
     content = record.__dict__
@@ -172,7 +190,8 @@ def fields_of(record: Any) -> dict[str, Any]:
 
 
 @cache
-def _field_names(kind: type) -> tuple[str, ...] | None:
+def field_names(kind: type) -> tuple[str, ...] | None:
+    """The fields that a model or dataclass declares and does not exclude; None for others."""
     if issubclass(kind, BaseModel):
         return tuple(name for name, field in kind.model_fields.items() if not field.exclude)
     return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else None

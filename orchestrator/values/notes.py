@@ -33,8 +33,8 @@ class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
     fields_set: dict[Any, Any] = {}
     # Turns the plain data into data from which the value can be validated: see `patch_between`
     patch: Any = None
-    # The members of unions that the plain form would be mistaken for others; None if the type has
-    # no such union, or an earlier release stored the value
+    # The names of the value's classes that have the same fields as another member of a union. None
+    # if the type has no such classes, or an earlier release stored the value
     members: str | None = None
     # The sender did not check the value against the reader's model
     is_unchecked: bool = False

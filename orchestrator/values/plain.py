@@ -58,7 +58,7 @@ def encode_plain(value: Any) -> bytes:
         value = in_order(value)
     try:
         payload = _ENCODER.encode(value)
-    except (OverflowError, UnicodeEncodeError) as error:
+    except (OverflowError, UnicodeEncodeError, TypeError) as error:
         raise _with_field(error, value) from None
     if _TIMESTAMP_TYPE in payload and _TIMESTAMP.search(payload):
         return _ENCODER.encode(_with_offsets(value))
@@ -284,7 +284,7 @@ def _with_offsets(value: Any) -> Any:
     return value
 
 
-def _with_field(error: OverflowError | UnicodeEncodeError, value: Any) -> Exception:
+def _with_field(error: Exception, value: Any) -> Exception:
     for path, part in parts_of(value):
         if len(path) > NESTING_MAX:
             break
@@ -293,6 +293,8 @@ def _with_field(error: OverflowError | UnicodeEncodeError, value: Any) -> Except
         if isinstance(error, UnicodeEncodeError) and part is error.object:
             error.reason += f", in {field_name(path) or 'value'}"
             break
+        if isinstance(error, TypeError) and path and f"a {type(part).__name__} is " in str(error):
+            return TypeError(f"{field_name(path)}: {error}")
     return error
 
 

@@ -1,6 +1,7 @@
 """Particular values at the borders: those that are carried, converted or refused."""
 
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
@@ -8,6 +9,7 @@ from enum import Enum
 from functools import cached_property
 from typing import Annotated, Any, Self
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import (
@@ -21,6 +23,7 @@ from pydantic import (
     Secret,
     SecretStr,
     ValidationError,
+    field_serializer,
     model_validator,
 )
 
@@ -176,6 +179,28 @@ def test_a_container_that_pydantic_cannot_make_arrives_as_its_base():
     assert carried(entry).details == {"a": [Decimal(1)]}
 
 
+def test_a_field_may_be_a_time_zone():
+    class Office(BaseModel):
+        zone: ZoneInfo
+
+    assert carried(Office(zone="UTC")).zone == ZoneInfo("UTC")
+
+
+def test_an_iterator_in_a_result_keeps_its_items():
+    class Stream(BaseModel):
+        items: Iterable[int]
+        details: Any = None
+
+        @field_serializer("items")
+        def _write(self, items):
+            return list(items)
+
+    _, back = codec_of(Stream).encode(Stream(items=iter([1, 2]), details=b"a"), is_result=True)
+    assert list(back.items) == [1, 2]
+    with pytest.raises(ValueError, match="cannot be read back"):
+        carried(Stream(items=iter([1, 2]), details=Decimal(1)))
+
+
 class Vault(BaseModel):
     code: Secret[str]
 
@@ -191,6 +216,7 @@ def local_model():
     ("value", "told"),
     [
         (Taxed(price=100), "price: .* make its validator accept its own result"),
+        (Entry(what=Charge(amount=1), details=[range(3)]), "details.0: a range is not plain data"),
         (Vault(code="hidden"), "code: it cannot be read back"),
         (Entry(what=Charge(amount=1), details=[local_model()]), "details.0: .* Local would arrive"),
     ],

@@ -8,6 +8,7 @@ from raytx.orchestrator.client.json_forms import json_value
 from raytx.orchestrator.serve.documents import encode
 from raytx.orchestrator.values.json_documents import json_form
 from raytx.orchestrator.values.plain import decode_plain, encode_in_order
+from raytx.orchestrator.values.schemas import is_plain_in_json
 from unit.values.test_any_model_type import SEEDS, Nothing, Trip, example
 
 
@@ -24,7 +25,9 @@ def test_an_answer_has_the_json_form_of_its_model(seed):
     except ValueError:
         # For example binary content in an untyped field
         expected = None
-    if expected is None or "growing" in grammar.used:
+    # pydantic's JSON leaves out the fields that a subclass adds, and plain data has them
+    has_more = "subclass" in grammar.used and is_plain_in_json(model)
+    if expected is None or has_more or "growing" in grammar.used:
         expected = [expected, decode_plain(encode_in_order(value))]
     else:
         expected = [expected]
