@@ -58,6 +58,7 @@ class FlowProgress:
         staging: the steps to send once the stage that is on its way to the log is durable.
         answers: to the steps that the function waits for, in their order; None until one is known.
         has_failure: one of those steps has failed.
+        has_new_refusal: one was refused, and the function has not been tried with that answer.
         is_marked: the log has the whole flow as parked.
         rollbacks: (stage, step) of the rollbacks that others wait for, the latest last.
         unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
@@ -75,6 +76,7 @@ class FlowProgress:
         "attempts",
         "due_ms",
         "has_failure",
+        "has_new_refusal",
         "has_slept",
         "is_marked",
         "loaded_events",
@@ -96,7 +98,7 @@ class FlowProgress:
         self.staging: list[FlowStep] | None = None
         self.answers: dict[str, StepAnswer | None] = {}
         self.unanswered = self.due_ms = self.retries = 0
-        self.is_marked = self.has_failure = False
+        self.is_marked = self.has_failure = self.has_new_refusal = False
         self.attempts: dict[str, int] = {}
         self.rollbacks: list[tuple[int, str]] = []
         self.unreleased: dict[str, bool] = {}

@@ -77,12 +77,14 @@ class FlowStages:
         flow = _flow_of(txn)
         progress.timeout_ms = NEVER_MS
         # A timeout must not take the place of an earlier refusal
-        if flow.due_ms and answer.code in STEP_TIMEOUTS and self._answer_early(txn):
+        is_timeout = answer.code in STEP_TIMEOUTS
+        if is_timeout and flow.has_new_refusal and self._answer_early(txn):
             return
         flow.answers[answer.step] = answer
         flow.unanswered -= 1
         if flow.unanswered:
             flow.has_failure |= bool(answer.code)
+            flow.has_new_refusal |= bool(answer.code) and not is_timeout
             if flow.has_failure and not flow.due_ms:
                 self._set_timer(txn, min(self._call.now_ms + SIBLINGS_WAIT_MS, txn.expires_ms))
             return
@@ -130,6 +132,7 @@ class FlowStages:
         """Abandon the unanswered steps if a failed one ends their gather; returns whether so."""
         flow = _flow_of(txn)
         assert flow.run is not None
+        flow.has_new_refusal = False
         why = "another step of its gather failed first"
         answers = [
             one or StepAnswer(name, b"", UNANSWERED, why) for name, one in flow.answers.items()
@@ -184,7 +187,7 @@ class FlowStages:
     def _send(self, txn: Transaction, steps: Sequence[FlowStep]) -> None:
         flow = _flow_of(txn)
         flow.answers, flow.unanswered = {step.name: None for step in steps}, len(steps)
-        flow.has_failure = False
+        flow.has_failure = flow.has_new_refusal = False
         stage = UNLOGGED if steps[0].locking else len(flow.records.stages) - 1
         for step in steps:
             staged = StagedStep(

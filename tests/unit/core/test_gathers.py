@@ -133,3 +133,22 @@ def test_an_exception_group_of_aborts_is_an_abort(error, code) -> None:
     outcome = bench.answers[bench.submit()]
     assert outcome.code == (code or "E_FLOW_FAILED")
     assert code or "KeyError" in outcome.message
+
+
+@pytest.mark.parametrize("first", [ship, take])
+def test_timeouts_that_the_branches_catch_do_not_each_replay_the_flow(first) -> None:
+    runs = []
+
+    async def function(tx, _) -> None:
+        async def optional(step, n: int) -> None:
+            with suppress(StepFailed):
+                await step(tx, n, timeout=timedelta(milliseconds=500))
+
+        runs.append(tx)
+        await tx.gather(optional(first, -1), *(optional(ship, 1) for _ in range(50)))
+
+    bench = FlowBench(function, apply_wait_ms=0)
+    bench.silent = {"ship", *(f"ship.{number}" for number in range(52))}
+    number = bench.submit()
+    bench.tick(520)
+    assert (bench.said(number), len(runs)) == (("COMMITTED", ""), 1 if first is ship else 2)
