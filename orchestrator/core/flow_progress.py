@@ -116,6 +116,7 @@ class FlowProgress:
         if self.run is not None:
             self.run.close()
         self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0
+        self.answers = {}
 
     def end_of_abort(self) -> FlowEnd:
         return FlowEnd() if self.run is None else self.run.end_of_abort()

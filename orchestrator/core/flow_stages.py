@@ -107,7 +107,7 @@ class FlowStages:
             self._sleep(txn, flow.sleep)
         held_up = [
             one
-            for one in map(txn.steps.get, flow.answers if flow.run else ())
+            for one in map(txn.steps.get, flow.answers)
             if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
             if one.step.service == service
         ]

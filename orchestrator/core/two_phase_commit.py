@@ -185,13 +185,13 @@ class TwoPhaseCommit:
     ) -> None:
         """Propose ABORT, unless there is a decision or one is on its way to the log.
 
-        `progress` is the step that caused the abort, if one did. If it did so because its handler
-        raises, a flow that has slept is parked instead.
+        `progress` is the step that caused the abort, if one did. A flow that has slept may be
+        parked instead; see `_is_parked_by`.
         """
         if txn.deciding is not None or txn.decided is not None:
             return
         if progress and code in STEP_TIMEOUTS and _is_parked_by(txn, progress):
-            self._hold_for_service(txn, progress, progress.error_message)
+            self._hold_for_service(txn, progress, progress.error_message or message)
             return
         step = progress.step if progress else None
         attempts = progress.tries if progress else 0
@@ -240,7 +240,7 @@ class TwoPhaseCommit:
 
         A step with a limit of its own is left to reach it, since the flow may have a fallback.
         """
-        if not _is_parked_by(txn, progress):
+        if progress.error_code != ErrorCode.SERVICE_ERROR or not _is_parked_by(txn, progress):
             return False
         assert txn.flow is not None
         has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
@@ -887,8 +887,21 @@ def _parks_on_fault(txn: Transaction) -> bool:
 
 
 def _is_parked_by(txn: Transaction, progress: StepProgress) -> bool:
-    """Whether the step's handler has raised at its last attempt, in a flow that this can park."""
-    return progress.error_code == ErrorCode.SERVICE_ERROR and _parks_on_fault(txn)
+    """Whether a step that gets no vote parks its flow instead of aborting it.
+
+    It does if its handler has raised at the last attempt. If the flow is being retried after a
+    fault, silence is enough, because deploying the fix may take the service down.
+    """
+    flow = txn.flow
+    if flow is None or not _parks_on_fault(txn):
+        return False
+    if progress.phase >= _FINISHING:
+        # The flow has gone on without this step, so its rollback matters only to an unsent one
+        awaited = map(txn.steps.get, flow.answers)
+        if not any(one and one.phase is _WAITING for one in awaited):
+            return False
+    has_polled = progress.polls > flow.attempts.get(progress.step.name, 0)
+    return progress.error_code == ErrorCode.SERVICE_ERROR or (flow.is_marked and not has_polled)
 
 
 def _performs_to_try(

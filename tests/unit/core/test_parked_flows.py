@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
 from raytx import RetryPolicy, StepFailed
-from raytx.orchestrator.core.messages import Kind, Status
-from raytx.orchestrator.core.records import State
+from raytx.orchestrator.core.messages import ActKind, Kind, Status
+from raytx.orchestrator.core.records import Staged, State
 from raytx.orchestrator.core.saga import decode_plain
+from raytx.orchestrator.limits import LOCK_MS_MAX
 from unit.core.flow_bench import DAY_MS, FlowBench, add, approval, flow_of, ship, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
@@ -104,6 +106,76 @@ def test_a_rollback_that_raises_and_holds_up_a_step_parks_the_flow() -> None:
     bench.failing = failing = set()
     bench.tick(63_000)
     assert bench.stored().state is State.COMMITTED
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("options", LIMITS)
+@pytest.mark.parametrize("step", [take, add])
+def test_a_parked_flow_survives_the_outage_in_which_the_fix_is_deployed(step, options, restarts):
+    bench = paid(step, **options)
+    bench.failing = {"bad"}
+    bench.signal()
+    bench.tick(6_000)
+    bench.silent = {"bad"}
+    if restarts:
+        bench.restart()
+    bench.tick(2 * LOCK_MS_MAX)
+    assert (bench.stored().decided, bench.marks()) == (None, PARKED)
+    bench.failing = bench.silent = set()
+    bench.tick(2 * LOCK_MS_MAX + 63_000)
+    assert (bench.stored().state, bench.marks()) == (State.COMMITTED, [])
+
+
+def test_a_retried_flow_still_aborts_when_its_service_says_not_yet_for_too_long() -> None:
+    bench = paid(take, timeout=timedelta(seconds=1))
+    bench.failing = {"bad"}
+    bench.signal()
+    bench.tick(1_020)
+    bench.silent = {"bad"}
+    bench.act(ActKind.RETRY)
+    bench.reply(bench.sent[-1], Status.NOT_YET, retry_after_ms=5_000)
+    bench.tick(1_020)
+    assert bench.stored().decided.code == "E_TIMEOUT"
+
+
+def test_a_failure_that_is_raised_again_after_its_rollback_aborts_the_flow() -> None:
+    async def function(tx, _) -> None:
+        await tx.wait(approval)
+        try:
+            await take(tx, name="bad", timeout=timedelta(seconds=1))
+        except StepFailed:
+            bench.failing = set()
+            await ship(tx)
+            raise
+
+    bench = FlowBench(function)
+    bench.submit()
+    bench.failing = {"bad"}
+    bench.signal()
+    bench.tick(1_020)
+    assert (bench.marks(), bench.stored().state) == ([], State.ABORTED)
+
+
+def test_a_rollback_that_holds_up_no_step_is_not_blamed_for_a_stalled_log() -> None:
+    async def function(tx, _) -> None:
+        await tx.wait(approval)
+        with suppress(StepFailed):
+            await take(tx, -1, name="seat")
+        bench.failing = {"seat"}
+        await add(tx)
+        bench.is_log_stopped = True
+        await ship(tx)
+
+    bench = FlowBench(function)
+    bench.submit()
+    bench.signal()
+    bench.tick(LOCK_MS_MAX + 10_000)
+    bench.failing = set()
+    bench.start_log()
+    bench.tick(10_000)
+    stages = [one.number for one in bench.records if isinstance(one, Staged)]
+    assert (stages, bench.stored().state) == ([0, 1, 2, 3], State.ABORTED)
+    assert bench.stored().decided.code == "E_TIMEOUT"
 
 
 def test_a_late_vote_of_a_sibling_does_not_disturb_a_parked_flow() -> None:
