@@ -7,7 +7,7 @@ services or from the log, stores them in the objects asked for, and resumes the 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -254,6 +254,7 @@ class Asked:
         "gathers",
         "has_branch_contexts",
         "has_waited",
+        "is_closing_branches",
         "is_replaying",
         "is_running",
         "now_ms",
@@ -267,7 +268,7 @@ class Asked:
         self.now_ms = 0
         self.steps: list[FlowStep] = []
         self.performs: list[FlowStep] = []
-        # Each coroutine that `Tx` has returned, with its call site or its step
+        # Each coroutine that `Tx` has returned or has to close, with its call site or its step
         self.awaitables: dict[Coroutine[Any, Any, Any], CallSite | FlowStep] = {}
         # For each `gather` whose branch is running, the steps that it has begun
         self.gathers: list[list[FlowStep]] = []
@@ -279,6 +280,8 @@ class Asked:
         self.failed_gather: CallSite | None = None
         # Whether the function is running now, and is not being closed
         self.is_running = False
+        # Whether a `gather` that has raised is closing its other branches
+        self.is_closing_branches = False
         # Whether the log has stages that the function has not reached yet
         self.is_replaying = False
         self.has_waited = False
@@ -295,6 +298,31 @@ class Asked:
                 "use it in `finally` or keep it in shared state"
             )
         return self
+
+    def awaiting(self) -> Asked:
+        """Like `checked`, for a caller that is about to be suspended."""
+        # An earlier release let the flow go on, so the log may have later stages
+        if self.checked().is_closing_branches and not self.is_replaying:
+            self.refuse(
+                "a branch cannot await anything after another one has failed their tx.gather: "
+                "move this out of its `finally` or bare `except:`"
+            )
+        return self
+
+    def close_branches(
+        self,
+        branches: Collection[tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
+        site: CallSite,
+    ) -> None:
+        """Close branches, each in its context. If one raises, the rest close with the function."""
+        for branch, _ in branches:
+            self.awaitables.setdefault(branch, site)
+        was_closing, self.is_closing_branches = self.is_closing_branches, True
+        try:
+            for branch, run in branches:
+                run(branch.close)
+        finally:
+            self.is_closing_branches = was_closing
 
     def refuse(self, message: str) -> NoReturn:
         error = FlowError(message)
@@ -611,7 +639,7 @@ class Tx:
         return asked.track(self._sleep(WaitFor(site, until_ms=max(until_ms, 0))), site)
 
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
-        for begun in self._asked.checked().gathers:
+        for begun in self._asked.awaiting().gathers:
             begun.append(step)
         # Such a branch stands still until another one has failed its `gather`
         while (answer := step.answer) is None or answer.code == UNANSWERED:
@@ -621,7 +649,7 @@ class Tx:
         return target.read_result(answer.result)
 
     async def _sleep(self, wait: WaitFor) -> None:
-        if self._asked.checked().gathers:
+        if self._asked.awaiting().gathers:
             self._asked.refuse("a flow cannot wait inside tx.gather: wait before or after it")
         await Ask([], wait)
 
@@ -649,8 +677,8 @@ class Tx:
             self._asked.abandon(begun, site)
             raise
         finally:
-            for branch, run in running.values():
-                run(branch.close)
+            if running:
+                self._asked.close_branches(running.values(), site)
         return tuple(results)
 
     def _resume_all(

@@ -13,7 +13,7 @@ import pytest
 from raytx import Abort, Step
 from raytx.orchestrator.core import flow_run
 from raytx.orchestrator.core.messages import Kind, Status
-from unit.core.flow_bench import FlowBench, approval, flow_of, stock, take
+from unit.core.flow_bench import FlowBench, approval, flow_of, ship, stock, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
 FAILED = ("ABORTED", "E_FLOW_FAILED")
@@ -180,3 +180,58 @@ def test_a_flow_that_never_yields_is_interrupted_and_fails_alone(function, says:
     assert (outcome.code, bench.steps(ROLLBACK)) == ("E_FLOW_FAILED", ["take"])
     assert says in outcome.message
     assert re.search(r"\.py, line \d+", outcome.message)
+
+
+def test_branches_that_catch_their_closing_do_not_outlive_the_flow() -> None:
+    async def insists(tx) -> None:
+        while True:
+            with suppress(BaseException):
+                await take(tx)
+                await take(tx)
+
+    async def function(tx, _) -> None:
+        branches.extend([insists(tx), insists(tx)])
+        await tx.gather(*branches, ship(tx, -1))
+
+    branches = []
+    bench = FlowBench(function)
+    # The garbage collector would close them later, where no time limit ends their loops
+    assert (bench.said(bench.submit()), [one.cr_frame for one in branches]) == (FAILED, [None] * 2)
+
+
+def test_a_step_in_the_finally_clause_of_an_abandoned_branch_is_named() -> None:
+    async def tidy(tx) -> None:
+        try:
+            await take(tx)
+            await take(tx)
+        finally:
+            await take(tx, name="cleanup")
+
+    async def function(tx, _) -> None:
+        with suppress(Exception):
+            await tx.gather(tidy(tx), tidy(tx), ship(tx, -1))
+
+    bench = FlowBench(function)
+    outcome = bench.answers[bench.submit()]
+    assert (outcome.code, "`finally`" in outcome.message) == ("E_FLOW_FAILED", True)
+    assert re.search(r"line \d+, in tidy", outcome.message)
+
+
+def test_a_sleeper_that_is_past_such_a_finally_clause_still_finishes() -> None:
+    async def tidy(tx) -> None:
+        try:
+            await take(tx)
+            await take(tx)
+        finally:
+            if bench.stored().flow.wakes:
+                await take(tx, name="cleanup")
+
+    async def function(tx, _) -> None:
+        with suppress(Exception):
+            await tx.gather(tidy(tx), ship(tx, -1))
+        await tx.wait(approval)
+
+    bench = FlowBench(function)
+    bench.submit()
+    bench.signal()
+    assert bench.said(bench.lookup()) == ("COMMITTED", "")
