@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,19 @@ def test_points_are_taken_spent_and_given_back(tmp_path: Path) -> None:
             assert send(url, Kind.ROLLBACK, "late") is None
             assert send(url, Kind.PREPARE, "late").code == "UNDONE"
             assert send(url, Kind.PREPARE, "four", 701).message == "ann is short by 1"
+
+
+def test_simultaneous_calls_with_one_key_take_effect_once(tmp_path: Path) -> None:
+    with loyalty(tmp_path / "ledger") as url, ThreadPoolExecutor(8) as threads:
+
+        def at_once(kind: Kind, step: str) -> list[object]:
+            return list(threads.map(lambda _: send(url, kind, step), range(8)))
+
+        assert at_once(Kind.PREPARE, "one") == [{"left": 700}] * 8
+        assert at_once(Kind.COMMIT, "one") == [None] * 8
+        assert at_once(Kind.PREPARE, "two") == [{"left": 400}] * 8
+        assert at_once(Kind.ROLLBACK, "two") == [None] * 8
+        assert send(url, Kind.PREPARE, "three", 700) == {"left": 0}
 
 
 def test_only_signed_requests_are_accepted_with_any_of_its_secrets(tmp_path: Path) -> None:

@@ -1,11 +1,14 @@
 """cards.py of the manual passes `raytx test`, and fails it with each usual mistake of a handler."""
 
+import asyncio
 import sys
+import types
 
 import pytest
 from typer.testing import CliRunner
 
 from manual import EXAMPLES
+from raytx import Call
 from raytx.loadgen.cli import cli
 
 SOURCE = EXAMPLES["cards"]
@@ -62,3 +65,42 @@ def test_a_client_may_change_where_that_is_declared(raytx_test):
     assert "--ignore-attribute" in refused.stdout
     assert "request  None" not in refused.stdout
     assert raytx_test(source, "--only", "contract", "--ignore-attribute", "provider").exit_code == 0
+
+
+class SlowProvider:
+    """Applies each idempotency key once, and answers only when two calls are running."""
+
+    def __init__(self):
+        self.effects, self._both = {}, asyncio.Barrier(2)
+
+    async def _apply(self, effect, idempotency_key):
+        await self._both.wait()
+        self.effects.setdefault(idempotency_key, effect)
+
+    async def authorize(self, card, amount_minor, order, idempotency_key):
+        await self._apply("authorize", idempotency_key)
+        return {"id": order, "approved": True}
+
+    async def capture(self, authorization, idempotency_key):
+        await self._apply("capture", idempotency_key)
+
+    async def void(self, order, idempotency_key):
+        await self._apply("void", idempotency_key)
+
+
+@pytest.mark.parametrize(("finish", "effect"), [("commit", "capture"), ("rollback", "void")])
+async def test_simultaneous_calls_with_one_key_take_effect_once(finish, effect):
+    cards, provider = types.ModuleType("guide_cards"), SlowProvider()
+    exec(SOURCE, vars(cards))
+    service, charge = cards.Cards(provider), cards.Charge(card="tok_1", amount_minor=5)
+
+    async def twice(part, *arguments):
+        handler = getattr(service, f"{part}_charge")
+        calls = [Call("t-charge", f"t-charge-{part}", attempt, "t", "charge") for attempt in (1, 2)]
+        async with asyncio.timeout(30):
+            return await asyncio.gather(*(handler(call, charge, *arguments) for call in calls))
+
+    first, second = await twice("prepare")
+    assert first == second
+    await twice(finish, first)
+    assert list(provider.effects.values()) == ["authorize", effect]

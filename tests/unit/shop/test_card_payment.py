@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 
 import httpx2
@@ -81,6 +82,27 @@ async def test_money_is_held_then_captured_then_refunded(shop: Shop) -> None:
     refused = await shop.pay_back(call(3), held.authorization, PENCE)
     assert refused.code == "PAYMENT_REFUSED"
     assert "charge_already_refunded" in refused.message
+
+
+@pytest.mark.parametrize("fault", [NO_FAULT, "late"])
+async def test_simultaneous_calls_with_one_key_move_money_once(shop: Shop, fault: str) -> None:
+    async def twice(handler: Callable[[], Awaitable[object]]) -> object:
+        """Return the one answer of two calls; a call that finds its key in use has to raise."""
+        answers = await asyncio.gather(handler(), handler(), return_exceptions=True)
+        known = [answer for answer in answers if not isinstance(answer, UnknownEffectError)]
+        answer = await handler()
+        assert known == [answer] * len(known)
+        return answer
+
+    shop.provider.fault = lambda _: fault
+    held = await twice(lambda: shop.prepare(call()))
+    assert (len(shop.provider.payments), shop.provider.held_minor) == (1, PENCE)
+    assert await twice(lambda: shop.commit(call(), held)) is None
+    assert (await twice(lambda: shop.pay_back(call(2), held.authorization, 30))).amount_minor == 30
+    assert (shop.provider.captured_minor, shop.provider.refunded_minor) == (PENCE, 30)
+    dropped = await shop.prepare(call(3))
+    assert await twice(lambda: shop.rollback(call(3), dropped)) is None
+    assert shop.provider.held_minor == 0
 
 
 async def test_a_hold_is_released_once(shop: Shop) -> None:
