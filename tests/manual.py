@@ -29,3 +29,16 @@ OUTPUTS = {
 def write_examples(folder: Path) -> None:
     for name, source in EXAMPLES.items():
         (folder / f"{name}.py").write_text(source)
+
+
+def patched(source: str, page: str) -> str:
+    """An example after the change that a page shows as its only diff."""
+    (diff,) = blocks("diff", page)
+    for hunk in diff.split("@@\n"):
+        before, after = (
+            "".join(line[1:] for line in hunk.splitlines(keepends=True) if line[0] != other)
+            for other in "+-"
+        )
+        assert before in source
+        source = source.replace(before, after)
+    return source

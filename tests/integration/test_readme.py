@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +13,11 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
-from manual import OUTPUTS, TEXT, write_examples
+from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, blocks, patched, write_examples
+from raytx import Operator, RefusedForNowError, connect
 
 RUN_S_MAX = 150
+RAYTX = ("-m", "raytx.loadgen.cli")
 # The server's lifespan starts the deployment, which the other examples then share
 TRIPS = """
 import asyncio, runpy
@@ -47,7 +50,7 @@ asyncio.run(main())
 """
 
 
-def run(where: Path, *arguments: str) -> list[str]:
+def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
     environment = {
         name: value
         for name, value in os.environ.items()
@@ -62,12 +65,17 @@ def run(where: Path, *arguments: str) -> list[str]:
         timeout=RUN_S_MAX,
         check=False,
     )
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout.splitlines()
+    assert bool(ended.returncode) == fails, ended.stdout + ended.stderr
+    return (ended.stderr if fails else ended.stdout).splitlines()
+
+
+def steady(line: str) -> str:
+    """A line of output without the ids, times and padding that differ between runs."""
+    return " ".join(re.sub(r"[0-9a-f]{32}|\S+Z\b|[\d.,]+ m?s\b", "*", line).split())
 
 
 def test_the_manual_shows_the_output_of_its_scripts() -> None:
-    assert OUTPUTS.keys() == {"trip", "travel", "order"}
+    assert OUTPUTS.keys() == {"trip", "travel", "order", "freeze"}
     assert all(OUTPUTS.values())
 
 
@@ -86,10 +94,74 @@ def test_the_tutorial_and_the_clients_of_its_app(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    page = (ROOT / "docs/tutorial/first-transaction.md").read_text().partition("## Look inside")[2]
+    _, *commands = "".join(blocks("console", page)).split("$ raytx ")
+    assert [one.split()[0] for one in commands] == ["up", "list", "show", "query", "down"]
+    run(tmp_path, "travel.py")
+    try:
+        for command, *shown in map(str.splitlines, commands):
+            printed = [steady(line) for line in run(tmp_path, *RAYTX, *shlex.split(command))]
+            expected = [steady(line) for line in shown if line != "[...]"]
+            assert [line for line in printed if line in expected] == expected, printed
+    except BaseException:
+        run(tmp_path, *RAYTX, "down", "--data", "trip-data")
+        raise
+
+
+@pytest.mark.slow
+def test_version_2_of_a_sleeping_flow_and_the_operators_script(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    first = EXAMPLES["approvals"]
+    second = patched(first, (ROOT / "docs/how-to/upgrade.md").read_text())
+    debit = "    await tx.step(wallets.prepare_debit, payment)\n"
+    only_second = second.replace("[flow, flow_2,", "[flow_2,")
+    ann = {"owner": "ann", "amount_minor": 100}
+
+    def reload(source: str, *, fails: bool = False) -> str:
+        (tmp_path / "approvals.py").write_text(source)
+        return "\n".join(run(tmp_path, *RAYTX, "reload", "--data", "orders", fails=fails))
+
+    run(tmp_path, *RAYTX, "up", "--data", "orders", "--app", "approvals:app", "--no-dashboard")
+    try:
+        with connect(tmp_path / "orders") as client:
+
+            def withdraw(key: str) -> None:
+                assert client.submit("withdraw", ann, key=key).waiting().answer() is not None
+
+            def approve(key: str) -> set[str]:
+                client.signal("approval", {"approved": True}, key=key).answer()
+                outcome = client.lookup(key=key).outcome(RUN_S_MAX)
+                assert outcome.committed
+                return set(outcome.results)
+
+            assert client.submit("top_up", ann | {"amount_minor": 1_000}).outcome().committed
+            withdraw("old")
+            rejection = reload(first.replace(debit, debit * 2), fails=True)
+            assert re.search(r"(?s)E_CONFIG.*approvals\.py, line \d+", rejection), rejection
+            assert "E_CONFIG" in reload(only_second, fails=True)
+            reload(second)
+            withdraw("new")
+            assert (approve("old"), approve("new")) == ({"debit"}, {"fee", "debit"})
+
+            withdraw("frozen")
+            reload(only_second)
+            assert run(tmp_path, "freeze.py") == OUTPUTS["freeze"]
+            assert client.lookup(key="frozen").outcome(RUN_S_MAX).code == "E_CANCELLED"
+            with pytest.raises(RefusedForNowError, match="fraud alert"):
+                client.submit("withdraw", ann).outcome(RUN_S_MAX)
+            assert Operator(client).resume(saga="withdraw", who="ann")
+            withdraw("resumed")
+    finally:
+        run(tmp_path, *RAYTX, "down", "--data", "orders")
+
+
+@pytest.mark.slow
 def test_one_trip_of_the_tutorial_commits_under_load(tmp_path: Path) -> None:
     write_examples(tmp_path)
     (command,) = re.findall(r"^\$ raytx (load --data trip-load .*)", TEXT, re.MULTILINE)
-    printed = run(tmp_path, "-m", "raytx.loadgen.cli", *command.split(), "--json")
+    printed = run(tmp_path, *RAYTX, *command.split(), "--json")
     result = json.loads("".join(printed))
     assert (result["committed"], result["aborted_by_code"]) == (1, {"FULL": 499})
 

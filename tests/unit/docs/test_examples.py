@@ -9,17 +9,27 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from manual import EXAMPLES, ROOT, blocks, write_examples
+from manual import EXAMPLES, ROOT, blocks, patched, write_examples
 from raytx.loadgen.cli import cli
-from raytx.testing import check_app, given
+from raytx.testing import ServiceBench, check_app, check_service, given
 
-RUN_HERE = {"airline", "trips", "wallets", "cards", "approvals", "bills", "spans", "shop_on_ray"}
-TEST_MODULES = {"test_trips", "test_wallets", "test_cards", "test_approvals"}
+APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout", "expenses", "patient"]
+RUN_HERE = {*APPS, "airline", "trips", "guests", "dues", "statements", "spans", "shop_on_ray"}
+TEST_MODULES = {
+    "test_trips",
+    "test_wallets",
+    "test_cards",
+    "test_approvals",
+    "test_checkout",
+    "test_patient",
+}
 RUN_ELSEWHERE = {
     "unit/docs/test_http_page.py": {"points", "points_for_tests"},
     "integration/test_readme.py": {
@@ -30,6 +40,7 @@ RUN_ELSEWHERE = {
         "report",
         "order",
         "shop_server",
+        "freeze",
     },
     "integration/test_sql_service_on_ray.py": {"warehouse", "sell"},
     "postgres/test_sql_service.py": {"test_warehouse"},
@@ -95,7 +106,7 @@ def test_the_tests_in_the_manual_pass(examples: Path, name: str) -> None:
         test()
 
 
-@pytest.mark.parametrize("name", ["wallets", "cards", "bills", "approvals"])
+@pytest.mark.parametrize("name", APPS)
 def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
     app = importlib.import_module(name).app
     reports = check_app(app, cases=20)
@@ -106,15 +117,7 @@ def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
 
 def test_the_bug_of_the_tutorial_is_reported_as_shown(examples: Path) -> None:
     page = (ROOT / "docs/tutorial/break-it.md").read_text()
-    (diff,) = blocks("diff", page)
-    source = EXAMPLES["trips"]
-    for hunk in diff.split("@@\n"):
-        before, after = (
-            "".join(line[1:] for line in hunk.splitlines(keepends=True) if line[0] != other)
-            for other in "+-"
-        )
-        assert before in source
-        source = source.replace(before, after)
+    source = patched(EXAMPLES["trips"], page)
     (examples / "trips.py").write_text(source)
     command = ["test", "trips:trip", "--only", "contract"]
     ended = CliRunner().invoke(cli, command)
@@ -147,7 +150,113 @@ def test_the_host_covers_the_share_that_a_guest_cannot_pay(examples: Path) -> No
     ended = scenario.submitted("bill", {"shares": shares, "host": "ann"}).expect("COMMITTED")
     assert ended.value() == ["ann", "ann"]
     assert ended.stored("wallets") == {"ann": 950}
-    assert sorted(ended.stored("receipts")["ann"]) == [20, 30]
+
+
+def test_no_share_is_paid_if_the_host_cannot_cover_one(examples: Path) -> None:
+    shares = [{"owner": "ann", "amount_minor": 30}, {"owner": "bob", "amount_minor": 980}]
+    scenario = given(importlib.import_module("bills").app)
+    scenario = scenario.submitted("bill", {"shares": shares, "host": "ann"})
+    assert scenario.expect("ABORTED", "TOO_LITTLE").stored("wallets") == {"ann": 1_000}
+
+
+def test_a_transfer_commits_both_steps_or_neither(examples: Path) -> None:
+    scenario = given(importlib.import_module("transfers").app)
+    scenario = scenario.submitted("transfer", {"payer": "ann", "payee": "bob", "amount_minor": 30})
+    ended = scenario.expect("COMMITTED")
+    assert ended.stored("wallets") == {"ann": 970, "bob": 30}
+    assert ended.stored("receipts") == {"ann": [30]}
+    ended = scenario.refused_at("credit").expect("ABORTED", debit="ROLLED_BACK")
+    assert (ended.stored("wallets"), ended.stored("receipts")) == ({"ann": 1_000}, {})
+
+
+DUES_APP = """
+from dues import Club, {function}
+from raytx import App, Flow
+from transfers import wallets
+from wallets import top_up
+
+club = Club(members=[f"member-{{n}}" for n in range(8)])
+dues = Flow(name="dues", input=Club, run={function}, services=[wallets], example=lambda n: club)
+opening = [("top_up", {{"owner": name, "amount_minor": 1_000}}) for name in club.members]
+app = App(services=[wallets], sagas=[dues, top_up], opening=opening)
+"""
+
+
+@pytest.mark.parametrize(
+    ("function", "clock", "finding"),
+    [
+        ("wrong", "datetime.now(UTC)", "the flow used the time (now) in dues.py"),
+        ("wrong", "tx.now", "the order of a set differs between processes"),
+        ("right", "datetime.now(UTC)", ""),
+    ],
+)
+def test_both_mistakes_of_the_wrong_flow_are_found_and_the_right_one_passes(
+    examples: Path, function: str, clock: str, finding: str
+) -> None:
+    (examples / "dues.py").write_text(EXAMPLES["dues"].replace("datetime.now(UTC)", clock))
+    (examples / "dues_app.py").write_text(DUES_APP.format(function=function))
+    try:
+        ended = CliRunner().invoke(cli, ["test", "dues_app:dues", "--only", "contract"])
+    finally:
+        sys.modules.pop("dues_app", None)
+    assert ended.exit_code == (1 if finding else 0), ended.output
+    assert finding in ended.stdout
+
+
+@pytest.mark.parametrize(
+    ("answers", "paid_by", "left"),
+    [
+        (["error", "error", "yes"], "card", 1_000),
+        (["error", "error", "error"], "wallet, after E_SERVICE_UNAVAILABLE", 995),
+        (["no"], "wallet, after DECLINED", 995),
+    ],
+)
+def test_the_card_is_tried_three_times_unless_it_is_declined(
+    examples: Path, monkeypatch: pytest.MonkeyPatch, answers: list[str], paid_by: str, left: int
+) -> None:
+    checkout = importlib.import_module("checkout")
+    authorize, unused = checkout.cards.provider.authorize, list(answers)
+
+    async def scripted(*arguments: object, **options: object) -> dict:
+        answer = unused.pop(0) if unused else "yes"
+        if answer == "error":
+            raise RuntimeError("the provider failed")
+        return await authorize(*arguments, **options) if answer == "yes" else {"approved": False}
+
+    monkeypatch.setattr(checkout.cards.provider, "authorize", scripted)
+    scenario = given(checkout.app).submitted("checkout", {"owner": "ann", "amount_minor": 5})
+    ended = scenario.expect("COMMITTED")
+    assert (ended.value(), ended.stored("wallets"), unused) == (paid_by, {"ann": left}, [])
+
+
+def test_an_expense_is_converted_at_the_fetched_rate_and_claimed_once(examples: Path) -> None:
+    expense = {"receipt": "r-1", "amount": "19.99", "currency": "USD"}
+    scenario = given(importlib.import_module("expenses").app).submitted("claim", expense)
+    scenario = scenario.submitted("claim", expense, key="again", after=timedelta(seconds=1))
+    scenario = scenario.submitted("claim", expense | {"currency": "XTS"}, key="unknown")
+    ended = scenario.expect("COMMITTED")
+    ended.expect("again", "ABORTED", "ALREADY_CLAIMED")
+    ended.expect("unknown", "ABORTED", "NO_RATE")
+    assert ended.stored("expenses") == {"r-1": Decimal("18.39")}
+
+
+def test_the_pages_of_a_statement_have_each_entry_of_its_owner_in_order(examples: Path) -> None:
+    service = importlib.import_module("statements").Statements()
+    bench, texts = ServiceBench(service), [f"entry {n}" for n in range(12)]
+    for text in texts:
+        bench.done(text, "post", {"owner": "ann", "text": text})
+    bench.done("other", "post", {"owner": "anna", "text": "not Ann's"})
+    first = bench.query("page", {"owner": "ann"})
+    second = bench.query("page", {"owner": "ann", "after": first.last})
+    third = bench.query("page", {"owner": "ann", "after": second.last})
+    assert [first.texts, second.texts, third.texts, third.last] == [
+        texts[:10],
+        texts[10:],
+        [],
+        None,
+    ]
+    report = check_service(service, {"post": [{"owner": "ann", "text": "rent"}]}, cases=20)
+    assert report.ok, report
 
 
 def test_the_tracer_provider_writes_spans_to_a_file(examples: Path) -> None:
