@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import inspect
+import pkgutil
 import re
 import sys
 from collections import defaultdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs/reference"
 PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
+PYTHON: Final = REFERENCE / "python.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
 _REMARK: Final = re.compile(r"; exit \d.*|\. The deployment need not be running")
 _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
@@ -194,6 +198,24 @@ def failures_table() -> str:
     )
 
 
+def summaries(names: Iterable[str]) -> str:
+    """Each public name with the first paragraph of its docstring."""
+    lines = []
+    for name in names:
+        summary = str(inspect.getdoc(pkgutil.resolve_name(name))).partition("\n\n")[0]
+        lines.append(f"- `{name.removeprefix('raytx.')}`: {' '.join(summary.split())}\n")
+    return "\n" + "".join(lines)
+
+
+def _names_by_section(page: str) -> dict[str, list[str]]:
+    """The names that each section of the Python reference documents."""
+    _, *parts = re.split(r"^## (.+)$", page, flags=re.MULTILINE)
+    return {
+        title.lower(): re.findall(r"^::: (\S+)", text, re.MULTILINE)
+        for title, text in zip(parts[::2], parts[1::2], strict=True)
+    }
+
+
 TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "cli.md": {"commands": commands_table},
     REFERENCE / "settings.md": {
@@ -204,6 +226,10 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE / "example-shop.md": {"refusals": refusals_table},
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
+    PYTHON: {
+        section: partial(summaries, names)
+        for section, names in _names_by_section(PYTHON.read_text()).items()
+    },
     PROTOCOL: {"transaction": transaction_table, "ledger": ledger_table},
     FAILURES: {"failures": failures_table},
 }
