@@ -20,7 +20,7 @@ test-slow:
 
 docs:
 	python docs/generate.py
-	mkdocs build --strict
+	zensical build --clean --strict
 
 # The versions that CI installs; needs uv
 pins:

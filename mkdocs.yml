@@ -1,3 +1,4 @@
+# Read by Zensical: `zensical serve`, or `make docs`
 site_name: raytx
 site_description: Transactions across services for Ray
 site_dir: build/site
@@ -7,7 +8,6 @@ exclude_docs: |
 extra_css: [site.css]
 
 theme:
-  name: material
   font: false
   features: [navigation.tabs, navigation.sections, toc.integrate, navigation.footer, content.code.copy]
   palette:
@@ -15,9 +15,8 @@ theme:
     - { media: "(prefers-color-scheme: dark)", scheme: slate }
 
 validation:
-  omitted_files: warn
-  unrecognized_links: warn
-  anchors: warn
+  invalid_links: true
+  invalid_link_anchors: true
 
 markdown_extensions:
   - toc: { permalink: true, toc_depth: 3 }
@@ -73,6 +72,7 @@ nav:
           - how-to/write-a-flow.md
           - how-to/submit.md
           - how-to/call-a-provider.md
+          - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
           - how-to/http-service.md
           - how-to/sql-service.md

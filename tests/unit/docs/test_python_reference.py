@@ -5,9 +5,11 @@ from __future__ import annotations
 import html
 import inspect
 import re
+import shutil
 import subprocess
 import sys
 from dataclasses import fields
+from pathlib import Path
 
 import pytest
 
@@ -54,14 +56,22 @@ INTERNAL = {
 }
 
 
+def build(project: Path) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "zensical", "build", "--strict"]
+    return subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+
+
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The HTML of the built reference."""
-    site = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(site)]
-    built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert built.returncode == 0, built.stderr
-    return (site / "reference/python/index.html").read_text().partition("</article>")[0]
+    # Zensical writes only inside the project's folder, so build a copy
+    project = tmp_path_factory.mktemp("site")
+    shutil.copytree(ROOT / "docs", project / "docs")
+    shutil.copy(ROOT / "mkdocs.yml", project)
+    built = build(project)
+    assert built.returncode == 0, built.stdout + built.stderr
+    reference = project / "build/site/reference/python/index.html"
+    return reference.read_text().partition("</article>")[0]
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +79,7 @@ def sections(page: str) -> dict[str, set[str]]:
     """The words of each public name's section."""
     _, *parts = re.split(r'<h3 id="(raytx\.[\w.]+)"', page)
     return {
-        name: set(re.findall(r"\w+", html.unescape(re.sub(r"<[^>]*>", " ", text))))
+        name: set(re.findall(r"\w+", html.unescape(re.sub(r"(?s)<h2.*|<[^>]*>", " ", text))))
         for name, text in zip(parts[::2], parts[1::2], strict=True)
     }
 
@@ -84,6 +94,29 @@ def members(kind: type) -> set[str]:
         for name, found in inspect.getmembers(kind)
         if (inspect.isfunction(found) or isinstance(found, property)) and not name.startswith("_")
     }
+
+
+@pytest.mark.parametrize("target", ["missing.md", "#missing"])
+def test_a_broken_link_fails_the_build(tmp_path: Path, target: str) -> None:
+    settings = (ROOT / "mkdocs.yml").read_text().partition("\nplugins:")[0]
+    (tmp_path / "mkdocs.yml").write_text(settings)
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/index.md").write_text(f"# Home\n\n[link]({target})\n")
+    built = build(tmp_path)
+    assert built.returncode != 0
+    assert "does not exist" in built.stdout + built.stderr
+
+
+def test_the_navigation_lists_every_page() -> None:
+    navigation = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2]
+    pages = [path.relative_to(ROOT / "docs").as_posix() for path in (ROOT / "docs").rglob("*.md")]
+    assert sorted(re.findall(r"\S+\.md", navigation)) == sorted(pages)
+
+
+def test_every_public_name_has_a_summary_in_the_markdown() -> None:
+    page = (ROOT / "docs/reference/python.md").read_text()
+    summarized = re.findall(r"^- `([\w.]+)`: \S.*\.$", page, re.MULTILINE)
+    assert sorted(f"raytx.{name}" for name in summarized) == sorted(PUBLIC)
 
 
 def test_every_public_name_has_a_section(sections: dict[str, set[str]]) -> None:
