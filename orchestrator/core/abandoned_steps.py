@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.flow_progress import FlowProgress, StagedStep, logged_answers
 from raytx.orchestrator.core.records import Staged
-from raytx.orchestrator.core.transaction import Phase, StepProgress, Transaction
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import StepProgress, Transaction
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:

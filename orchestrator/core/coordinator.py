@@ -52,6 +52,7 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
     Until,
 )
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.records import (
     NOTHING_PAUSED,
@@ -79,12 +80,14 @@ from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.signals import Signals
 from raytx.orchestrator.core.sleepers import ABOUT_TO_WAKE, Sleepers
-from raytx.orchestrator.core.transaction import OpenTransactions, Stage, Timers, Transaction
+from raytx.orchestrator.core.states import RunState
+from raytx.orchestrator.core.timers import Timers
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS, TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # Bound once: see `two_phase_commit`
-_STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, Stage.NEW
+_STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
 _SHARD_IS_FULL = "the shard admits no more open transactions"
 
 
@@ -249,7 +252,7 @@ class Coordinator:
         txn = self._open.find(request.key, request.transaction)
         if txn is None:
             self._signals.look_up(caller, request, is_brief=True)
-        elif txn.stage is Stage.NEW:
+        elif txn.run_state is RunState.NEW:
             self._call.ask_to_retry(caller, "the transaction is not durable yet")
         else:
             records = txn.flow.records if txn.flow else None
@@ -371,6 +374,13 @@ class Coordinator:
             self._call.ask_to_retry(self._cancelling.pop(identity).caller)
         self._hand_over_requests(gone)
         return effects
+
+    def check(self) -> None:
+        """Raise `InvariantViolation` unless all counters agree with the transactions."""
+        transactions = self._open.by_id.values()
+        for txn in transactions:
+            txn.check()
+        self.flow_control.check(step for txn in transactions for step in txn.steps.values())
 
     @property
     def next_due_ms(self) -> int | None:
@@ -572,7 +582,7 @@ class Coordinator:
 
     def _join(self, txn: Transaction, subscriber: Subscriber) -> None:
         """Have another caller wait for a transaction's outcome, or cancel it."""
-        if txn.stage is Stage.NEW:
+        if txn.run_state is RunState.NEW:
             # The log may still bind the key to another transaction
             txn.subscribers.append(subscriber)
         elif self._recovery.fits(subscriber, txn.begun):
@@ -608,7 +618,7 @@ class Coordinator:
 
     def _on_begun(self, record: Begun, result: AppendResult) -> None:
         txn = self._open.by_id.get(record.transaction)
-        if txn is None or txn.stage is not _NEW:
+        if txn is None or txn.run_state is not _NEW:
             return
         if result.status is _STORED and not txn.subscribers:
             self._protocol.start(txn)

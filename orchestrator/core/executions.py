@@ -25,11 +25,10 @@ from raytx.orchestrator.core.messages import (
 )
 from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.core.saga import Saga, Step
+from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
     Execution,
-    Phase,
-    Stage,
     StepProgress,
     Transaction,
     Waiter,
@@ -128,7 +127,7 @@ class Executions:
         # Once the decision is on its way to the log, the locks must stay
         if txn.deciding is not None or txn.decided is not None:
             return
-        if txn.stage is Stage.QUEUED or txn.is_parked:
+        if txn.run_state is RunState.QUEUED or txn.is_parked:
             return
         execution = execution_of(txn)
         if inquiry.key is not None and (inquiry.wound or execution.held is None):
@@ -143,10 +142,10 @@ class Executions:
         """A step of the previous execution is rolled back; returns whether it was the last."""
         execution, step = execution_of(txn), progress.step
         if txn.flow is None:
-            txn.steps[step.name] = StepProgress(step)
+            txn.add_step(step)
         else:
             # The next execution may ask for other steps
-            del txn.steps[step.name]
+            txn.remove_step(step.name)
         execution.releasing -= 1
         return not execution.releasing
 
@@ -186,13 +185,12 @@ class Executions:
             progress.due_ms = progress.timeout_ms = NEVER_MS
             if progress.phase is Phase.WAITING:
                 if txn.flow is not None:
-                    del txn.steps[name]
+                    txn.remove_step(name)
                 continue
-            if progress.phase is Phase.YES and txn.flow is None:
-                txn.votes_missing += 1
-                txn.results.pop(name, None)
+            txn.set_result(progress, None)
+            txn.results.pop(name, None)
             following.releasing += 1
-            progress.phase = Phase.RELEASING
+            txn.move_step(progress, StepEvent.RESTART)
             self._delivery.send_first(txn, progress, Kind.ROLLBACK)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -17,7 +18,9 @@ from raytx.orchestrator.core.retry import (
     RetryPolicy,
     spread_ms,
 )
-from raytx.orchestrator.core.transaction import Phase, ServiceLoad, StepProgress
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import ServiceLoad, StepProgress
+from raytx.orchestrator.errors import InvariantViolation
 
 # An answer is late after this many times the average answer time
 SLOW_FACTOR = 3
@@ -230,6 +233,20 @@ class FlowControl:
         return self.awaiting_outside >= outside_max or any(
             one.waiting >= waiting_max for one in self._services.values()
         )
+
+    def check(self, steps: Iterable[StepProgress]) -> None:
+        """Raise `InvariantViolation` unless the bulkheads count exactly the steps that wait."""
+        waiting: Counter[str] = Counter()
+        outside = 0
+        for progress in steps:
+            waiting[progress.step.service] += progress.awaits_service
+            outside += progress.awaits_outside
+        counted = Counter({name: load.waiting for name, load in self._services.items()})
+        if (counted, self.awaiting_outside) != (waiting, outside):
+            raise InvariantViolation(
+                f"the bulkheads count {dict(counted)} and {self.awaiting_outside} external calls, "
+                f"but the steps give {dict(waiting)} and {outside}"
+            )
 
     def _load_of(self, progress: StepProgress) -> ServiceLoad:
         if progress.load is not None:

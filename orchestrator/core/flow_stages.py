@@ -17,7 +17,8 @@ from raytx.orchestrator.core.flow_progress import UNLOGGED, FlowProgress, Staged
 from raytx.orchestrator.core.flow_run import Commit, Fail, FlowRun, Next, Sleep
 from raytx.orchestrator.core.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
 from raytx.orchestrator.core.recovery import Recovery
-from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage, StepProgress, Transaction
+from raytx.orchestrator.core.states import Phase, RunState, StepEvent
+from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
 from raytx.orchestrator.core.two_phase_commit import STEP_TIMEOUTS, TwoPhaseCommit
 from raytx.orchestrator.core.tx import FlowStep
 
@@ -61,7 +62,7 @@ class FlowStages:
         steps, flow.staging = flow.staging, None
         if steps is None:
             for step in record.steps:
-                txn.steps[step.name] = StepProgress(logged_step(step, record.number))
+                txn.add_step(logged_step(step, record.number))
             return
         if record.abandoned:
             flow.unreleased |= dict.fromkeys(record.abandoned, True)
@@ -121,7 +122,7 @@ class FlowStages:
         """The flow's own timer is due; see `FlowProgress.due_ms`."""
         flow = _flow_of(txn)
         flow.due_ms = 0
-        if txn.stage is Stage.HELD:
+        if txn.run_state is RunState.HELD:
             self._recovery.retry_held(txn)
         elif flow.sleep is not None:
             self._sleep(txn, flow.sleep)
@@ -141,7 +142,8 @@ class FlowStages:
         if following is None:
             return False
         for name in (name for name, answer in flow.answers.items() if answer is None):
-            txn.steps[name].phase = Phase.REFUSED
+            if txn.steps[name].phase is not Phase.REFUSED:
+                txn.move_step(txn.steps[name], StepEvent.FAIL)
             self._delivery.withdraw(txn, txn.steps[name])
         flow.due_ms = 0
         self._protocol.review_waits(txn)
@@ -199,7 +201,7 @@ class FlowStages:
                 step.prepare_retry,
                 step.request,
             )
-            progress = txn.steps[step.name] = StepProgress(staged)
+            progress = txn.add_step(staged)
             # After a recovery, it continues its wait on `NotYet`
             progress.waits = step.name in txn.waits
             if flow.attempts and (before := flow.attempts.get(step.name)):

@@ -9,7 +9,8 @@ from raytx.orchestrator.core.executions import execution_of, finishing_execution
 from raytx.orchestrator.core.ids import began_ms_of
 from raytx.orchestrator.core.messages import Command, Inquiry, Kind
 from raytx.orchestrator.core.records import Decided, FlowRecords, StoredTransaction
-from raytx.orchestrator.core.transaction import Phase, Stage, Transaction, Trust, fate_of
+from raytx.orchestrator.core.states import Phase, RunState, Trust
+from raytx.orchestrator.core.transaction import Transaction, fate_of
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -30,7 +31,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # Its flow has abandoned it
         return _release(inquiry, txn.epoch)
-    if txn.is_waiting or txn.waits_for_lock or txn.stage is Stage.HELD:
+    if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.HELD:
         return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
     return None
 
@@ -87,7 +88,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
-    if txn.stage is Stage.QUEUED:
+    if txn.run_state is RunState.QUEUED:
         # It may have a stored decision that it has not taken up yet
         return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
     return txn.waits_for_lock or txn.is_parked

@@ -23,15 +23,17 @@ from raytx.orchestrator.core.messages import (
     OutcomeStatus,
 )
 from raytx.orchestrator.core.records import Act, AppendResult, AppendStatus, Resolved
-from raytx.orchestrator.core.transaction import NEVER_MS, Phase, Stage, fate_of
+from raytx.orchestrator.core.states import Phase, RunState
+from raytx.orchestrator.core.transaction import NEVER_MS, fate_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from raytx.orchestrator.core.open_transactions import OpenTransactions
     from raytx.orchestrator.core.recovery import Recovery
-    from raytx.orchestrator.core.transaction import OpenTransactions, StepProgress, Transaction
+    from raytx.orchestrator.core.transaction import StepProgress, Transaction
     from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 
 WHO_CHARS_MAX = 256
@@ -62,7 +64,7 @@ class OperatorActions:
         if (problem := _problem_of(request)) is not None:
             self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
         elif not self._open.holds(request.transaction) or (
-            txn is not None and txn.stage is Stage.NEW
+            txn is not None and txn.run_state is RunState.NEW
         ):
             self._call.ask_to_retry(caller)
         elif txn is None:
@@ -127,7 +129,7 @@ class OperatorActions:
 
     def _request_resolution(self, caller: ReplyTo, txn: Transaction, request: ActRequest) -> None:
         progress = txn.steps.get(request.step)
-        if txn.stage is Stage.QUEUED:
+        if txn.run_state is RunState.QUEUED:
             self._call.ask_to_retry(caller)
         elif txn.decided is None:
             self._refuse(caller, _UNDECIDED)

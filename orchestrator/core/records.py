@@ -16,6 +16,8 @@ RECORD_SCHEMA = 1
 WAKE_DEADLINE_MS = 24 * 3_600_000
 # The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
+# The step of a Parked record that concerns the whole transaction
+WHOLE_TRANSACTION = ""
 # The code in the answer to a step that its flow stopped waiting for, because its gather had failed
 UNANSWERED = ErrorCode.ABANDONED.value
 
@@ -178,21 +180,42 @@ class Ended(Wire, frozen=True, tag="ended"):
 
 
 class Parked(Wire, frozen=True, tag="parked"):
-    """A step needs an operator and is retried slowly. An empty code ends that.
+    """Says that a step is parked or waits on `NotYet`, or that this is over.
 
-    With `is_wait`, the step needs no operator: its service has answered `NotYet` since `at_ms`, for
-    the reason in `message`, and an empty message ends that. The code of a wait is empty, so
-    releases that do not know waits read it as a step that is not parked.
+    Use the four constructors. An empty code ends a parking, and an empty message ends a wait. The
+    code of a wait is empty too, so releases that do not know waits read it as not parked.
     """
 
     transaction: str
-    # Empty: the whole transaction
+    # Or WHOLE_TRANSACTION
     step: str
     code: str
     message: str
     at_ms: int
     service: str = ""
     is_wait: bool = False
+
+    @classmethod
+    def park(
+        cls, transaction: str, step: str, at_ms: int, *, code: str, message: str, service: str = ""
+    ) -> Parked:
+        """The step needs an operator, and is retried slowly if at all."""
+        return cls(transaction, step, str(code), message, at_ms, service)
+
+    @classmethod
+    def unpark(cls, transaction: str, step: str, at_ms: int) -> Parked:
+        return cls(transaction, step, "", "", at_ms)
+
+    @classmethod
+    def wait(
+        cls, transaction: str, step: str, since_ms: int, *, reason: str, service: str
+    ) -> Parked:
+        """The step's service has answered `NotYet` since then."""
+        return cls(transaction, step, "", reason, since_ms, service, is_wait=True)
+
+    @classmethod
+    def end_wait(cls, transaction: str, step: str, at_ms: int) -> Parked:
+        return cls(transaction, step, "", "", at_ms, is_wait=True)
 
     @property
     def event(self) -> str:

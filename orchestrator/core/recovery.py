@@ -39,8 +39,10 @@ from raytx.orchestrator.core.flow import Flow
 from raytx.orchestrator.core.flow_progress import FlowProgress
 from raytx.orchestrator.core.flow_run import FlowRun
 from raytx.orchestrator.core.ids import began_ms_of, input_fingerprint, partition_of
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.records import (
     WAKE_DEADLINE_MS,
+    WHOLE_TRANSACTION,
     Begun,
     Decided,
     Decision,
@@ -49,15 +51,8 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
 )
 from raytx.orchestrator.core.saga import Saga, steps_of
-from raytx.orchestrator.core.transaction import (
-    WHOLE_TRANSACTION,
-    OpenTransactions,
-    Phase,
-    Stage,
-    Transaction,
-    Trust,
-    outcome_of,
-)
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, Trust
+from raytx.orchestrator.core.transaction import Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.waiting import is_confirmed, restore_waits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -151,7 +146,7 @@ class Recovery:
             if subscriber.cancel:
                 txn.cancelled = True
                 self._release(txn)
-                if txn.stage in (Stage.RUNNING, Stage.RESUMED):
+                if txn.run_state in (RunState.RUNNING, RunState.RESUMED):
                     self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
         self._protocol.report_outcome(txn)
 
@@ -161,8 +156,9 @@ class Recovery:
             return
         txn.deadline_ms = self._call.now_ms + txn.duration_ms
         stored = StoredTransaction(txn.begun, State.PREPARING)
+        txn.move_run(RunEvent.QUEUE)
         if txn.trust is Trust.QUARANTINED and txn.flow is not None and txn.flow.has_slept:
-            txn.trust, txn.stage = Trust.SUSPECT, Stage.QUEUED
+            txn.trust = Trust.SUSPECT
             self._request_trial(txn, stored)
         else:
             self._resume(txn, stored)
@@ -221,7 +217,7 @@ class Recovery:
         txn, now_ms = self._trial.txn, self._call.now_ms
         is_over = self._trial_ends_ms and (
             txn.decided is not None
-            or txn.stage is Stage.HELD
+            or txn.run_state is RunState.HELD
             or is_confirmed(txn)
             or now_ms >= self._trial_ends_ms
         )
@@ -267,7 +263,7 @@ class Recovery:
         return found
 
     def _release(self, txn: Transaction) -> bool:
-        if txn.stage is not Stage.HELD:
+        if txn.run_state is not RunState.HELD:
             return False
         self._protocol.start_over(txn)
         if txn.flow is None or not txn.flow.is_marked:
@@ -298,11 +294,15 @@ class Recovery:
 
     def _end_trial(self, txn: Transaction) -> None:
         # The mark of a parked flow has replaced that of its trial
-        if self._is_open(txn) and txn.stage is not Stage.HELD:
+        if self._is_open(txn) and txn.run_state is not RunState.HELD:
             if txn.flow is not None and txn.flow.is_marked:
                 # Without a mark, a recovery would apply the deadline of its last wake
                 code, why = ErrorCode.FLOW_FAILED, "it is running again after a fault"
-                self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, why, self._call.wall_ms))
+                self._call.append(
+                    Parked.park(
+                        txn.id, WHOLE_TRANSACTION, self._call.wall_ms, code=code, message=why
+                    )
+                )
             else:
                 self._unmark(txn)
         self._trial, self._trial_ends_ms = None, 0
@@ -376,7 +376,7 @@ class Recovery:
         saga = self._definition_of(stored)
         flow = FlowProgress(stored.flow) if stored.flow else None
         txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)], flow)
-        txn.stage = Stage.QUEUED
+        txn.move_run(RunEvent.QUEUE)
         left_ms = _deadline_of(stored, self._call.wall_ms) - self._call.wall_ms
         txn.deadline_ms = now_ms + min(max(left_ms, 0), txn.duration_ms)
         if flow is not None:
@@ -384,8 +384,7 @@ class Recovery:
         if stored.decided is not None:
             txn.plan_finish(stored.decided)
         if saga is None and flow is None:
-            txn.resolved_steps = frozenset(resolved.step for resolved in stored.resolved)
-            txn.unsettled = sum(resolved.awaited for resolved in stored.resolved)
+            txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
         for resolved in stored.resolved:
             if resolved.step in txn.steps:
                 txn.resolve(txn.steps[resolved.step])
@@ -398,7 +397,7 @@ class Recovery:
 
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
         """Go on with a restored transaction: finish what is decided, else abort it or prepare."""
-        txn.stage = Stage.RESUMED
+        txn.move_run(RunEvent.RESUME)
         if txn.decided is not None:
             # The cancel of a sleeper was stored while the flow waited for its turn
             return
@@ -454,11 +453,13 @@ class Recovery:
 
     def _mark(self, txn: Transaction, code: ErrorCode, message: str) -> None:
         """Park the whole transaction."""
-        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, self._call.wall_ms))
+        self._call.append(
+            Parked.park(txn.id, WHOLE_TRANSACTION, self._call.wall_ms, code=code, message=message)
+        )
         self._call.log(LogEvent("parked", "ERROR", txn.id, code=code, message=message))
 
     def _unmark(self, txn: Transaction) -> None:
-        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, "", "", self._call.wall_ms))
+        self._call.append(Parked.unpark(txn.id, WHOLE_TRANSACTION, self._call.wall_ms))
 
     def _has_final_outcome(self, stored: StoredTransaction, watermark_ms: int) -> bool:
         """Whether the outcome can be reported without asking the services for results.
@@ -474,9 +475,11 @@ class Recovery:
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
-        txn = Transaction(stored.begun, None, 0, decided=decided, stage=Stage.RESUMED, ended=True)
+        txn = Transaction(
+            stored.begun, None, 0, decided=decided, run_state=RunState.RESUMED, ended=True
+        )
         txn.flow = FlowProgress(stored.flow) if stored.flow else None
-        txn.unsettled = sum(resolved.awaited for resolved in stored.resolved)
+        txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
         for subscriber in subscribers:
             self._call.answer(subscriber.caller, outcome_of(txn, subscriber.caller.number))
 
@@ -490,7 +493,7 @@ class PendingRecovery(NamedTuple):
     @property
     def may_resume(self) -> bool:
         """Whether it has work to do without a trial: a decided suspect sends its commits."""
-        if self.txn.stage is Stage.HELD:
+        if self.txn.run_state is RunState.HELD:
             return False
         return self.txn.trust is not Trust.SUSPECT or self.stored.decided is not None
 

@@ -19,6 +19,7 @@ from raytx.orchestrator.core.effects import CoreCall, Subscriber
 from raytx.orchestrator.core.flow_progress import logged_answers
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.records import (
     AppendResult,
     AppendStatus,
@@ -34,7 +35,7 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
 from raytx.orchestrator.core.resident_flows import Resident, ResidentFlows
-from raytx.orchestrator.core.transaction import NEVER_MS, OpenTransactions, Transaction
+from raytx.orchestrator.core.transaction import NEVER_MS, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.wake_quota import WakeQuota
 from raytx.orchestrator.errors import ErrorCode

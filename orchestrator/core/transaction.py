@@ -1,16 +1,14 @@
-"""The state of the open transactions in a shard's memory, and what follows from it.
+"""An open transaction in a shard's memory, and what follows from its state.
 
-`TRANSITIONS` is the state machine of a transaction, `StepProgress` has the progress of one step,
-and `Execution` that of the locking steps. `OpenTransactions` finds a transaction by id or key, and
-`Timers` by its due time. The functions say which message a step gets next, whether it can be
-prepared, and what its request is.
+Only the methods of `Transaction` change a state, a phase or a counter. They follow the tables in
+`states`, and `Transaction.check` verifies the result. The functions below the classes say which
+message a step gets next, whether it can be prepared, and what its request is.
 """
 
 from __future__ import annotations
 
-import heapq
 from collections import Counter
-from enum import IntEnum, StrEnum
+from collections.abc import Collection, Iterator
 from itertools import filterfalse
 from typing import Any, NamedTuple
 
@@ -39,98 +37,35 @@ from raytx.orchestrator.core.saga import (
     Step,
     decode_plain,
 )
+from raytx.orchestrator.core.states import (
+    RUN_TRANSITIONS,
+    STEP_TRANSITIONS,
+    TRANSITIONS,
+    Phase,
+    RunEvent,
+    RunState,
+    StateEvent,
+    StepEvent,
+    Trust,
+)
 from raytx.orchestrator.errors import DefiniteError, InvariantViolation
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
 from raytx.orchestrator.user_code import ContextMaker, fresh_context
 
 NEVER_MS = 1 << 62
-# Timers are kept in buckets of this length, so that setting one costs a dictionary write
-BUCKET_MS = 20
-# So many parked or waiting transactions count as one open transaction at admission
-PARKED_PER_SLOT = 8
-# The step of a Parked record that concerns the whole transaction
-WHOLE_TRANSACTION = ""
-
-
-class Event(StrEnum):
-    """What moves a transaction to its next state; each is a fact that is already durable."""
-
-    COMMIT_DURABLE = "COMMIT durable"
-    ABORT_DURABLE = "ABORT durable"
-    ALL_ACKNOWLEDGED = "all acknowledged"
-
-
-TRANSITIONS: dict[tuple[State, Event], State] = {
-    (State.PREPARING, Event.COMMIT_DURABLE): State.COMMITTING,
-    (State.PREPARING, Event.ABORT_DURABLE): State.ABORTING,
-    (State.COMMITTING, Event.COMMIT_DURABLE): State.COMMITTING,
-    (State.COMMITTING, Event.ALL_ACKNOWLEDGED): State.COMMITTED,
-    (State.ABORTING, Event.ABORT_DURABLE): State.ABORTING,
-    (State.ABORTING, Event.ALL_ACKNOWLEDGED): State.ABORTED,
-}
-
-
-class Stage(IntEnum):
-    """How far this shard has taken a transaction on.
-
-    One that is submitted here goes from NEW to RUNNING, and one that comes from the log from QUEUED
-    to RESUMED. A decision is proposed only in RUNNING and RESUMED.
-    """
-
-    # Its Begun is on the way to the log, which may bind the key to another transaction
-    NEW = 0
-    RUNNING = 1
-    # Restored after a restart, and waiting for its turn or its trial
-    QUEUED = 2
-    RESUMED = 3
-    # Parked until an operator retries or cancels it: its decision may be lost, or it is a flow that
-    # has slept and has met a fault in the app's code
-    HELD = 4
-
-
-class Trust(IntEnum):
-    """Whether the shard runs a transaction's user code: its input model and request builders.
-
-    `Recovery` sets SUSPECT after too many crashes, and TRUSTED for the duration of a trial and
-    after it. A crash during the trial makes it QUARANTINED, which is final.
-    """
-
-    TRUSTED = 0
-    # The code waits until the transaction is tried alone
-    SUSPECT = 1
-    QUARANTINED = 2
-
-
-class Phase(IntEnum):
-    # This process has sent nothing for it
-    WAITING = 0
-    # Prepare sent, no vote yet
-    SENT = 1
-    YES = 2
-    # Refused, or abandoned by its flow
-    REFUSED = 3
-    # The rollback of an execution that restarts is sent
-    RELEASING = 4
-    # Commit, rollback or perform sent; before the decision, only for an abandoned step
-    FINISHING = 5
-    # Acknowledged
-    DONE = 6
-
-
 # Bound once, since these are needed for every message: see `two_phase_commit`
 _PREPARING, _WAITING, _VOTED, _DONE = State.PREPARING, Phase.WAITING, Phase.YES, Phase.DONE
 _PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
-_QUEUED, _FINISHING = Stage.QUEUED, Phase.FINISHING
+_QUEUED, _FINISHING = RunState.QUEUED, Phase.FINISHING
 # By decision
-_EVENTS = (Event.COMMIT_DURABLE, Event.ABORT_DURABLE)
+_EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
 
 
 class Transaction(msgspec.Struct, eq=False):
     """One open transaction.
 
-    Invariants: `state` changes only through `move`. `deciding` is set from the moment a Decided
-    record leaves until the log has answered, and no other decision is proposed meanwhile. No
-    prepare is sent in the stage NEW.
+    `deciding` is set from the moment a Decided record leaves until the log has answered, and no
+    other decision is proposed meanwhile. `check` has the other invariants.
     """
 
     begun: Begun
@@ -147,7 +82,7 @@ class Transaction(msgspec.Struct, eq=False):
     # The validated model, for the request builders
     input: Any = None
     state: State = State.PREPARING
-    stage: Stage = Stage.NEW
+    run_state: RunState = RunState.NEW
     trust: Trust = Trust.TRUSTED
     # Other systems may have acted on a decision that the log has lost: only an operator may abort
     # it. Any other abort stays in `deciding` without being sent, and the stage becomes HELD
@@ -170,7 +105,8 @@ class Transaction(msgspec.Struct, eq=False):
     results: dict[str, Any] = {}
     # Whether `plan_finish` has run; recovery runs it at once for a stored decision
     is_finish_planned: bool = False
-    # Steps of a saga that have not voted yes
+    # These four follow from `steps`, as `_counted` shows. They are kept because every message needs
+    # them. Steps that prepare and have no result yet:
     votes_missing: int = 0
     # Steps to be performed after the decision that have not been sent
     performs_waiting: int = 0
@@ -180,47 +116,142 @@ class Transaction(msgspec.Struct, eq=False):
     unapplied: int = 0
     # Until then, the outcome waits for those steps; on the shard's clock
     apply_until_ms: int = 0
-    # Steps that an operator resolved and whose ledgers do not agree yet
-    unsettled: int = 0
-    # Their names, where the saga is not deployed and `steps` is empty
-    resolved_steps: frozenset[str] = frozenset()
+    # If `steps` is empty because the saga is unknown: the resolved steps, and whether each one's
+    # ledger has yet to agree
+    resolved_steps: dict[str, bool] = {}
     # By step: see `waiting`
     waits: dict[str, Wait] = {}
 
     def __post_init__(self) -> None:
         self.id = self.begun.transaction
         self.partition = partition_of(self.id)
-        saga = self.saga
-        if saga is None:
+        if self.saga is None:
             self.may_be_parked = True
-        if self.flow is not None:
-            self.steps = _logged_progress(self.flow) if self.flow.records.stages else {}
-        elif saga is not None:
-            self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
-            self.votes_missing = self.unapplied = len(saga.prepares)
-            self.performs_waiting = len(saga.performs)
-            self.unfinished = len(saga.commit_steps)
+        self._reset_steps()
 
     def __repr__(self) -> str:
         return f"Transaction({self.id}, {self.begun.saga}, {self.state.name})"
 
-    def move(self, event: Event) -> None:
-        """Move to the next state, as `TRANSITIONS` says.
-
-        Raises:
-            InvariantViolation: there is no such transition; the state is unchanged.
-        """
+    def move(self, event: StateEvent) -> None:
+        """Move to the next state, as `TRANSITIONS` says."""
         following = TRANSITIONS.get((self.state, event))
         if following is None:
-            raise InvariantViolation(
-                f"{self!r}: {event.value} is not possible in {self.state.name}"
-            )
+            raise self._violation(f"{event.value} is not possible in {self.state.name}")
         self.state = following
 
+    def move_run(self, event: RunEvent) -> None:
+        """Move to the next run state, as `RUN_TRANSITIONS` says."""
+        following = RUN_TRANSITIONS.get((self.run_state, event))
+        if following is None:
+            raise self._violation(f"cannot {event.value} it while it is {self.run_state.name}")
+        self.run_state = following
+
+    def move_step(self, progress: StepProgress, event: StepEvent) -> None:
+        """Move a step to its next phase, as `STEP_TRANSITIONS` says, and update the counters."""
+        before = progress.phase
+        following = STEP_TRANSITIONS.get((before, event))
+        if following is None:
+            raise self._violation(
+                f"step {progress.step.name!r} cannot {event.value} in {before.name}"
+            )
+        progress.phase = following
+        if before is _WAITING and progress.step.is_performed:
+            self.performs_waiting -= 1
+        if following is _DONE:
+            self.unfinished -= 1
+            self.unapplied -= not progress.step.is_performed
+
+    def set_result(self, progress: StepProgress, result: bytes | None) -> None:
+        """Store the result of a step, or forget it with None."""
+        if not progress.step.is_performed:
+            self.votes_missing += (result is None) - (progress.result is None)
+        progress.result = result
+
+    def add_step(self, step: Step | StagedStep) -> StepProgress:
+        """Add a step that has not been sent, in the place of an earlier one with its name."""
+        if step.name in self.steps:
+            self._uncount(self.steps[step.name])
+        progress = self.steps[step.name] = StepProgress(step)
+        self.unfinished += 1
+        if step.is_performed:
+            self.performs_waiting += 1
+        else:
+            self.votes_missing += 1
+            self.unapplied += 1
+        return progress
+
+    def remove_step(self, name: str) -> None:
+        self._uncount(self.steps.pop(name))
+
     def start_over(self) -> None:
-        """Forget all votes and attempts of an undecided transaction, as a restart does."""
-        self.stage, self.deciding, self.results = Stage.RESUMED, None, {}
-        self.__post_init__()
+        """Release a held transaction, and forget all its votes and attempts, as a restart does."""
+        self.move_run(RunEvent.RELEASE)
+        self.deciding, self.results = None, {}
+        self._reset_steps()
+
+    def check(self) -> None:
+        """Raise `InvariantViolation` unless the counters and states agree with the steps.
+
+        The simulator calls this after every event. It takes too long for a running shard.
+        """
+        counters = self.votes_missing, self.performs_waiting, self.unfinished, self.unapplied
+        if counters != (counted := _counted(self.steps.values())):
+            raise self._violation(
+                f"votes_missing, performs_waiting, unfinished and unapplied are {counters}, but "
+                f"the steps give {counted}"
+            )
+        for holds, invariant in self._invariants():
+            if not holds:
+                raise self._violation(f"it is not true that {invariant}")
+
+    def _invariants(self) -> Iterator[tuple[bool, str]]:
+        phases = [progress.phase for progress in self.steps.values()]
+        decided, flow = self.decided, self.flow
+        yield decided is None or self.deciding is None, "a decision ends every proposal"
+        yield decided is not None or self.state is _PREPARING, "only a decision changes the state"
+        yield self.run_state is not RunState.NEW or not any(phases), "nothing is sent before Begun"
+        yield self.run_state is not RunState.HELD or decided is None, "a decision releases it"
+        yield self.run_state is not RunState.HELD or Phase.SENT not in phases, "it awaits no vote"
+        yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
+        is_marked = any(progress.parked for progress in self.steps.values())
+        yield self.may_be_parked or not is_marked, "may_be_parked covers every parked step"
+        if decided is not None or self.is_finish_planned:
+            return
+        finishing = {name for name, one in self.steps.items() if one.phase >= _FINISHING}
+        abandoned = flow.records.abandoned() if flow and finishing else {}
+        yield finishing <= abandoned.keys(), "only abandoned steps finish before the decision"
+        if self.execution is not None and self.run_state is not RunState.HELD:
+            yield self.execution.releasing == phases.count(Phase.RELEASING), "releasing is counted"
+        if flow is not None and flow.run is not None:
+            missing = sum(answer is None for answer in flow.answers.values())
+            yield flow.unanswered == missing, "unanswered is counted"
+
+    def _violation(self, problem: str) -> InvariantViolation:
+        return InvariantViolation(f"{self!r}: {problem}")
+
+    def _reset_steps(self) -> None:
+        saga, flow = self.saga, self.flow
+        if flow is None and saga is not None:
+            self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
+            self.votes_missing = self.unapplied = len(saga.prepares)
+            self.performs_waiting = len(saga.performs)
+            self.unfinished = len(saga.commit_steps)
+            return
+        self.steps = {}
+        self.votes_missing = self.performs_waiting = self.unfinished = self.unapplied = 0
+        if flow is not None and flow.records.stages:
+            for step in flow.logged_steps():
+                self.add_step(step)
+            for name in flow.records.abandoned().keys() - flow.unreleased.keys():
+                self.steps[name].kind = Kind.ROLLBACK
+                self.move_step(self.steps[name], StepEvent.SKIP)
+
+    def _uncount(self, progress: StepProgress) -> None:
+        votes_missing, performs_waiting, unfinished, unapplied = _counted([progress])
+        self.votes_missing -= votes_missing
+        self.performs_waiting -= performs_waiting
+        self.unfinished -= unfinished
+        self.unapplied -= unapplied
 
     def stop_preparing(self) -> None:
         """Stop the timers of all prepares, their waits for locks, and a flow's function."""
@@ -240,14 +271,14 @@ class Transaction(msgspec.Struct, eq=False):
         self.is_finish_planned = True
         added: list[Step | StagedStep] = []
         if decided.decision is _ABORT:
-            self.steps = {name: p for name, p in self.steps.items() if not p.step.after_commit}
+            for name in [name for name, one in self.steps.items() if one.step.after_commit]:
+                self.remove_step(name)
             added += self.saga.abort_performs if self.saga else ()
         if self.flow is not None:
             added += self.flow.finish(decided, () if self.saga else self.begun.after_abort)
-        self.steps |= {one.name: StepProgress(one) for one in added if one.name not in self.steps}
-        self.unfinished = sum([p.phase is not _DONE for p in self.steps.values()])
-        self.performs_waiting = sum(p.step.is_performed for p in self.steps.values())
-        self.unapplied = self.unfinished - self.performs_waiting
+        for step in added:
+            if step.name not in self.steps:
+                self.add_step(step)
 
     def reopen_for_results(self) -> None:
         """Open a transaction that has ended: its commits are sent again to collect the results.
@@ -255,8 +286,9 @@ class Transaction(msgspec.Struct, eq=False):
         Nothing is performed or recorded again.
         """
         self.ended = self.may_be_parked = True
-        self.unfinished -= self.performs_waiting
-        self.performs_waiting = 0
+        for progress in self.steps.values():
+            if progress.step.is_performed and progress.phase is _WAITING:
+                self.move_step(progress, StepEvent.SKIP)
 
     def resolve(self, progress: StepProgress) -> None:
         """Count a parked step as acknowledged, since an operator resolved it.
@@ -265,12 +297,9 @@ class Transaction(msgspec.Struct, eq=False):
         nothing, so it is not sent again.
         """
         progress.resolved = progress.parked = self.may_be_parked = True
-        self.unfinished -= 1
-        if not progress.step.is_performed:
-            self.unsettled += 1
-            return
-        self.performs_waiting -= progress.phase is Phase.WAITING
-        progress.phase, progress.due_ms = Phase.DONE, NEVER_MS
+        if progress.step.is_performed:
+            self.move_step(progress, StepEvent.SKIP)
+            progress.due_ms = NEVER_MS
 
     def may_finish(self, step: str) -> bool:
         """Whether a step of a decided transaction has been sent its commit or rollback.
@@ -295,6 +324,21 @@ class Transaction(msgspec.Struct, eq=False):
         return waiter.lock if waiter else None
 
     @property
+    def is_finished(self) -> bool:
+        """Whether every step is acknowledged or resolved."""
+        return not self.unfinished or (
+            self.may_be_parked and all(p.phase is _DONE or p.resolved for p in self.steps.values())
+        )
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether the ledger of a step that an operator has resolved does not agree yet."""
+        return self.may_be_parked and (
+            any(self.resolved_steps.values())
+            or any(p.resolved and p.phase is not _DONE for p in self.steps.values())
+        )
+
+    @property
     def execution_number(self) -> int:
         return 0 if self.execution is None else self.execution.number
 
@@ -311,7 +355,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def recovered(self) -> bool:
         """Whether it comes from the log, so that an earlier process may have sent any prepare."""
-        return self.stage >= _QUEUED
+        return self.run_state >= _QUEUED
 
     @property
     def is_undefined(self) -> bool:
@@ -331,7 +375,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def is_parked(self) -> bool:
         """Whether it waits for an operator, another program version, or a ledger to agree."""
-        if self.ended or self.is_undefined or self.stage is Stage.HELD:
+        if self.ended or self.is_undefined or self.run_state is RunState.HELD:
             return True
         left = [p for p in self.steps.values() if p.phase is not Phase.DONE]
         return (
@@ -357,7 +401,7 @@ class Transaction(msgspec.Struct, eq=False):
     def is_applied(self) -> bool:
         """Whether every ledger has the commit or rollback of a decided transaction."""
         if self.ended:
-            return not self.unsettled
+            return not self.is_unsettled
         return not self.unapplied and (self.saga is not None or self.flow is not None)
 
     @property
@@ -370,10 +414,15 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def results_known(self) -> bool:
         """Whether the outcome of a commit can be reported: every result is known or parked."""
-        return not self.votes_missing or all(
-            p.result is not None or p.phase is Phase.DONE or p.parked
-            for p in self.steps.values()
-            if not p.step.after_commit
+        # A flow's results are in its records
+        return (
+            not self.votes_missing
+            or self.flow is not None
+            or all(
+                p.result is not None or p.phase is Phase.DONE or p.parked
+                for p in self.steps.values()
+                if not p.step.after_commit
+            )
         )
 
 
@@ -491,114 +540,20 @@ class Wait(msgspec.Struct, eq=False):
     recorded_ms: int | None = None
 
 
-class OpenTransactions:
-    """The open transactions of a shard by id and by key, and the epochs of its partitions.
-
-    The length is the number of slots that admission counts. A parked or waiting transaction takes
-    an eighth of a slot: it must not keep new transactions out, and memory stays bounded.
-
-    Attributes:
-        waiting: ids of the waiting transactions, by saga.
-    """
-
-    def __init__(self) -> None:
-        self.epochs: dict[int, int] = {}
-        self.by_id: dict[str, Transaction] = {}
-        self.by_key: dict[str, Transaction] = {}
-        self.waiting: dict[str, set[str]] = {}
-        # Parked or waiting
-        self._idle: set[str] = set()
-
-    def __len__(self) -> int:
-        return len(self.by_id) - len(self._idle) + len(self._idle) // PARKED_PER_SLOT
-
-    def add(self, txn: Transaction) -> None:
-        self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
-
-    def forget(self, txn: Transaction) -> None:
-        self.by_id.pop(txn.id, None)
-        if txn.id in self._idle:
-            self.update_slot(txn)
-        if self.by_key.get(txn.begun.key) is txn:
-            del self.by_key[txn.begun.key]
-
-    def update_slot(self, txn: Transaction) -> None:
-        """Compute again whether a transaction takes a whole slot or is idle."""
-        is_open, saga = txn.id in self.by_id, txn.begun.saga
-        is_waiting = is_open and txn.is_waiting
-        if is_waiting or (is_open and txn.is_parked):
-            self._idle.add(txn.id)
+def _counted(steps: Collection[StepProgress]) -> tuple[int, int, int, int]:
+    """What `votes_missing`, `performs_waiting`, `unfinished` and `unapplied` must be."""
+    votes_missing = performs_waiting = unfinished = unapplied = 0
+    for progress in steps:
+        unfinished += progress.phase is not _DONE
+        if progress.step.is_performed:
+            performs_waiting += progress.phase is _WAITING
         else:
-            self._idle.discard(txn.id)
-        if is_waiting:
-            self.waiting.setdefault(saga, set()).add(txn.id)
-        elif saga in self.waiting:
-            self.waiting[saga].discard(txn.id)
-            if not self.waiting[saga]:
-                del self.waiting[saga]
-
-    def is_idle(self, transaction: str) -> bool:
-        """Whether a transaction is parked or waiting, and so takes only a part of a slot."""
-        return transaction in self._idle
-
-    def crowding(self, slots_max: int) -> dict[str, int]:
-        """The sagas with most of the waiting transactions, once all of those fill so many slots."""
-        counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
-        total = sum(counts.values())
-        if total < slots_max * PARKED_PER_SLOT:
-            return {}
-        return {saga: count for saga, count in counts.items() if count * len(counts) >= total}
-
-    def find(self, key: str, transaction: str) -> Transaction | None:
-        """The transaction with this id or, if the id is empty, with this key."""
-        return self.by_id.get(transaction) if transaction else self.by_key.get(key)
-
-    def holds(self, transaction: str) -> bool:
-        """Whether the shard owns the partition of this transaction id."""
-        return partition_of(transaction) in self.epochs
+            votes_missing += progress.result is None
+            unapplied += progress.phase is not _DONE
+    return votes_missing, performs_waiting, unfinished, unapplied
 
 
-class Timers:
-    """Which transaction is due when.
-
-    A timer is never removed before it is due. A transaction may have a few, and the caller of `due`
-    skips those that do not apply any more.
-    """
-
-    def __init__(self) -> None:
-        self._buckets: dict[int, list[str]] = {}
-        self._order: list[int] = []
-
-    def arm(self, transaction: str, due_ms: int) -> None:
-        """Set a timer, due at the first bucket boundary at or after `due_ms`."""
-        number = -(-due_ms // BUCKET_MS)
-        bucket = self._buckets.get(number)
-        if bucket is None:
-            bucket = self._buckets[number] = []
-            heapq.heappush(self._order, number)
-        bucket.append(transaction)
-
-    def due(self, now_ms: int) -> list[str]:
-        """Remove and return the transactions that are due, the earliest first."""
-        found: list[str] = []
-        while self._order and self._order[0] * BUCKET_MS <= now_ms:
-            found.extend(self._buckets.pop(heapq.heappop(self._order)))
-        return found
-
-    @property
-    def next_ms(self) -> int | None:
-        """When to call `due` next; None if there is no timer."""
-        return self._order[0] * BUCKET_MS if self._order else None
-
-
-def _logged_progress(flow: FlowProgress) -> dict[str, StepProgress]:
-    steps = {step.name: StepProgress(step) for step in flow.logged_steps()}
-    for name in flow.records.abandoned().keys() - flow.unreleased.keys():
-        steps[name].phase, steps[name].kind = _DONE, Kind.ROLLBACK
-    return steps
-
-
-def durable_event(decision: Decision) -> Event:
+def durable_event(decision: Decision) -> StateEvent:
     return _EVENTS[decision]
 
 

@@ -22,19 +22,23 @@ from raytx.orchestrator.core.executions import (
 )
 from raytx.orchestrator.core.flow_progress import UNLOGGED, StagedStep
 from raytx.orchestrator.core.messages import Kind, Reply, Status
-from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, State, StepAnswer
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.records import (
+    WHOLE_TRANSACTION,
+    Decided,
+    Decision,
+    Ended,
+    Parked,
+    State,
+    StepAnswer,
+)
 from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX, RetryPolicy
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, Step
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
-    WHOLE_TRANSACTION,
-    Event,
-    OpenTransactions,
-    Phase,
-    Stage,
     StepProgress,
     Transaction,
-    Trust,
     build_request,
     durable_event,
     is_ready,
@@ -69,7 +73,12 @@ _WAITING, _SENT, _VOTED, _FINISHING, _DONE = (
     Phase.FINISHING,
     Phase.DONE,
 )
-_NEW, _RUNNING, _SUSPECT, _QUARANTINED = Stage.NEW, Stage.RUNNING, Trust.SUSPECT, Trust.QUARANTINED
+_NEW, _RUNNING, _SUSPECT, _QUARANTINED = (
+    RunState.NEW,
+    RunState.RUNNING,
+    Trust.SUSPECT,
+    Trust.QUARANTINED,
+)
 _PREPARE, _COMMIT, _YES, _ACK, _FENCED = (
     Kind.PREPARE,
     Kind.COMMIT,
@@ -77,7 +86,9 @@ _PREPARE, _COMMIT, _YES, _ACK, _FENCED = (
     Status.ACK,
     Status.FENCED,
 )
-_ROLLBACK, _PERFORM, _ABORT, _HELD = Kind.ROLLBACK, Kind.PERFORM, Decision.ABORT, Stage.HELD
+_SEND_PREPARE, _VOTE_YES = StepEvent.SEND_PREPARE, StepEvent.VOTE_YES
+_SEND_FINISH, _ACKNOWLEDGE = StepEvent.SEND_FINISH, StepEvent.ACKNOWLEDGE
+_ROLLBACK, _PERFORM, _ABORT, _HELD = Kind.ROLLBACK, Kind.PERFORM, Decision.ABORT, RunState.HELD
 
 
 class FlowDriver(Protocol):
@@ -125,8 +136,8 @@ class TwoPhaseCommit:
 
     def start(self, txn: Transaction) -> None:
         """Begun is durable: send the first prepares, or abort if a caller cancelled meanwhile."""
-        if txn.stage is _NEW:
-            txn.stage = _RUNNING
+        if txn.run_state is _NEW:
+            txn.move_run(RunEvent.BEGIN)
         if txn.cancelled:
             self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
             return
@@ -155,7 +166,7 @@ class TwoPhaseCommit:
             except BuilderError as error:
                 self._on_builder_error(txn, progress, error)
                 return
-        progress.phase = _SENT
+        txn.move_step(progress, _SEND_PREPARE)
         if step.service in self._serializable:
             progress.execution = execution_of(txn).number
         self._delivery.send(txn, progress)
@@ -286,9 +297,9 @@ class TwoPhaseCommit:
             self.counts.decide(txn.begun.saga, decided.code, self._call.wall_ms - began_ms)
         txn.deciding = None
         txn.decided = decided
-        if txn.stage is _HELD:
+        if txn.run_state is _HELD:
             # The cancel of a sleeper has crossed its wake
-            txn.stage = Stage.RESUMED
+            txn.move_run(RunEvent.RELEASE)
         txn.move(durable_event(decided.decision))
         if not txn.may_be_parked or not txn.has_parked_finish:
             txn.apply_until_ms = self._call.now_ms + self._apply_wait_ms
@@ -318,7 +329,7 @@ class TwoPhaseCommit:
         """
         if txn.flow is not None and txn.flow.is_marked:
             txn.flow.is_marked = False
-            self._call.append(Parked(txn.id, WHOLE_TRANSACTION, "", "", self._call.wall_ms))
+            self._call.append(Parked.unpark(txn.id, WHOLE_TRANSACTION, self._call.wall_ms))
 
     def finish(self, txn: Transaction) -> None:
         """Send commits, rollbacks and performs and report the outcome, as far as possible now."""
@@ -335,9 +346,7 @@ class TwoPhaseCommit:
                 self._rollback_in_order(txn, progress)
             else:
                 # Its prepare was never sent: there is nothing to undo
-                progress.phase = Phase.DONE
-                txn.unfinished -= 1
-                txn.unapplied -= 1
+                txn.move_step(progress, StepEvent.SKIP)
         self.report_outcome(txn)
         self.perform_ready(txn)
         self.end_if_done(txn)
@@ -395,7 +404,7 @@ class TwoPhaseCommit:
         """End the transaction if every step has been acknowledged or resolved."""
         if txn.may_be_parked:
             self._open.update_slot(txn)
-        if txn.unfinished or txn.state not in (_COMMITTING, _ABORTING):
+        if not txn.is_finished or txn.state not in (_COMMITTING, _ABORTING):
             return
         if txn.saga is None and txn.flow is None:
             # Without the saga's definition it is unknown which steps must be acknowledged
@@ -408,10 +417,10 @@ class TwoPhaseCommit:
                 txn.begun.saga, txn.decided.code, self._call.wall_ms - txn.decided.at_ms
             )
         # Resolved steps are retried until their ledgers agree
-        if txn.unsettled:
+        if txn.is_unsettled:
             self._open.update_slot(txn)
             return
-        txn.move(Event.ALL_ACKNOWLEDGED)
+        txn.move(StateEvent.ALL_ACKNOWLEDGED)
         self.forget(txn)
 
     def forget(self, txn: Transaction) -> None:
@@ -501,18 +510,22 @@ class TwoPhaseCommit:
 
     def _hold(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
         """Park an undecided transaction until it is retried or cancelled."""
-        txn.stage = Stage.HELD
+        txn.move_run(RunEvent.HOLD)
         for progress in txn.steps.values():
             progress.waits = False
             if progress.phase is _SENT:
                 # Nothing is left that could take its vote
-                progress.phase = Phase.REFUSED
+                txn.move_step(progress, StepEvent.FAIL)
             if progress.awaits_service or progress.awaits_outside:
                 self.flow_control.stop_waiting(progress)
         self.executions.release_idle(txn)
         self.review_waits(txn)
         wall_ms = self._call.wall_ms
-        self._call.append(Parked(txn.id, WHOLE_TRANSACTION, code, message, wall_ms, service))
+        self._call.append(
+            Parked.park(
+                txn.id, WHOLE_TRANSACTION, wall_ms, code=code, message=message, service=service
+            )
+        )
         self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
 
     def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:
@@ -533,13 +546,14 @@ class TwoPhaseCommit:
         status = reply.status
         if status is _YES:
             self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
-            progress.phase, progress.result, progress.due_ms = _VOTED, reply.result, NEVER_MS
+            txn.move_step(progress, _VOTE_YES)
+            txn.set_result(progress, reply.result)
+            progress.due_ms = NEVER_MS
             if progress.execution:
                 self.executions.on_yes(txn, progress)
             self._on_yes(txn, progress)
         elif status in (Status.NO, Status.VIOLATION):
             self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
-            progress.phase = Phase.REFUSED
             self._fail_step(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
         elif reply.lock is not None:
             self.executions.on_wait(txn, progress, reply.lock)
@@ -556,7 +570,6 @@ class TwoPhaseCommit:
             self.flows.on_answer(txn, progress, answer)
             return
         assert txn.saga is not None
-        txn.votes_missing -= 1
         if not txn.votes_missing:
             decided = Decided(
                 txn.id,
@@ -598,13 +611,13 @@ class TwoPhaseCommit:
         A flow cannot do without a locking step: a refusal keeps no read locks, so a fallback that
         is based on it would not be serializable.
         """
+        txn.move_step(progress, StepEvent.FAIL)
         if code in _MISFITS and _parks_on_fault(txn):
             self._hold_for_service(txn, progress, f"{code}: {message}")
             return
         if txn.flow is None or progress.step.service in self._serializable:
             self.decide_abort(txn, code, message, progress)
             return
-        progress.phase = Phase.REFUSED
         self._delivery.withdraw(txn, progress)
         self.flows.on_answer(txn, progress, StepAnswer(progress.step.name, b"", str(code), message))
 
@@ -664,23 +677,18 @@ class TwoPhaseCommit:
         if reply.status is not _ACK and not _has_no_result(txn, progress, reply):
             self._on_not_acknowledged(txn, progress, reply)
             return
-        progress.phase, progress.due_ms = _DONE, NEVER_MS
+        txn.move_step(progress, _ACKNOWLEDGE)
+        progress.due_ms = NEVER_MS
         self.flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
         if txn.decided is None:
             return
-        if progress.resolved:
-            # `resolve` has counted it as finished
-            txn.unsettled -= 1
-        else:
-            txn.unfinished -= 1
-        txn.unapplied -= not progress.step.is_performed
         if progress.result is None:
-            progress.result = reply.result
+            txn.set_result(progress, reply.result)
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
-            self._call.append(Parked(txn.id, progress.step.name, "", "", self._call.wall_ms))
+            self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
         # After a recovery, the outcome may also have waited for this result
-        if txn.callers and (not txn.unapplied or txn.stage is not _RUNNING):
+        if txn.callers and (not txn.unapplied or txn.run_state is not _RUNNING):
             self.report_outcome(txn)
         if progress.kind is _ROLLBACK and txn.rolls_back_in_reverse:
             self._rollback_before(txn, progress.step)
@@ -730,13 +738,13 @@ class TwoPhaseCommit:
         # It may take long, and must not keep new transactions out meanwhile
         self.flow_control.stop_waiting(progress)
         self._call.append(
-            Parked(
+            Parked.park(
                 txn.id,
                 progress.step.name,
-                str(code),
-                message,
                 self._call.wall_ms,
-                progress.step.service,
+                code=code,
+                message=message,
+                service=progress.step.service,
             )
         )
         self._delivery.log(
@@ -831,7 +839,6 @@ class TwoPhaseCommit:
         else:
             request = self._built(txn, progress)
         if request is not None:
-            txn.performs_waiting -= 1
             self._send_finish(txn, progress, _PERFORM, request)
 
     def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
@@ -874,7 +881,8 @@ class TwoPhaseCommit:
     def _send_finish(
         self, txn: Transaction, progress: StepProgress, kind: Kind, request: bytes = b""
     ) -> None:
-        step, progress.phase = progress.step, _FINISHING
+        step = progress.step
+        txn.move_step(progress, _SEND_FINISH)
         if step.service in self._serializable and txn.decided is not None:
             progress.execution = finishing_execution(txn.decided, kind)
         if txn.callers and self._apply_wait_ms and not step.is_performed:

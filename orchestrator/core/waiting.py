@@ -8,7 +8,8 @@ the log, so that operators can see it and a crash of the shard is not blamed on 
 from __future__ import annotations
 
 from raytx.orchestrator.core.records import Parked, StoredTransaction
-from raytx.orchestrator.core.transaction import Phase, StepProgress, Transaction, Wait
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import StepProgress, Transaction, Wait
 
 # Shorter waits are not worth two records
 RECORD_AFTER_MS = 1_000
@@ -47,7 +48,7 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
             progress.waits = False
             del txn.waits[name]
             if wait.recorded_reason and not txn.ended:
-                records.append(Parked(txn.id, name, "", "", wall_ms, is_wait=True))
+                records.append(Parked.end_wait(txn.id, name, wall_ms))
     if txn.deciding is None and is_confirmed(txn):
         for name, wait in txn.waits.items():
             progress = txn.steps[name]
@@ -57,7 +58,7 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
                 wait.recorded_reason, wait.recorded_ms = wait.reason, wall_ms
                 service = progress.step.service
                 records.append(
-                    Parked(txn.id, name, "", wait.reason, wait.since_ms, service, is_wait=True)
+                    Parked.wait(txn.id, name, wait.since_ms, reason=wait.reason, service=service)
                 )
     return records
 

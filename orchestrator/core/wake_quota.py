@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
 from raytx.orchestrator.core.recovery import BATCH_MAX
-from raytx.orchestrator.core.transaction import PARKED_PER_SLOT, OpenTransactions
 
 
 class WakeQuota:

@@ -24,7 +24,8 @@ from raytx.orchestrator.core.records import (
     State,
     TakeRequest,
 )
-from raytx.orchestrator.core.transaction import Phase, Transaction
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents

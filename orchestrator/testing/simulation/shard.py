@@ -123,6 +123,7 @@ class SimulatedShard(SimulatedProcess):
         return "outcomes" if OUTCOMES.decode(answer).outcomes else "nothing"
 
     def _observe(self, apply: Callable[[Effects], None], effects: Effects) -> None:
+        self.core.check()
         self._check_records(effects.records)
         for _, outcome in effects.outcomes:
             if outcome.status in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED):

@@ -99,6 +99,7 @@ class FlowBench:
         silent: steps whose commands get no reply.
         failing: steps whose handlers raise.
         is_log_stopped: records queue up until it is false again.
+        is_checked: the core checks its state after every call, which is slow if that is large.
         sent: every command so far.
         records: every record that the log was asked to store.
         answers: by the number of the request.
@@ -111,7 +112,7 @@ class FlowBench:
         self.silent: set[str] = set()
         self.failing: set[str] = set()
         self.other_flows: list[Flow] = []
-        self.is_log_stopped = False
+        self.is_log_stopped, self.is_checked = False, True
         self.sent: list[Command] = []
         self.records: list[Record] = []
         self.events: list[LogEvent] = []
@@ -213,6 +214,8 @@ class FlowBench:
         waiting = deque([first])
         while waiting:
             effects, core, now_ms = waiting.popleft(), self.core, self.now_ms
+            if self.is_checked:
+                core.check()
             if self.spans is not None:
                 self.spans.applied(effects)
             self.answers |= {caller.number: outcome for caller, outcome in effects.outcomes}

@@ -32,7 +32,8 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.core.saga import Saga, Step, encode_plain
-from raytx.orchestrator.core.transaction import TRANSITIONS, Event, Transaction
+from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import InvariantViolation
 
 WAITER = ReplyTo("client", 1)
@@ -364,8 +365,8 @@ def test_ids_contain_time_partition_epoch_and_counter() -> None:
 
 
 @pytest.mark.parametrize("state", list(State))
-@pytest.mark.parametrize("event", list(Event))
-def test_every_cell_of_the_transition_table(state: State, event: Event) -> None:
+@pytest.mark.parametrize("event", list(StateEvent))
+def test_every_cell_of_the_transition_table(state: State, event: StateEvent) -> None:
     begun = Begun(make_id(1, 2, 1, 1), "k", b"", "sample", 1, b"", 1, 2, 3)
     txn = Transaction(begun, saga(), 1)
     txn.state = state

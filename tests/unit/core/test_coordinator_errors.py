@@ -23,6 +23,7 @@ from raytx.orchestrator.core.ids import (
     partition_of_key,
 )
 from raytx.orchestrator.core.messages import Inquiry, Kind, OutcomeStatus, Status
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.records import (
     AppendResult,
     AppendStatus,
@@ -35,15 +36,9 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.retry import RetryBudget, RetryPolicy
 from raytx.orchestrator.core.saga import Saga, encode_plain
-from raytx.orchestrator.core.transaction import (
-    BUCKET_MS,
-    TRANSITIONS,
-    Event,
-    OpenTransactions,
-    StepProgress,
-    Timers,
-    Transaction,
-)
+from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.timers import BUCKET_MS, Timers
+from raytx.orchestrator.core.transaction import StepProgress, Transaction
 from raytx.orchestrator.errors import ErrorCode
 from unit.core.coordinator_bench import (
     CALLER,
@@ -477,12 +472,12 @@ def test_rejections_say_what_to_do() -> None:
 def test_the_transition_table() -> None:
     preparing, committing, committed, aborting, aborted = State
     assert {
-        (preparing, Event.COMMIT_DURABLE): committing,
-        (preparing, Event.ABORT_DURABLE): aborting,
-        (committing, Event.COMMIT_DURABLE): committing,
-        (committing, Event.ALL_ACKNOWLEDGED): committed,
-        (aborting, Event.ABORT_DURABLE): aborting,
-        (aborting, Event.ALL_ACKNOWLEDGED): aborted,
+        (preparing, StateEvent.COMMIT_DURABLE): committing,
+        (preparing, StateEvent.ABORT_DURABLE): aborting,
+        (committing, StateEvent.COMMIT_DURABLE): committing,
+        (committing, StateEvent.ALL_ACKNOWLEDGED): committed,
+        (aborting, StateEvent.ABORT_DURABLE): aborting,
+        (aborting, StateEvent.ALL_ACKNOWLEDGED): aborted,
     } == TRANSITIONS
 
 

@@ -221,6 +221,7 @@ async def stuck(tx, _) -> None:
 @pytest.mark.parametrize("function", [buggy, stuck])
 def test_sagas_that_fill_their_wake_quotas_keep_no_other_asleep(function) -> None:
     bench = FlowBench(healthy, open_max=64)
+    bench.is_checked = False
     names = [f"crowd{number}" for number in range(6)]
     bench.other_flows = [flow_of(function, name=name) for name in names]
     bench.restart()
