@@ -24,7 +24,7 @@ from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.core.records import State
 from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
 from raytx.orchestrator.core.settings import FaultSettings, Settings
-from raytx.orchestrator.core.transaction import TRANSITIONS, Event
+from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
@@ -51,10 +51,10 @@ _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
 def transaction_table() -> str:
     """What each durable fact does to a transaction; a dash means that it cannot happen there."""
     rows = [
-        (state.name, *(_name(TRANSITIONS.get((state, event))) for event in Event))
+        (state.name, *(_name(TRANSITIONS.get((state, event))) for event in StateEvent))
         for state in State
     ]
-    return _table(("State", *(event.value for event in Event)), rows)
+    return _table(("State", *(event.value for event in StateEvent)), rows)
 
 
 def ledger_table() -> str:

@@ -34,6 +34,7 @@ from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
+from raytx.orchestrator.core.flow_control import FlowControlPolicy
 from raytx.orchestrator.core.ids import partition_in
 from raytx.orchestrator.core.messages import (
     SCHEMA_VERSION,
@@ -288,7 +289,7 @@ class ServiceActor(Actor):
             operations = self._faults.bound
         if self._settings.tracing is not None:
             operations = self._trace(self._settings.tracing, operations)
-        policy = self._settings.flow_control().breaker
+        policy = FlowControlPolicy.of(self._settings).breaker
         provider = Provider(self._spec.name, policy, self._monotonic_s)
         held = await self._writer.result(partial(self._open_runner, operations, provider))
         self._async_calls = AsyncCalls(

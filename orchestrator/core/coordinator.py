@@ -78,12 +78,13 @@ from raytx.orchestrator.core.records import (
 )
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.core.settings import APPLY_WAIT_MS
 from raytx.orchestrator.core.signals import Signals
 from raytx.orchestrator.core.sleepers import ABOUT_TO_WAKE, Sleepers
 from raytx.orchestrator.core.states import RunState
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS, TwoPhaseCommit
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # Bound once: see `two_phase_commit`
@@ -398,7 +399,7 @@ class Coordinator:
 
     @property
     def counts(self) -> Counts:
-        return self._protocol.counts
+        return self._protocol.finishing.counts
 
     @property
     def executions(self) -> Executions:
@@ -690,7 +691,7 @@ class Coordinator:
                 )
             )
             return
-        self._protocol.on_decided(txn, result.decided)
+        self._protocol.decisions.on_decided(txn, result.decided)
 
     def _on_key_cancelled(self, record: CancelledKey, result: AppendResult) -> None:
         subscriber = self._cancelling.pop(record.transaction, None)
@@ -733,6 +734,6 @@ class Coordinator:
 
     def _hand_over(self, txn: Transaction) -> None:
         """Forget a transaction that another shard owns, and have its callers ask there."""
-        self._protocol.forget(txn)
+        self._protocol.finishing.forget(txn)
         for caller in (*txn.callers, *(subscriber.caller for subscriber in txn.subscribers)):
             self._call.ask_to_retry(caller)

@@ -18,6 +18,7 @@ from raytx.orchestrator.core.retry import (
     RetryPolicy,
     spread_ms,
 )
+from raytx.orchestrator.core.settings import Settings
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import ServiceLoad, StepProgress
 from raytx.orchestrator.errors import InvariantViolation
@@ -37,6 +38,13 @@ class FlowControlPolicy:
     repeats_per_s: int = BUDGET_PER_S
     repeats_percent: int = BUDGET_PERCENT
     breaker: BreakerPolicy = BREAKER
+
+    @classmethod
+    def of(cls, settings: Settings) -> FlowControlPolicy:
+        breaker = BreakerPolicy(
+            settings.breaker_failures, settings.breaker_silent_ms, settings.breaker_probe_ms
+        )
+        return cls(settings.repeats_per_s, settings.repeats_percent, breaker)
 
 
 FLOW_CONTROL = FlowControlPolicy()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raytx.orchestrator.core import abandoned_steps, resident_flows
+from raytx.orchestrator.core.decisions import STEP_TIMEOUTS
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.flow import Flow
@@ -19,7 +20,7 @@ from raytx.orchestrator.core.records import UNANSWERED, Decided, Decision, Stage
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
-from raytx.orchestrator.core.two_phase_commit import STEP_TIMEOUTS, TwoPhaseCommit
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.tx import FlowStep
 
 # How long a failed step waits for the others of its stage before the function sees the failure
@@ -36,7 +37,7 @@ class FlowStages:
     ) -> None:
         self._call, self._delivery = call, delivery
         self._protocol, self._recovery = protocol, recovery
-        protocol.flows = self
+        protocol.prepares.flows = self
 
     def start(self, txn: Transaction) -> None:
         """Run the function from its first line, or from the wait in which it has stayed open."""
@@ -92,7 +93,7 @@ class FlowStages:
         flow.due_ms = 0
         if txn.waits:
             # Before the next record, with which the flow may leave memory
-            self._protocol.review_waits(txn)
+            self._protocol.attempts.review_waits(txn)
         assert flow.run is not None
         answers = [one for one in flow.answers.values() if one is not None]
         self._follow(txn, flow.run.answer(answers, self._call.wall_ms))
@@ -114,9 +115,9 @@ class FlowStages:
         ]
         if not abandoned_steps.must_wait(txn, flow, service):
             for one in held_up:
-                self._protocol.send_prepare(txn, one)
+                self._protocol.prepares.send(txn, one)
         elif any(one.timeout_ms == NEVER_MS for one in held_up):
-            self._protocol.hold_if_failing(txn, progress)
+            self._protocol.decisions.hold_if_failing(txn, progress)
 
     def on_due(self, txn: Transaction) -> None:
         """The flow's own timer is due; see `FlowProgress.due_ms`."""
@@ -146,7 +147,7 @@ class FlowStages:
                 txn.move_step(txn.steps[name], StepEvent.FAIL)
             self._delivery.withdraw(txn, txn.steps[name])
         flow.due_ms = 0
-        self._protocol.review_waits(txn)
+        self._protocol.attempts.review_waits(txn)
         self._follow(txn, following)
         return True
 
@@ -172,7 +173,7 @@ class FlowStages:
         flow = _flow_of(txn)
         flow.sleep, flow.due_ms = None, 0
         self._recovery.acquit(txn)
-        self._protocol.unmark_flow(txn)
+        self._protocol.decisions.unmark_flow(txn)
         self._log_stage(flow, record)
 
     def _log_stage(self, flow: FlowProgress, record: Staged) -> None:
@@ -184,7 +185,7 @@ class FlowStages:
 
     def _roll_back(self, txn: Transaction) -> None:
         for progress in abandoned_steps.rollbacks_due(txn, _flow_of(txn)):
-            self._protocol.roll_back_abandoned(txn, progress)
+            self._protocol.finishing.roll_back_abandoned(txn, progress)
 
     def _send(self, txn: Transaction, steps: Sequence[FlowStep]) -> None:
         flow = _flow_of(txn)
@@ -212,7 +213,7 @@ class FlowStages:
                 progress.timeout_ms = self._call.now_ms + step.timeout_ms
                 self._delivery.arm(txn, progress.timeout_ms)
             if not flow.unreleased or not abandoned_steps.must_wait(txn, flow, step.service):
-                self._protocol.send_prepare(txn, progress)
+                self._protocol.prepares.send(txn, progress)
 
     def _commit(self, txn: Transaction, commit: Commit) -> None:
         decided = Decided(
@@ -223,11 +224,13 @@ class FlowStages:
             commits=commit.commits,
             flow=commit.end,
         )
-        self._protocol.decide(txn, decided)
+        self._protocol.decisions.decide(txn, decided)
 
     def _fail(self, txn: Transaction, fail: Fail) -> None:
         if not fail.is_fault:
-            self._protocol.decide_abort(txn, fail.code, fail.message, txn.steps.get(fail.step))
+            self._protocol.decisions.decide_abort(
+                txn, fail.code, fail.message, txn.steps.get(fail.step)
+            )
             return
         self._delivery.log(
             txn,
@@ -237,7 +240,7 @@ class FlowStages:
             message=fail.message,
             traceback=fail.traceback,
         )
-        self._protocol.on_fault(txn, fail.code, fail.message)
+        self._protocol.decisions.on_fault(txn, fail.code, fail.message)
 
 
 def _flow_of(txn: Transaction) -> FlowProgress:

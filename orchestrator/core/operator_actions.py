@@ -169,7 +169,7 @@ class OperatorActions:
             ):
                 protocol.retry_step(txn, progress, by_operator=True)
         self._recovery.retry_held(txn)
-        protocol.perform_ready(txn)
+        protocol.finishing.perform_ready(txn)
         for commands in self._call.effects.commands.values():
             commands[:] = [
                 replace(one, retried=True) if one.transaction == txn.id else one for one in commands
@@ -185,8 +185,8 @@ class OperatorActions:
         if progress.step.is_performed:
             self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
         txn.resolve(progress)
-        self._protocol.perform_ready(txn)
-        self._protocol.end_if_done(txn)
+        self._protocol.finishing.perform_ready(txn)
+        self._protocol.finishing.end_if_done(txn)
 
     def _append(self, caller: ReplyTo, record: Act | Resolved) -> None:
         """Append the record, once: a client may send the same action several times."""

@@ -96,7 +96,7 @@ class Recovery:
         self._sagas, self._services, self._quarantine_after = sagas, services, quarantine_after
         self._newest = admission.newest(sagas.values())
         self._queue = RecoveryQueue()
-        protocol.request_trial = self._request_trial
+        protocol.finishing.request_trial = self._request_trial
         # By id, in the order of their trials
         self._suspects: dict[str, _Suspect] = {}
         # The suspect that is tried now, and until when; 0 until its mark is durable
@@ -147,8 +147,10 @@ class Recovery:
                 txn.cancelled = True
                 self._release(txn)
                 if txn.run_state in (RunState.RUNNING, RunState.RESUMED):
-                    self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
-        self._protocol.report_outcome(txn)
+                    self._protocol.decisions.decide_abort(
+                        txn, ErrorCode.CANCELLED, "cancelled by the caller"
+                    )
+        self._protocol.finishing.report_outcome(txn)
 
     def retry_held(self, txn: Transaction) -> None:
         """Resume a transaction that is parked before its decision."""
@@ -203,7 +205,7 @@ class Recovery:
             self._resume(txn, stored)
             return
         if self._is_open(txn) and txn.performs_waiting:
-            self._protocol.perform_ready(txn)
+            self._protocol.finishing.perform_ready(txn)
             # A builder that still lacks a result gets a trial of its own
             if any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values()):
                 txn.trust = Trust.SUSPECT
@@ -265,7 +267,7 @@ class Recovery:
     def _release(self, txn: Transaction) -> bool:
         if txn.run_state is not RunState.HELD:
             return False
-        self._protocol.start_over(txn)
+        self._protocol.decisions.start_over(txn)
         if txn.flow is None or not txn.flow.is_marked:
             self._unmark(txn)
         return True
@@ -320,7 +322,7 @@ class Recovery:
             mark == ErrorCode.FAILOVER or (stored.predates_loss and self._is_external(txn.saga))
         ):
             txn.decision_may_be_lost = True
-            self._protocol.hold_lost_decision(txn)
+            self._protocol.decisions.hold_lost_decision(txn)
             return PendingRecovery(txn, stored)
         # A retry may commit but not abort, also after the flow has slept again
         txn.decision_may_be_lost = stored.retried_after_loss and stored.decided is None
@@ -409,21 +411,23 @@ class Recovery:
         if is_defined_again and not self._is_on_trial(txn):
             self._unmark(txn)
         if stored.decided is not None:
-            self._protocol.on_decided(txn, stored.decided)
+            self._protocol.decisions.on_decided(txn, stored.decided)
         elif txn.trust is Trust.QUARANTINED and not (txn.cancelled and txn.flow):
-            self._protocol.on_fault(
+            self._protocol.decisions.on_fault(
                 txn, ErrorCode.QUARANTINED, "its shard crashed whenever it was resumed"
             )
         elif txn.cancelled:
-            self._protocol.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+            self._protocol.decisions.decide_abort(
+                txn, ErrorCode.CANCELLED, "cancelled by the caller"
+            )
         elif self._call.now_ms >= txn.deadline_ms:
-            self._protocol.decide_abort(
+            self._protocol.decisions.decide_abort(
                 txn,
                 ErrorCode.TIMEOUT,
                 f"not decided within {txn.duration_ms} ms; found after a restart",
             )
         elif (problem := self._load_input(txn)) is not None:
-            self._protocol.on_fault(txn, problem.code, problem.message)
+            self._protocol.decisions.on_fault(txn, problem.code, problem.message)
         else:
             self._protocol.start(txn)
 
@@ -446,7 +450,7 @@ class Recovery:
             ErrorCode.UNKNOWN_SAGA,
             f"saga {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app",
         )
-        self._protocol.report_outcome(txn)
+        self._protocol.finishing.report_outcome(txn)
 
     def _is_on_trial(self, txn: Transaction) -> bool:
         return self._trial is not None and self._trial.txn is txn

@@ -9,12 +9,11 @@ from typing import Annotated, Any
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
-from raytx.orchestrator.core.flow_control import FlowControlPolicy
 from raytx.orchestrator.core.saga import decode_plain, describe
-from raytx.orchestrator.core.two_phase_commit import APPLY_WAIT_MS
 from raytx.orchestrator.errors import config_error
 
+# How long an outcome waits for its commits or rollbacks by default
+APPLY_WAIT_MS = 1_000
 PROTOCOL_VERSION = 1
 Probability = Annotated[float, Field(ge=0, le=1)]
 
@@ -197,13 +196,6 @@ class Settings(_Strict):
     faults: dict[str, FaultSettings] = Field(
         default={}, description="simulated failures, by service name"
     )
-
-    def flow_control(self) -> FlowControlPolicy:
-        """How much a shard may send to a service that does not answer well."""
-        breaker = BreakerPolicy(
-            self.breaker_failures, self.breaker_silent_ms, self.breaker_probe_ms
-        )
-        return FlowControlPolicy(self.repeats_per_s, self.repeats_percent, breaker)
 
     def pack(self) -> bytes:
         """Encode the settings, for an actor's constructor."""

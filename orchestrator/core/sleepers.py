@@ -108,7 +108,7 @@ class Sleepers:
             txn.flow.run = None
             events = records.events[: txn.flow.loaded_events]
             self._residents.keep(txn.begun, run, replace(records, events=events))
-        self._protocol.forget(txn)
+        self._protocol.finishing.forget(txn)
         subscribers = [Subscriber(caller, None) for caller in txn.callers]
         if txn.deciding is not None and not txn.decision_may_be_lost:
             self._aborting[txn.id] = txn.begun.saga
@@ -146,7 +146,9 @@ class Sleepers:
         """The log has answered the ABORT of a flow that was not in memory."""
         saga = self._aborting.pop(record.transaction, None)
         if saga is not None and stored == record:
-            self._protocol.counts.decide(saga, record.code, self._call.wall_ms - record.at_ms)
+            self._protocol.finishing.counts.decide(
+                saga, record.code, self._call.wall_ms - record.at_ms
+            )
 
     def ask_soon(self, after_ms: int = 0) -> None:
         """Ask the log for due sleepers, since there may be one."""

@@ -17,7 +17,7 @@ import msgspec
 from raytx.orchestrator.core.circuit_breaker import Breaker
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
-from raytx.orchestrator.core.flow_progress import UNLOGGED, FlowProgress, StagedStep
+from raytx.orchestrator.core.flow_progress import FlowProgress, StagedStep
 from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import (
     Kind,
@@ -308,16 +308,6 @@ class Transaction(msgspec.Struct, eq=False):
         """
         progress = self.steps.get(step)
         return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
-
-    def stage_to_roll_back(self) -> int:
-        """The latest stage of a flow with a rollback that is neither acknowledged nor parked."""
-        rollbacks = self.flow.rollbacks if self.flow else []
-        while rollbacks:
-            stage, name = rollbacks[-1]
-            if self.steps[name].phase is not _DONE and not self.steps[name].parked:
-                return stage
-            rollbacks.pop()
-        return UNLOGGED
 
     def lock_wait_of(self, progress: StepProgress) -> LockWait | None:
         waiter = self.execution.waiters.get(progress.step.name) if self.execution else None

@@ -28,6 +28,7 @@ from raytx.orchestrator.core.effects import (
 )
 from raytx.orchestrator.core.fencing import Ownership, UnknownTransactions, ownership_of
 from raytx.orchestrator.core.flow import Flow
+from raytx.orchestrator.core.flow_control import FlowControlPolicy
 from raytx.orchestrator.core.ids import PARTITIONS, partition_of
 from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.core.messages import (
@@ -304,7 +305,7 @@ class Shard(Actor):
             },
             serializable=app.serializable,
             quarantine_after=self._settings.quarantine_after,
-            flow_control=self._settings.flow_control(),
+            flow_control=FlowControlPolicy.of(self._settings),
             apply_wait_ms=self._settings.apply_wait_ms,
         )
 

@@ -10,11 +10,14 @@ _PROTOCOL, _CORE = (
     "raytx.orchestrator.core.two_phase_commit:TwoPhaseCommit",
     "raytx.orchestrator.core.coordinator:Coordinator",
 )
+_PREPARES = "raytx.orchestrator.core.prepares:Prepares"
+_DECISIONS = "raytx.orchestrator.core.decisions:Decisions"
+_FINISHING = "raytx.orchestrator.core.finishing:Finishing"
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
 
-_DECIDE_COMMIT = "self.decide(txn, decided)"
+_DECIDE_COMMIT = "self._decisions.decide(txn, decided)"
 _SECOND_DECISION = Edit(
-    f"{_PROTOCOL}.decide_abort",
+    f"{_DECISIONS}.decide_abort",
     "if txn.deciding is not None or txn.decided is not None:",
     "if txn.decided is not None:",
 )
@@ -38,11 +41,12 @@ BEFORE_THE_DECISION: Final = (
         "5",
         (
             Edit(
-                f"{_PROTOCOL}._on_yes",
+                f"{_PREPARES}._on_yes",
                 _DECIDE_COMMIT,
                 f"{_DECIDE_COMMIT}\n        for each in txn.steps.values():\n"
                 "            if not each.step.is_performed:\n"
-                "                self._send_finish(txn, each, Kind.COMMIT)",
+                "                self._decisions._finishing._send_finish("
+                "txn, each, type(each.kind).COMMIT)",
             ),
         ),
     ),
@@ -52,7 +56,7 @@ BEFORE_THE_DECISION: Final = (
         "5",
         (
             Edit(
-                f"{_PROTOCOL}._on_yes",
+                f"{_PREPARES}._on_yes",
                 _DECIDE_COMMIT,
                 "from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus\n"
                 "        "
@@ -68,10 +72,10 @@ BEFORE_THE_DECISION: Final = (
         "77",
         (
             Edit(
-                f"{_PROTOCOL}._on_yes",
+                f"{_PREPARES}._on_yes",
                 _DECIDE_COMMIT,
                 f"{_DECIDE_COMMIT}\n        for each in txn.saga.performs:\n"
-                "            self._perform(txn, txn.steps[each.name])",
+                "            self._decisions._finishing.perform(txn, txn.steps[each.name])",
             ),
         ),
     ),
@@ -79,7 +83,7 @@ BEFORE_THE_DECISION: Final = (
         "decided with a vote missing",
         "COMMIT is decided one vote too early",
         "4",
-        (Edit(f"{_PROTOCOL}._on_yes", "if not txn.votes_missing:", "if txn.votes_missing <= 1:"),),
+        (Edit(f"{_PREPARES}._on_yes", "if not txn.votes_missing:", "if txn.votes_missing <= 1:"),),
     ),
     Bug(
         "a duplicate vote counts twice",
@@ -99,7 +103,7 @@ BEFORE_THE_DECISION: Final = (
         "38",
         (
             Edit(
-                f"{_PROTOCOL}._on_vote",
+                f"{_PREPARES}.on_vote",
                 "if status is _YES:",
                 "if status in (Status.YES, Status.ERROR):",
             ),
@@ -125,10 +129,10 @@ BEFORE_THE_DECISION: Final = (
         (
             Edit(f"{_PROTOCOL}.on_due", "txn.deciding is None and ", ""),
             Edit(
-                f"{_PROTOCOL}._abort_at_deadline",
+                f"{_PREPARES}.abort_at_deadline",
                 "pending = [p for p in txn",
                 "if txn.deciding is not None:\n"
-                "        self.on_decided(txn, Decided(txn.id, Decision.ABORT, self._call.now_ms))\n"
+                "        self._decisions.on_decided(txn, Decided(txn.id, Decision.ABORT, 0))\n"
                 "        return\n    pending = [p for p in txn",
             ),
         ),
@@ -141,8 +145,8 @@ BEFORE_THE_DECISION: Final = (
             _SECOND_DECISION,
             Edit(
                 f"{_CORE}._on_decided",
-                "self._protocol.on_decided(txn, result.decided)",
-                "self._protocol.on_decided(txn, record)",
+                "self._protocol.decisions.on_decided(txn, result.decided)",
+                "self._protocol.decisions.on_decided(txn, record)",
             ),
         ),
     ),
@@ -170,7 +174,11 @@ AFTER_THE_DECISION: Final = (
         "ended before the last ack",
         "Ended is written while one acknowledgement is missing",
         "8",
-        (Edit(f"{_PROTOCOL}.end_if_done", "if txn.unfinished or", "if txn.unfinished > 1 or"),),
+        (
+            Edit(
+                f"{_FINISHING}.end_if_done", "if not txn.is_finished or", "if txn.unfinished > 1 or"
+            ),
+        ),
     ),
     Bug(
         "ended when parked",
@@ -178,9 +186,10 @@ AFTER_THE_DECISION: Final = (
         "76",
         (
             Edit(
-                f"{_PROTOCOL}._park",
+                f"{_FINISHING}._park",
                 "progress.parked = txn.may_be_parked = True",
-                "progress.parked = txn.may_be_parked = True\n    txn.unfinished -= 1",
+                "progress.parked = txn.may_be_parked = True\n"
+                "    txn.move_step(progress, StepEvent.SKIP)",
             ),
         ),
         "trip",
@@ -192,10 +201,11 @@ AFTER_THE_DECISION: Final = (
         (
             Edit(
                 f"{_PROTOCOL}.retry_step",
-                "self._park(txn, progress, progress.error_code or ErrorCode.SERVICE_UNAVAILABLE,\n",
-                "progress.due_ms = NEVER_MS\n"
-                "            return self._park(txn, progress, progress.error_code or "
-                "ErrorCode.SERVICE_UNAVAILABLE,\n",
+                "self.finishing.park_if_exhausted(txn, progress)",
+                "self.finishing.park_if_exhausted(txn, progress)\n"
+                "            if progress.parked:\n"
+                "                progress.due_ms = NEVER_MS\n"
+                "                return",
             ),
         ),
         "trip",
@@ -204,7 +214,7 @@ AFTER_THE_DECISION: Final = (
         "a recovery rolls back only what it has sent",
         "steps that an earlier process may have sent are not rolled back",
         "3",
-        (Edit(f"{_PROTOCOL}.finish", " or txn.recovered or", " or"),),
+        (Edit(f"{_FINISHING}.finish", " or txn.recovered or", " or"),),
     ),
     Bug(
         "only votes are rolled back",
@@ -212,7 +222,7 @@ AFTER_THE_DECISION: Final = (
         "26 31",
         (
             Edit(
-                f"{_PROTOCOL}.finish",
+                f"{_FINISHING}.finish",
                 "progress.phase is not Phase.WAITING or txn.recovered",
                 "progress.phase is Phase.YES or txn.recovered",
             ),
@@ -222,7 +232,7 @@ AFTER_THE_DECISION: Final = (
         "rollbacks in any order",
         "a saga that asks for the reversed order does not get it",
         "76",
-        (Edit(f"{_PROTOCOL}._rollback_in_order", "not txn.rolls_back_in_reverse", "True"),),
+        (Edit(f"{_FINISHING}._rollback_in_order", "not txn.rolls_back_in_reverse", "True"),),
         "trip",
     ),
     Bug(
@@ -231,9 +241,9 @@ AFTER_THE_DECISION: Final = (
         "7",
         (
             Edit(
-                f"{_PROTOCOL}._on_finish_reply",
-                "progress.result = reply.result",
-                "progress.result = b'\\xc0'",
+                f"{_FINISHING}.on_reply",
+                "txn.set_result(progress, reply.result)",
+                "txn.set_result(progress, b'\\xc0')",
             ),
         ),
         "trip",
@@ -258,7 +268,7 @@ AFTER_THE_DECISION: Final = (
         (
             Edit(f"{_PROTOCOL}.on_reply", "reply.kind is not progress.kind or ", ""),
             Edit(
-                f"{_PROTOCOL}._on_finish_reply",
+                f"{_FINISHING}.on_reply",
                 "if reply.status is not _ACK and",
                 "if reply.status not in (Status.ACK, Status.YES) and",
             ),

@@ -206,8 +206,8 @@ FLOWS: Final = (
         "a bad release aborts a flow that has slept",
         "8 of flows",
         "trade",
-        f"{_CORE}.two_phase_commit:TwoPhaseCommit.on_fault",
-        "not _parks_on_fault(txn)",
+        f"{_CORE}.decisions:Decisions.on_fault",
+        "not parks_on_fault(txn)",
         "True",
     ),
 )

@@ -41,7 +41,7 @@ LOG: Final = (
         "50 65",
         (
             Edit(
-                "raytx.orchestrator.core.two_phase_commit:TwoPhaseCommit.decide_abort",
+                "raytx.orchestrator.core.decisions:Decisions.decide_abort",
                 "if txn.deciding is not None or txn.decided is not None:",
                 "if txn.decided is not None:",
             ),

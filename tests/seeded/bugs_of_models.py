@@ -100,7 +100,7 @@ BY_SCHEDULE: Final = (
         "rollback_the_rest",
         "trade",
         Edit(
-            f"{_PROTOCOL}.finish",
+            f"{_CORE}.finishing:Finishing.finish",
             "progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None",
             "not (commit and progress.phase is Phase.REFUSED) and ("
             "progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None)",
@@ -167,13 +167,17 @@ BY_TEST: Final = (
         "idle_releases",
         "test_a_parked_transaction_gives_up_its_locks",
         Edit(f"{_CORE}.inquiries:_is_orphan", "or txn.is_parked", ""),
-        Edit(f"{_PROTOCOL}._hold", "self.executions.release_idle(txn)", ""),
+        Edit(f"{_CORE}.decisions:Decisions._hold", "self._executions.release_idle(txn)", ""),
     ),
     _bug(
         "a flow catches the refusal of a locking step",
         "failure_aborts",
         "test_a_flow_cannot_go_on_without_one_of_its_locking_steps",
-        Edit(f"{_PROTOCOL}._fail_step", "or progress.step.service in self._serializable", ""),
+        Edit(
+            f"{_CORE}.prepares:Prepares._fail_step",
+            "or progress.step.service in self._serializable",
+            "",
+        ),
         Edit(f"{_RUN}._take", "if answer.code and step.locking:", "if False:"),
         Edit(f"{_RUN}._broken_rule", "if asked.failed_gather:", "if False:"),
     ),

@@ -81,8 +81,8 @@ OPERATOR: Final = (
         (
             Edit(
                 "raytx.orchestrator.core.transaction:Transaction.resolve",
-                "self.unsettled += 1\n        return",
-                "self.unsettled += 1",
+                "if progress.step.is_performed:",
+                "if True:",
             ),
         ),
         "trip",

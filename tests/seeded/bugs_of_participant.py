@@ -115,7 +115,7 @@ LEDGER: Final = (
                 "return ledger.answer(command, Status.NO, result.code, result.message)",
             ),
             Edit(
-                "raytx.orchestrator.core.two_phase_commit:TwoPhaseCommit.finish",
+                "raytx.orchestrator.core.finishing:Finishing.finish",
                 "elif progress.phase is not Phase.WAITING or",
                 "elif progress.phase not in (Phase.WAITING, Phase.REFUSED) or",
             ),

@@ -77,7 +77,8 @@ RECOVERY: Final = (
                 "elif txn.trust is Trust.QUARANTINED and",
                 "elif stored.recoveries > 1:\n"
                 "        from raytx.orchestrator.core.records import Decision\n"
-                "        self._protocol.on_decided(txn, Decided(txn.id, Decision.ABORT, 0))\n"
+                "        self._protocol.decisions.on_decided("
+                "txn, Decided(txn.id, Decision.ABORT, 0))\n"
                 "    elif txn.trust is Trust.QUARANTINED and",
             ),
         ),
@@ -199,7 +200,7 @@ ANSWERS: Final = (
         "6",
         (
             Edit(
-                f"{_PROTOCOL}.report_outcome",
+                "raytx.orchestrator.core.finishing:Finishing.report_outcome",
                 " or (txn.state is _COMMITTING and not txn.results_known)",
                 "",
             ),

@@ -29,7 +29,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "50",
             (
                 Edit(
-                    f"{_PROTOCOL}.decide_abort",
+                    "raytx.orchestrator.core.decisions:Decisions.decide_abort",
                     "if txn.deciding is not None or txn.decided is not None:",
                     "if txn.decided is not None:",
                 ),
@@ -48,8 +48,8 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             (
                 Edit(
                     f"{_CORE}._on_decided",
-                    "self._protocol.on_decided(txn, result.decided)",
-                    "self._protocol.on_decided(txn, record)",
+                    "self._protocol.decisions.on_decided(txn, result.decided)",
+                    "self._protocol.decisions.on_decided(txn, record)",
                 ),
             ),
         ),
@@ -101,7 +101,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "44",
             (
                 Edit(
-                    f"{_PROTOCOL}.report_outcome",
+                    "raytx.orchestrator.core.finishing:Finishing.report_outcome",
                     "for caller in txn.callers:",
                     "for caller in txn.callers[:1]:",
                 ),
@@ -130,7 +130,13 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "an answer of an earlier attempt counts",
             "transient answers are not matched by attempt",
             "38",
-            (Edit(f"{_PROTOCOL}._on_vote", "elif reply.attempt == progress.attempt:", "else:"),),
+            (
+                Edit(
+                    "raytx.orchestrator.core.prepares:Prepares.on_vote",
+                    "elif reply.attempt == progress.attempt:",
+                    "else:",
+                ),
+            ),
         ),
         "it only hastens or delays a repeat; votes and acks count whatever their attempt",
     ),

@@ -1,0 +1,74 @@
+"""What prepares and finishes have in common: replies that are not final, and failed builders."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
+from raytx.orchestrator.core.saga import BuilderError
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import StepProgress, Transaction
+from raytx.orchestrator.core.waiting import note_wait, review_waits
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+
+
+class Attempts:
+    """Records what happened to an attempt that has not finished its step."""
+
+    def __init__(
+        self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._flow_control = delivery.flow_control
+
+    def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        progress.answered_attempt = progress.attempt
+        progress.earlier_tries, progress.outside_calls = progress.tries, 0
+        if reply.status is Status.NOT_SERVING:
+            self._flow_control.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
+            return
+        progress.waits = False
+        # A commit or rollback has to succeed: if it cannot be done yet, it is parked in the end
+        may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
+        if reply.status is Status.NOT_YET and may_wait:
+            note_wait(txn, progress, reply.message, self._call.wall_ms)
+        self._flow_control.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
+
+    def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """The service works on the step: repeat the message only if an external call hangs."""
+        progress.answered_attempt, progress.working = progress.attempt, True
+        progress.outside_calls = reply.calls
+        self._flow_control.on_working(progress, self._call.now_ms)
+        policy = (
+            progress.step.prepare_retry
+            if progress.phase is Phase.SENT
+            else progress.step.finish_retry
+        )
+        # Two calls for one step are enough: a slow system outside must not get more and more calls
+        again_ms = CALL_MS_MAX if reply.calls >= CALLS_MAX else CALL_AGAIN_MS
+        self._delivery.retry_at(txn, progress, max(policy.attempt_timeout_ms, again_ms))
+
+    def review_waits(self, txn: Transaction) -> None:
+        """Bring the log up to date with the steps that wait on `NotYet`."""
+        self._call.effects.records += review_waits(txn, self._call.now_ms, self._call.wall_ms)
+        self._open.update_slot(txn)
+
+    def log_builder_error(
+        self, txn: Transaction, progress: StepProgress, error: BuilderError
+    ) -> str:
+        """Log that a step's request could not be built, and return the message."""
+        message = clipped(f"step {progress.step.name!r}: its request builder {error}")
+        self._delivery.log(
+            txn,
+            "builder_failed",
+            "ERROR",
+            service=progress.step.service,
+            step=progress.step.name,
+            code=ErrorCode.BUILDER_FAILED,
+            message=message,
+            traceback=error.traceback,
+        )
+        return message

@@ -1,0 +1,239 @@
+"""Proposes the decision of a transaction, obeys the stored one, or holds the transaction back.
+
+An undecided transaction is held, which parks it as a whole, if aborting it would do harm: it is a
+flow that has slept and meets a fault in the app's code, or the log may have lost its decision.
+"""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import Executions
+from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.records import WHOLE_TRANSACTION, Decided, Decision, Parked
+from raytx.orchestrator.core.retry import RetryPolicy
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent
+from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, durable_event
+from raytx.orchestrator.errors import ErrorCode, InvariantViolation
+from raytx.orchestrator.limits import clipped
+
+# A flow that has slept is parked when a handler has raised at this attempt, after a few seconds
+FAULT_ATTEMPTS = 8
+# It is then retried after a pause that doubles each time
+FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
+# The codes of a step that failed without having been refused
+STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
+# Bound once: see `two_phase_commit`
+_HELD = RunState.HELD
+_ABORT = Decision.ABORT
+
+
+class Decisions:
+    """Moves transactions from the first phase to the second."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        *,
+        attempts: Attempts,
+        executions: Executions,
+        finishing: Finishing,
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._attempts, self._executions, self._finishing = attempts, executions, finishing
+        self._flow_control = delivery.flow_control
+
+    def decide(self, txn: Transaction, decided: Decided) -> None:
+        """Propose a decision. From now on no prepare is sent, and no execution restarts."""
+        txn.deciding = decided
+        # For a COMMIT this is not needed: no step is due when all have answered
+        if decided.decision is _ABORT:
+            txn.stop_preparing()
+            if txn.decision_may_be_lost:
+                detail = f"; the retry did not commit ({decided.code}: {decided.message})"
+                self.hold_lost_decision(txn, detail)
+                return
+        self._call.append(decided)
+
+    def decide_abort(
+        self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
+    ) -> None:
+        """Propose ABORT, unless there is a decision or one is on its way to the log.
+
+        `progress` is the step that caused the abort, if one did. A flow that has slept may be
+        parked instead; see `_is_parked_by`.
+        """
+        if txn.deciding is not None or txn.decided is not None:
+            return
+        if progress and code in STEP_TIMEOUTS and _is_parked_by(txn, progress):
+            self.hold_for_service(txn, progress, progress.error_message or message)
+            return
+        step = progress.step if progress else None
+        attempts = progress.tries if progress else 0
+        self.decide(
+            txn,
+            Decided(
+                txn.id,
+                Decision.ABORT,
+                self._call.wall_ms,
+                str(code),
+                message,
+                step.service if step else "",
+                step.name if step else "",
+                attempts,
+                flow=txn.flow.end_of_abort() if txn.flow else None,
+            ),
+        )
+
+    def on_decided(self, txn: Transaction, decided: Decided) -> None:
+        """The log has stored this decision: finish every step, and report the outcome."""
+        if txn.decided is not None:
+            if txn.decided.decision is not decided.decision:
+                raise InvariantViolation(f"{txn!r}: the log answered two decisions")
+            return
+        # Otherwise an earlier incarnation has counted it
+        if txn.deciding is not None:
+            wakes = txn.flow.records.wakes if txn.flow else None
+            began_ms = wakes[-1].at_ms if wakes else txn.begun.began_ms
+            self._finishing.counts.decide(
+                txn.begun.saga, decided.code, self._call.wall_ms - began_ms
+            )
+        txn.deciding = None
+        txn.decided = decided
+        if txn.run_state is _HELD:
+            # The cancel of a sleeper has crossed its wake
+            txn.move_run(RunEvent.RELEASE)
+        txn.move(durable_event(decided.decision))
+        if not txn.may_be_parked or not txn.has_parked_finish:
+            txn.apply_until_ms = self._call.now_ms + self._finishing.apply_wait_ms
+        if decided.decision is _ABORT or txn.flow is not None:
+            txn.stop_preparing()
+            txn.plan_finish(decided)
+            self.unmark_flow(txn)
+        if decided.decision is _ABORT:
+            self._delivery.log(
+                txn,
+                "aborted",
+                "INFO",
+                service=decided.service,
+                step=decided.step,
+                attempt=decided.attempts,
+                code=decided.code,
+                message=decided.message,
+            )
+        if txn.waits:
+            self._attempts.review_waits(txn)
+        self._finishing.finish(txn)
+
+    def on_fault(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
+        """The app's code fails for an undecided transaction: abort it, unless it has slept.
+
+        A flow that has slept is parked with its holds, so that a bad release cannot abort weeks of
+        transactions.
+        """
+        if txn.flow is None or not parks_on_fault(txn):
+            self.decide_abort(txn, code, message)
+            return
+        txn.stop_preparing()
+        txn.deadline_ms, txn.flow.is_marked = NEVER_MS, True
+        self._hold(txn, code, message, service)
+
+    def hold_if_failing(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Park a flow that has slept if this step's handler keeps raising; returns whether it did.
+
+        A step with a limit of its own is left to reach it, since the flow may have a fallback.
+        """
+        if progress.error_code != ErrorCode.SERVICE_ERROR or not _is_parked_by(txn, progress):
+            return False
+        assert txn.flow is not None
+        has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
+        # A retry gives its locks back at once if the same step fails again
+        attempts_min = 1 if progress.step.name in txn.flow.attempts else FAULT_ATTEMPTS
+        if has_limit or progress.attempt - progress.polls < attempts_min:
+            return False
+        self.hold_for_service(txn, progress, progress.error_message)
+        return True
+
+    def hold_for_service(self, txn: Transaction, progress: StepProgress, why: str) -> None:
+        """Park a flow whose step cannot run, and retry it regularly: the error may pass."""
+        step, flow = progress.step, txn.flow
+        assert flow is not None
+        message = clipped(f"step {step.name!r} failed at {step.service}: {why}")
+        self.on_fault(txn, ErrorCode.SERVICE_ERROR, message, step.service)
+        flow.retries, flow.attempts[step.name] = flow.retries + 1, progress.attempt
+        pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(flow.retries, txn.id)
+        flow.due_ms = self._call.now_ms + pause_ms
+        self._delivery.arm(txn, flow.due_ms)
+
+    def hold_lost_decision(self, txn: Transaction, detail: str = "") -> None:
+        """Park an undecided transaction whose decision the log may have lost."""
+        message = clipped(
+            "a failover or restore of the database may have lost its decision, and other systems "
+            f"may have acted on it{detail}"
+        )
+        self._hold(txn, ErrorCode.FAILOVER, message)
+
+    def start_over(self, txn: Transaction) -> None:
+        """Forget the votes and attempts of a parked transaction, as a restart does."""
+        for progress in txn.steps.values():
+            self._flow_control.stop_waiting(progress)
+        if txn.flow is not None:
+            txn.flow.due_ms = 0
+        txn.start_over()
+        self._open.update_slot(txn)
+
+    def unmark_flow(self, txn: Transaction) -> None:
+        """Record that a parked flow has got past its fault: it is decided, or about to sleep.
+
+        Until then the mark stays, because it keeps a recovery from applying the old deadline.
+        """
+        if txn.flow is not None and txn.flow.is_marked:
+            txn.flow.is_marked = False
+            self._call.append(Parked.unpark(txn.id, WHOLE_TRANSACTION, self._call.wall_ms))
+
+    def _hold(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
+        """Park an undecided transaction until it is retried or cancelled."""
+        txn.move_run(RunEvent.HOLD)
+        for progress in txn.steps.values():
+            progress.waits = False
+            if progress.phase is Phase.SENT:
+                # Nothing is left that could take its vote
+                txn.move_step(progress, StepEvent.FAIL)
+            if progress.awaits_service or progress.awaits_outside:
+                self._flow_control.stop_waiting(progress)
+        self._executions.release_idle(txn)
+        self._attempts.review_waits(txn)
+        wall_ms = self._call.wall_ms
+        self._call.append(
+            Parked.park(
+                txn.id, WHOLE_TRANSACTION, wall_ms, code=code, message=message, service=service
+            )
+        )
+        self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
+
+
+def parks_on_fault(txn: Transaction) -> bool:
+    """Whether a fault in the app's code parks this transaction instead of aborting it."""
+    return txn.flow is not None and txn.flow.has_slept and not txn.decision_may_be_lost
+
+
+def _is_parked_by(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether a step that gets no vote parks its flow instead of aborting it.
+
+    It does if its handler has raised at the last attempt. If the flow is being retried after a
+    fault, silence is enough, because deploying the fix may take the service down.
+    """
+    flow = txn.flow
+    if flow is None or not parks_on_fault(txn):
+        return False
+    if progress.phase >= Phase.FINISHING:
+        # The flow has gone on without this step, so its rollback matters only to an unsent one
+        awaited = map(txn.steps.get, flow.answers)
+        if not any(one and one.phase is Phase.WAITING for one in awaited):
+            return False
+    has_polled = progress.polls > flow.attempts.get(progress.step.name, 0)
+    return progress.error_code == ErrorCode.SERVICE_ERROR or (flow.is_marked and not has_polled)

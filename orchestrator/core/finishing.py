@@ -1,0 +1,346 @@
+"""The second phase: commits, rollbacks and performs, the outcome, and the end of a transaction.
+
+Each message is retried until it is acknowledged. A step that keeps failing is parked for an
+operator, and retried slowly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from raytx.orchestrator.core import rollback_order
+from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.counters import Counts
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import finishing_execution
+from raytx.orchestrator.core.flow_progress import StagedStep
+from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.records import Ended, Parked, State
+from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, Step
+from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
+from raytx.orchestrator.core.transaction import (
+    NEVER_MS,
+    StepProgress,
+    Transaction,
+    build_request,
+    outcome_of,
+    unknown_results,
+)
+from raytx.orchestrator.errors import ErrorCode
+
+# Bound once: see `two_phase_commit`
+_PREPARING, _COMMITTING, _ABORTING = State.PREPARING, State.COMMITTING, State.ABORTING
+_WAITING, _FINISHING = Phase.WAITING, Phase.FINISHING
+_RUNNING = RunState.RUNNING
+_SUSPECT, _QUARANTINED = Trust.SUSPECT, Trust.QUARANTINED
+_COMMIT, _ROLLBACK, _PERFORM = Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+_ACK = Status.ACK
+_SEND_FINISH, _ACKNOWLEDGE = StepEvent.SEND_FINISH, StepEvent.ACKNOWLEDGE
+
+
+class Finishing:
+    """Carries out durable decisions, and rolls back the steps that flows have abandoned."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        attempts: Attempts,
+        *,
+        serializable: Collection[str],
+        apply_wait_ms: int,
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._attempts, self._serializable = attempts, serializable
+        self.apply_wait_ms = apply_wait_ms
+        self._flow_control = delivery.flow_control
+        self.counts = Counts()
+        # Set by `Recovery`: gets a decided suspect when it has a request to build
+        self.request_trial: Callable[[Transaction], None]
+
+    def finish(self, txn: Transaction) -> None:
+        """Send commits, rollbacks and performs and report the outcome, as far as possible now."""
+        assert txn.decided is not None
+        commit = txn.state is _COMMITTING
+        # A flow's COMMIT names its steps; every other step is rolled back, even one that refused
+        named = None if txn.decided.commits is None else set(txn.decided.commits)
+        for progress in txn.steps.values():
+            if progress.phase >= _FINISHING or progress.step.is_performed:
+                continue
+            if commit and (named is None or progress.step.name in named):
+                self._send_finish(txn, progress, _COMMIT)
+            elif progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None:
+                self._rollback_in_order(txn, progress)
+            else:
+                # Its prepare was never sent: there is nothing to undo
+                txn.move_step(progress, StepEvent.SKIP)
+        self.report_outcome(txn)
+        self.perform_ready(txn)
+        self.end_if_done(txn)
+
+    def roll_back_abandoned(self, txn: Transaction, progress: StepProgress) -> None:
+        """Roll back a flow's step before the decision, once a durable stage has abandoned it."""
+        self._call.effects.urgent.add(progress.step.service)
+        self._send_finish(txn, progress, _ROLLBACK)
+
+    def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if reply.status is not _ACK and not _has_no_result(txn, progress, reply):
+            self._on_not_acknowledged(txn, progress, reply)
+            return
+        txn.move_step(progress, _ACKNOWLEDGE)
+        progress.due_ms = NEVER_MS
+        self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+        if txn.decided is None:
+            return
+        if progress.result is None:
+            txn.set_result(progress, reply.result)
+        if progress.parked and (progress.resolved or not txn.ended):
+            progress.parked = False
+            self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
+        # After a recovery, the outcome may also have waited for this result
+        if txn.callers and (not txn.unapplied or txn.run_state is not _RUNNING):
+            self.report_outcome(txn)
+        if progress.kind is _ROLLBACK and txn.rolls_back_in_reverse:
+            self._rollback_before(txn, progress.step)
+        if txn.performs_waiting:
+            self.perform_ready(txn, progress.step)
+        if not txn.unfinished or txn.may_be_parked:
+            self.end_if_done(txn)
+
+    def report_outcome(self, txn: Transaction) -> None:
+        """Answer all callers, if the decision is durable and the results of a commit are known.
+
+        The answer also waits until the services have applied the decision, so that a caller reads
+        its own writes. That wait ends after `apply_wait_ms`, or when a step is parked.
+        """
+        if (
+            not txn.callers
+            or txn.decided is None
+            or (txn.state is _COMMITTING and not txn.results_known)
+        ):
+            return
+        if txn.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
+            self._delivery.arm(txn, txn.apply_until_ms)
+            return
+        for caller in txn.callers:
+            self._call.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
+        txn.callers.clear()
+
+    def perform_ready(
+        self, txn: Transaction, acknowledged: Step | StagedStep | None = None
+    ) -> None:
+        """Send Perform to the steps after the decision whose inputs are known.
+
+        Steps after an abort wait for the rollbacks. A step is parked if it reads the result of a
+        step that an operator resolved, because that result stays unknown. Pass `acknowledged` if
+        only that step has changed.
+        """
+        if not txn.performs_waiting or txn.state is _PREPARING:
+            return
+        if txn.state is _ABORTING and not txn.is_rolled_back:
+            return
+        for step in _performs_to_try(txn, acknowledged):
+            progress = txn.steps[step.name]
+            if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
+                # One that an earlier incarnation parked has no due time, and is tried again
+                continue
+            unknown = unknown_results(txn, step)
+            if not unknown:
+                self.perform(txn, progress)
+            elif all(txn.steps[name].resolved for name in unknown):
+                self._park(
+                    txn,
+                    progress,
+                    ErrorCode.SERVICE_UNAVAILABLE,
+                    f"it reads the result of {', '.join(unknown)}, which an operator resolved: the "
+                    "service has not reported that result",
+                )
+
+    def perform(self, txn: Transaction, progress: StepProgress) -> None:
+        step = progress.step
+        if isinstance(step, StagedStep) and step.after_commit:
+            request: bytes | None = step.request
+        else:
+            request = self._built(txn, progress)
+        if request is not None:
+            self._send_finish(txn, progress, _PERFORM, request)
+
+    def park_if_exhausted(self, txn: Transaction, progress: StepProgress) -> None:
+        """Park a commit, rollback or perform that is about to exceed its attempts."""
+        if progress.step.finish_retry.exhausted(progress.attempt - progress.polls):
+            self._park(
+                txn,
+                progress,
+                progress.error_code or ErrorCode.SERVICE_UNAVAILABLE,
+                progress.error_message or f"no answer after {progress.attempt} attempts",
+            )
+
+    def end_if_done(self, txn: Transaction) -> None:
+        """End the transaction if every step has been acknowledged or resolved."""
+        if txn.may_be_parked:
+            self._open.update_slot(txn)
+        if not txn.is_finished or txn.state not in (_COMMITTING, _ABORTING):
+            return
+        if txn.saga is None and txn.flow is None:
+            # Without the saga's definition it is unknown which steps must be acknowledged
+            return
+        if not txn.ended:
+            txn.ended = True
+            assert txn.decided is not None
+            self._call.append(Ended(txn.id, self._call.wall_ms))
+            self.counts.end(
+                txn.begun.saga, txn.decided.code, self._call.wall_ms - txn.decided.at_ms
+            )
+        # Resolved steps are retried until their ledgers agree
+        if txn.is_unsettled:
+            self._open.update_slot(txn)
+            return
+        txn.move(StateEvent.ALL_ACKNOWLEDGED)
+        self.forget(txn)
+
+    def forget(self, txn: Transaction) -> None:
+        """Remove a transaction that has ended, sleeps, or belongs to another shard."""
+        for progress in txn.steps.values():
+            if progress.awaits_service or progress.awaits_outside:
+                self._flow_control.stop_waiting(progress)
+        if txn.flow is not None:
+            txn.flow.stop()
+        self._open.forget(txn)
+
+    def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if reply.status is Status.VIOLATION and txn.decided is not None:
+            # Retrying it would not help
+            progress.due_ms = NEVER_MS
+            self._flow_control.on_transient(progress, self._call.now_ms)
+            self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+        elif reply.status is Status.WORKING:
+            self._attempts.on_working(txn, progress, reply)
+        elif reply.attempt == progress.attempt:
+            self._attempts.note_transient(txn, progress, reply)
+            self._retry_finish(txn, progress, reply)
+
+    def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        policy = progress.step.finish_retry
+        progress.error_code, progress.error_message = reply.code, reply.message
+        self._delivery.log_step(txn, "retry", progress, reply)
+        # A perform, or a commit at a provider outside. An operator has to look at it
+        refused = reply.status is Status.NO
+        if refused or policy.exhausted(progress.attempt - progress.polls):
+            self._park(txn, progress, reply.code, reply.message)
+        elif (
+            progress.waits
+            and self._call.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX
+        ):
+            # It has no deadline, and would keep the log from forgetting anything
+            self._park(txn, progress, ErrorCode.TIMEOUT, f"has waited for a day: {reply.message}")
+        delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
+        if progress.parked:
+            delay_ms = policy.backoff_ms_max
+        self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
+
+    def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        """Mark a step as one that needs an operator; its message is retried slowly."""
+        # An operator can resolve a step only after the decision
+        if progress.parked or txn.ended or txn.decided is None:
+            return
+        progress.parked = txn.may_be_parked = True
+        self._open.update_slot(txn)
+        # It may take long, and must not keep new transactions out meanwhile
+        self._flow_control.stop_waiting(progress)
+        self._call.append(
+            Parked.park(
+                txn.id,
+                progress.step.name,
+                self._call.wall_ms,
+                code=code,
+                message=message,
+                service=progress.step.service,
+            )
+        )
+        self._delivery.log(
+            txn,
+            "parked",
+            "ERROR",
+            service=progress.step.service,
+            step=progress.step.name,
+            attempt=progress.attempt,
+            code=str(code),
+            message=message,
+        )
+        if not progress.step.is_performed:
+            txn.apply_until_ms = 0
+        self.report_outcome(txn)
+        if progress.kind is _ROLLBACK:
+            # Earlier rollbacks and the steps after an abort do not wait for a parked rollback
+            self.finish(txn)
+
+    def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
+        """A step is rolled back: go on with the steps that were prepared before it."""
+        for name in rollback_order.steps_before(txn, step, has_locks=bool(self._serializable)):
+            progress = txn.steps[name]
+            if progress.phase < _FINISHING and not progress.step.is_performed:
+                self._rollback_in_order(txn, progress)
+
+    def _rollback_in_order(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send the rollback, unless the saga's order asks for another step's rollback first.
+
+        Locks are released at once, since that runs none of the app's code.
+        """
+        if (
+            not txn.rolls_back_in_reverse
+            or progress.step.service in self._serializable
+            or not rollback_order.must_wait(txn, progress.step, has_locks=bool(self._serializable))
+        ):
+            self._send_finish(txn, progress, Kind.ROLLBACK)
+
+    def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
+        """The request of a perform; None if its builder fails or may not run now."""
+        if isinstance(progress.step, StagedStep):
+            why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
+            self._park(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
+        elif txn.trust is _SUSPECT:
+            self.request_trial(txn)
+        elif txn.trust is _QUARANTINED:
+            why = "quarantined: no user code runs for this transaction"
+            self._park(txn, progress, ErrorCode.QUARANTINED, why)
+        else:
+            try:
+                return build_request(txn, progress.step, self._call.new_context)
+            except BuilderError as error:
+                message = self._attempts.log_builder_error(txn, progress, error)
+                self._park(txn, progress, ErrorCode.BUILDER_FAILED, message)
+                self._delivery.retry_at(txn, progress, progress.step.finish_retry.backoff_ms_max)
+        return None
+
+    def _send_finish(
+        self, txn: Transaction, progress: StepProgress, kind: Kind, request: bytes = b""
+    ) -> None:
+        step = progress.step
+        txn.move_step(progress, _SEND_FINISH)
+        if step.service in self._serializable and txn.decided is not None:
+            progress.execution = finishing_execution(txn.decided, kind)
+        if txn.callers and self.apply_wait_ms and not step.is_performed:
+            self._call.effects.urgent.add(step.service)
+        self._delivery.send_first(txn, progress, kind, request)
+
+
+def _performs_to_try(
+    txn: Transaction, acknowledged: Step | StagedStep | None
+) -> Iterable[Step | StagedStep]:
+    if txn.saga is None or txn.flow is not None or txn.state is not _COMMITTING:
+        return [p.step for p in txn.steps.values() if p.step.is_performed]
+    if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
+        # The results of all prepares are known, so only the direct successors can be ready
+        return txn.saga.followers[acknowledged.name]
+    return txn.saga.performs
+
+
+def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:
+    """Whether a commit that was repeated only to fetch its result found no committed row.
+
+    That happens if the step was added to the saga after the transaction had ended.
+    """
+    return txn.ended and reply.status is Status.VIOLATION and not progress.resolved

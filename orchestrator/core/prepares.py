@@ -1,0 +1,246 @@
+"""The first phase: sends prepares, collects the votes, and retries or gives up.
+
+A saga's definition says which steps are prepared next, and a flow's function does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.decisions import Decisions, parks_on_fault
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import (
+    Executions,
+    describe_hold,
+    describe_wait,
+    execution_of,
+)
+from raytx.orchestrator.core.flow_progress import StagedStep
+from raytx.orchestrator.core.messages import Reply, Status
+from raytx.orchestrator.core.records import Decided, Decision, State, StepAnswer
+from raytx.orchestrator.core.saga import BuilderError, Step
+from raytx.orchestrator.core.states import Phase, StepEvent
+from raytx.orchestrator.core.transaction import (
+    NEVER_MS,
+    StepProgress,
+    Transaction,
+    build_request,
+    is_ready,
+)
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+
+# Refusals that come from the app's code not fitting a request, and not from a business rule
+_MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
+# Bound once: see `two_phase_commit`
+_PREPARING = State.PREPARING
+_YES = Status.YES
+_SEND_PREPARE, _VOTE_YES = StepEvent.SEND_PREPARE, StepEvent.VOTE_YES
+
+
+class FlowDriver(Protocol):
+    """Chooses the steps of flows, and proposes their decisions; see `FlowStages`."""
+
+    def start(self, txn: Transaction) -> None:
+        """Run the function from its first line, also for a new execution."""
+
+    def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
+        """A step has voted or failed."""
+
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
+        """A service has replied to the rollback of an abandoned step before the decision."""
+
+    def on_due(self, txn: Transaction) -> None:
+        """The flow's own timer is due."""
+
+
+class Prepares:
+    """Moves undecided transactions towards their decision."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        *,
+        attempts: Attempts,
+        executions: Executions,
+        decisions: Decisions,
+    ) -> None:
+        self._call, self._delivery = call, delivery
+        self._attempts, self._executions, self._decisions = attempts, executions, decisions
+        self._flow_control, self._serializable = delivery.flow_control, executions.serializable
+        # Set by `FlowStages`
+        self.flows: FlowDriver
+
+    def send(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send a step's first prepare, unless the breaker of its service holds it back."""
+        if self._flow_control.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
+            # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo
+            return
+        step = progress.step
+        if isinstance(step, StagedStep):
+            progress.request = step.request
+        else:
+            try:
+                progress.request = build_request(txn, step, self._call.new_context)
+            except BuilderError as error:
+                message = self._attempts.log_builder_error(txn, progress, error)
+                self._decisions.decide_abort(txn, ErrorCode.BUILDER_FAILED, message, progress)
+                return
+        txn.move_step(progress, _SEND_PREPARE)
+        if step.service in self._serializable:
+            progress.execution = execution_of(txn).number
+        self._delivery.send(txn, progress)
+
+    def on_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if txn.state is not _PREPARING or txn.deciding is not None:
+            return
+        status = reply.status
+        if status is _YES:
+            self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+            txn.move_step(progress, _VOTE_YES)
+            txn.set_result(progress, reply.result)
+            progress.due_ms = NEVER_MS
+            if progress.execution:
+                self._executions.on_yes(txn, progress)
+            self._on_yes(txn, progress)
+        elif status in (Status.NO, Status.VIOLATION):
+            self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._fail_step(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+        elif reply.lock is not None:
+            self._executions.on_wait(txn, progress, reply.lock)
+        elif status is Status.WORKING:
+            self._attempts.on_working(txn, progress, reply)
+        elif reply.attempt == progress.attempt:
+            self._attempts.note_transient(txn, progress, reply)
+            self._retry_prepare(txn, progress, reply)
+
+    def on_release_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Begin the next execution when the last step of the previous one is rolled back."""
+        if txn.deciding is not None:
+            return
+        if reply.status is not Status.ACK:
+            # Its timer repeats the rollback
+            progress.answered_attempt = max(progress.answered_attempt, reply.attempt)
+            return
+        self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+        if not self._executions.on_released(txn, progress):
+            return
+        if txn.flow is not None:
+            self.flows.start(txn)
+        else:
+            self._prepare_ready(txn, self._executions.unblocked(txn))
+
+    def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
+        if not unanswered and txn.lock_wait_of(progress) is not None:
+            self._executions.remind(txn, progress)
+        elif (unanswered or progress.working) and progress.step.prepare_retry.exhausted(
+            progress.attempt - progress.polls
+        ):
+            self._fail_step(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress))
+        else:
+            self._delivery.resend(txn, progress, unanswered=unanswered)
+
+    def time_out(self, txn: Transaction, progress: StepProgress) -> None:
+        message = f"its timeout passed while {_waited_for(txn, progress)}"
+        if progress.error_code:
+            message += f"; last: {progress.error_code}: {progress.error_message}"
+        self._fail_step(txn, progress, ErrorCode.TIMEOUT, clipped(message))
+
+    def abort_at_deadline(self, txn: Transaction) -> None:
+        """Abort a transaction whose deadline has passed, or that has held locks for too long."""
+        # Sent, or held back
+        pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
+        # The rollback of an abandoned step is to blame only if a prepare has waited for it
+        pending = [p for p in pending if p.phase is not Phase.FINISHING] or pending
+        if self._call.now_ms < txn.deadline_ms:
+            why = describe_hold(txn)
+        elif failing := next((p for p in pending if p.error_code), None):
+            self._decisions.decide_abort(
+                txn, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(failing), failing
+            )
+            return
+        else:
+            why = f"not decided within {txn.duration_ms} ms"
+        # There is none where the saga is not deployed
+        first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
+        waits = f" while {_waited_for(txn, first)}" if first else ""
+        self._decisions.decide_abort(txn, ErrorCode.TIMEOUT, why + waits, first)
+
+    def _on_yes(self, txn: Transaction, progress: StepProgress) -> None:
+        """Decide COMMIT if this is a saga's last vote, else prepare the steps that follow it."""
+        if txn.flow is not None:
+            answer = StepAnswer(progress.step.name, progress.result or b"")
+            self.flows.on_answer(txn, progress, answer)
+            return
+        assert txn.saga is not None
+        if not txn.votes_missing:
+            decided = Decided(
+                txn.id,
+                Decision.COMMIT,
+                self._call.wall_ms,
+                outline=txn.saga.outline,
+                execution=txn.execution_number,
+            )
+            self._decisions.decide(txn, decided)
+        elif txn.execution is None:
+            self._prepare_ready(txn, txn.saga.dependents[progress.step.name])
+        else:
+            self._prepare_ready(txn, self._executions.unblocked(txn))
+
+    def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
+        for step in steps:
+            if txn.deciding is None and is_ready(txn, step):
+                self.send(txn, txn.steps[step.name])
+
+    def _fail_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        """Abort the transaction, unless it is a flow, which may go on without the step.
+
+        A flow cannot do without a locking step: a refusal keeps no read locks, so a fallback that
+        is based on it would not be serializable.
+        """
+        txn.move_step(progress, StepEvent.FAIL)
+        if code in _MISFITS and parks_on_fault(txn):
+            self._decisions.hold_for_service(txn, progress, f"{code}: {message}")
+            return
+        if txn.flow is None or progress.step.service in self._serializable:
+            self._decisions.decide_abort(txn, code, message, progress)
+            return
+        self._delivery.withdraw(txn, progress)
+        self.flows.on_answer(txn, progress, StepAnswer(progress.step.name, b"", str(code), message))
+
+    def _retry_prepare(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        policy = progress.step.prepare_retry
+        failed = reply.status is not Status.NOT_YET
+        progress.error_code = reply.code if failed else ""
+        progress.error_message = reply.message
+        self._delivery.log_step(txn, "retry", progress, reply)
+        if progress.execution:
+            execution_of(txn).waiters.pop(progress.step.name, None)
+        if failed and policy.exhausted(progress.attempt - progress.polls):
+            self._fail_step(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress))
+            return
+        if self._decisions.hold_if_failing(txn, progress):
+            return
+        delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
+        self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
+
+
+def _unavailable(progress: StepProgress) -> str:
+    step, tries = progress.step, progress.tries
+    if progress.error_code:
+        last = f"{progress.error_code}: {progress.error_message}"
+        return f"step {step.name!r} failed at {step.service}, attempts: {tries}; last: {last}"
+    return f"{step.service} did not answer step {step.name!r} after {tries} attempts"
+
+
+def _waited_for(txn: Transaction, progress: StepProgress) -> str:
+    text = f"step {progress.step.name!r} waited for {progress.step.service}"
+    if (lock := txn.lock_wait_of(progress)) is not None:
+        return f"{text}: {describe_wait(lock)}"
+    if calls := progress.outside_calls:
+        return f"{text}, which waited for an answer from outside (calls: {calls})"
+    return f"{text}: {txn.waits[progress.step.name].reason}" if progress.waits else text
