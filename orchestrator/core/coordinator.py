@@ -81,7 +81,7 @@ from raytx.orchestrator.core.saga import Saga
 from raytx.orchestrator.core.settings import APPLY_WAIT_MS
 from raytx.orchestrator.core.signals import Signals
 from raytx.orchestrator.core.sleepers import ABOUT_TO_WAKE, Sleepers
-from raytx.orchestrator.core.states import RunState
+from raytx.orchestrator.core.states import RunState, Trust
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
@@ -735,5 +735,8 @@ class Coordinator:
     def _hand_over(self, txn: Transaction) -> None:
         """Forget a transaction that another shard owns, and have its callers ask there."""
         self._protocol.finishing.forget(txn)
+        if txn.trust is Trust.SUSPECT:
+            # It may be on trial, and the next trial begins in a tick
+            self._delivery.arm_tick(self._call.now_ms)
         for caller in (*txn.callers, *(subscriber.caller for subscriber in txn.subscribers)):
             self._call.ask_to_retry(caller)

@@ -8,6 +8,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import RetryPolicy, StepFailed
+from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.messages import ActKind, Kind, Status
 from raytx.orchestrator.core.records import Staged, State
 from raytx.orchestrator.core.saga import decode_plain
@@ -246,3 +247,20 @@ def test_sagas_that_fill_their_wake_quotas_keep_no_other_asleep(function) -> Non
         {State.COMMITTED},
         [],
     )
+
+
+def test_the_next_suspect_is_tried_when_the_one_on_trial_moves_to_another_shard() -> None:
+    bench = FlowBench(stuck, quarantine_after=1)
+    bench.silent = {"take"}
+    for key in ("first", "second"):
+        bench.submit(key)
+        bench.signal(key=key)
+    bench.silent, bench.is_log_stopped = set(), True
+    bench.restart()
+    (mark,) = bench._queue
+    bench._queue.clear()
+    bench.run(bench.core.drop_partitions([partition_of(mark.transaction)], bench.now_ms))
+    bench.start_log()
+    bench.tick(100)
+    states = {bench.stored(key).state for key in ("first", "second")}
+    assert states == {State.PREPARING, State.COMMITTED}
