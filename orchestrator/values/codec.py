@@ -297,7 +297,7 @@ class _Search:
     def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
         self._codec, self._value, self.needs_serializers = codec, value, False
         self._plain, self._notes = self._plain_form(encode), Notes()
-        # Why each payload failed, after the number of its faults; an error counts one more
+        # Why each payload failed, after a rank: the fewest differences first, and errors last
         self._problems: list[tuple[int, str]] = []
         # The classes whose instances are stored with their names
         self._named: set[type] = set()
@@ -369,9 +369,7 @@ class _Search:
             found = Comparison(self._value, read, self._has_class if has_types else None)
         except ValidationError as error:
             problem = describe(error) + why_unreadable(self._codec.model, "; ")
-            self._problems.append(
-                (error.error_count() + 1, f"it could not be read back: {problem}")
-            )
+            self._problems.append((sys.maxsize - 1, f"it could not be read back: {problem}"))
         except RecursionError:
             raise
         except Exception as error:  # noqa: BLE001 - the app's validators may raise anything

@@ -201,6 +201,15 @@ def test_an_iterator_in_a_result_keeps_its_items():
         carried(Stream(items=iter([1, 2]), details=Decimal(1)))
 
 
+class Invoice(BaseModel):
+    total: Decimal
+    lines: list[Taxed]
+
+    @field_serializer("total")
+    def _write(self, total):
+        return f"{total} EUR"
+
+
 class Vault(BaseModel):
     code: Secret[str]
 
@@ -217,6 +226,7 @@ def local_model():
     [
         (Taxed(price=100), "price: .* make its validator accept its own result"),
         (Entry(what=Charge(amount=1), details=[range(3)]), "details.0: a range is not plain data"),
+        (Invoice(total=1, lines=[{"price": 1}] * 3), "^lines.0.price: "),
         (Vault(code="hidden"), "code: it cannot be read back"),
         (Entry(what=Charge(amount=1), details=[local_model()]), "details.0: .* Local would arrive"),
     ],
