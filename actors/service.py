@@ -21,7 +21,7 @@ from raytx.actors.runtime.operation import (
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.orchestrator.core.retry import CALL_MS_MAX
+from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app_loop import with_app_loop
 from raytx.orchestrator.runtime.participant import (
     LedgerReader,

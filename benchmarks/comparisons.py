@@ -23,7 +23,7 @@ from raytx.actors import shop
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
+from raytx.testing.postgres_server import PostgresServer, find_programs
 
 STDERR = Console(stderr=True)
 THROUGHPUT = (

@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.testing.postgres_server import PostgresServer
+from raytx.testing.postgres_server import PostgresServer
 
 SAMPLE_EVERY_S = 0.25
 _WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'place_order'"

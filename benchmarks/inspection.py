@@ -14,11 +14,11 @@ from benchmarks.run_plan import Measured
 from raytx.loadgen.clients.cpu_usage import Statuses, status_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.core.ids import began_ms_of, oldest_id
-from raytx.orchestrator.core.records import State
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.database import open_reader
+from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
+from raytx.orchestrator.wire.records import State
 
 MB = 1 << 20
 LOG_ROLE = "log"

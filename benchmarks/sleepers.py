@@ -29,12 +29,12 @@ from benchmarks.systems.raytx import STATUS_S, deploy, metered
 from raytx.actors.shop.flow import app, review
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.core.records import State
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import sleepers_of
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.records import State
 
 # Otherwise the inquiries after a start would begin only when a short load is over
 INQUIRE_AFTER_MS = 1_000

@@ -32,7 +32,10 @@ from raytx.loadgen.workloads.workload import Workload
 from raytx.orchestrator.client.handle import from_message
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain, encode_plain
+from raytx.orchestrator.runtime.actor import collect_garbage_rarely
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
     Command,
@@ -42,10 +45,7 @@ from raytx.orchestrator.core.messages import (
     ReplyBatch,
     SubmitRequest,
 )
-from raytx.orchestrator.core.records import AppendResult, Ended, Record, encode
-from raytx.orchestrator.core.saga import Context, Saga, decode_plain, encode_plain
-from raytx.orchestrator.runtime.actor import collect_garbage_rarely
-from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.wire.records import AppendResult, Ended, Record, encode
 
 OPEN_MAX = 4_096
 LINES = "1-3"

@@ -11,9 +11,13 @@ from benchmarks.orders import WEEK_MS
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.store import Retention, Store
 from raytx.loadgen.workloads.workload import Workload
-from raytx.orchestrator.core.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key
-from raytx.orchestrator.core.messages import SCHEMA_VERSION, Command, Kind, Status
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Command, Kind, Status
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     AppendResult,
     AppendStatus,
@@ -25,10 +29,6 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.core.saga import Context, Saga, encode_plain
-from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.store import LogStore
 
 SHOP = "raytx.actors.shop:app"
 FLOW_SHOP = "raytx.actors.shop.flow:app"

@@ -17,14 +17,11 @@ import typer
 from raytx.actors.models import REFUSALS
 from raytx.actors.runtime import query_server
 from raytx.actors.runtime.ledger import EXPIRED_TABLE, TABLE, RowState
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.client import query_sender
-from raytx.orchestrator.core.ids import KEY_BYTES_MAX
-from raytx.orchestrator.core.messages import Kind
-from raytx.orchestrator.core.records import State
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
-from raytx.orchestrator.core.settings import FaultSettings, Settings
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
+from raytx.orchestrator.definitions.settings import FaultSettings, Settings
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
@@ -32,7 +29,10 @@ from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
 from raytx.orchestrator.shard.log_load import WAITING_MAX
 from raytx.orchestrator.telemetry.event_log import EVENTS
 from raytx.orchestrator.telemetry.metric_names import METRICS
-from raytx.orchestrator.testing.simulation.failure_catalogue import ROWS, Made
+from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
+from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.records import State
+from raytx.testing.simulation.failure_catalogue import ROWS, Made
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

@@ -29,7 +29,7 @@ from raytx.loadgen.workloads.custom_saga import take_samples
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.client.client import Client, connect
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError, config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished

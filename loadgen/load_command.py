@@ -16,6 +16,8 @@ import typer
 from rich.console import Console
 from typer import Option
 
+from raytx.cli.options import DATA_DEFAULT, Data, Json
+from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
@@ -24,9 +26,7 @@ from raytx.loadgen.tables.table import TableFormat, plain_name
 from raytx.loadgen.tables.times import DateOrder, TimeUnit
 from raytx.loadgen.workloads.online_retail_csv import COLUMNS
 from raytx.loadgen.workloads.retail import parse_lines
-from raytx.orchestrator.cli.options import DATA_DEFAULT, Data, Json
-from raytx.orchestrator.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors
-from raytx.orchestrator.core.settings import Transport
+from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import config_error, invalid_input
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from rich.console import RenderableType
 from rich.markup import escape
 from rich.table import Table
 
+from raytx.cli.options import app_path
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
 from raytx.loadgen.clients.measurements import Times
@@ -24,13 +25,12 @@ from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, OrderProfile
 from raytx.loadgen.workloads.transfers import Transfers
 from raytx.loadgen.workloads.workload import Source, Workload, new_run
 from raytx.orchestrator.admin.number_text import plain_number
-from raytx.orchestrator.cli.options import app_path
-from raytx.orchestrator.core.settings import Settings, Transport, make_settings
+from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.testing.run_all import Plan, find_sagas
+from raytx.testing.run_all import Plan, find_sagas
 
 ORDERS_DEFAULT: Final = 10_000
 # Above any deployment's throughput: sizes the seed data of a closed loop with a duration

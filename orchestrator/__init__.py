@@ -2,11 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.retry import RetryPolicy
-from raytx.orchestrator.core.saga import AbortReason, Context, RollbackOrder, Saga, Step
-from raytx.orchestrator.core.settings import FaultSettings, Settings
-from raytx.orchestrator.core.tx import Abort, Event, StepFailed, Tx, WaitTimeout
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
+from raytx.orchestrator.definitions.settings import FaultSettings, Settings
+from raytx.orchestrator.definitions.tx import Abort, Event, StepFailed, Tx, WaitTimeout
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -17,6 +16,7 @@ from raytx.orchestrator.errors import (
     RaytxError,
     RefusedForNowError,
 )
+from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 

@@ -44,7 +44,9 @@ _VALUES_MAX = 2_000
 _SECRET_CHARS_MIN = 3
 
 _ROOT = Path(__file__).parents[1]
-_OWN = tuple(f"{_ROOT / package}/" for package in ("orchestrator", "actors", "loadgen"))
+_OWN = f"{_ROOT}/"
+# These also hold example apps
+_WITH_APPS = (f"{_OWN}actors/", f"{_OWN}loadgen/")
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
@@ -138,8 +140,8 @@ def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:
     if not steps:
         return ""
     at = steps[_own_step([step.filename for step in steps])]
-    # There is no line of the app. (Those in `actors` and `loadgen` may be: the example apps)
-    if at.filename.startswith(_OWN[0]):
+    # There is no line of the app
+    if _is_raytx(at.filename) and not at.filename.startswith(_WITH_APPS):
         return ""
     source = f": {clipped(_without(secrets, at.line), SOURCE_CHARS_MAX)}" if at.line else ""
     return f" ({source_file_of(at.filename)}, line {at.lineno}, in {at.name}{source})"

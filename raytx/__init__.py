@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from raytx import old_names
 from raytx.orchestrator import (
     Abort,
     AbortReason,
@@ -94,6 +95,8 @@ __all__ = [
     "Waiting",
     "connect",
 ]
+
+old_names.install()
 
 # Imported on first use: these take most of a second, which a command such as `raytx list` saves
 _LATER = {

@@ -1,7 +1,8 @@
-"""The import names of the first release: `orchestrator`, `actors` and `loadgen` without `raytx.`.
+"""The import names of earlier releases, which programs and data directories still use.
 
-Programs and data directories use them. A module imported by its old name is the same object as the
-module of raytx, so that classes and errors are the same under both names.
+The first release had `orchestrator`, `actors` and `loadgen` without `raytx.`, and modules have
+moved since. A module imported by an old name is the same object as the current one, so that
+classes and errors are the same under both names.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
     from types import CodeType, ModuleType
 
 OLD_NAMES = frozenset({"actors", "loadgen", "orchestrator"})
-# The first release's modules that it documented, that defined a public name, or that made up an
-# example app, and where they are now; their submodules moved with them
+# Old module names without `raytx.`, and where each has moved; submodules move with their package.
+# A module that has moved again has a second entry.
 MOVED = {
     "actors.bank_accounts": "actors.bank.accounts",
     "actors.fields": "actors.models",
@@ -55,7 +56,40 @@ MOVED = {
     "orchestrator.testing.simulation.options": "orchestrator.testing.simulation.fault_options",
     "orchestrator.testing.simulation.story": "orchestrator.testing.simulation.simulator",
     "orchestrator.testing.simulation.sweep": "orchestrator.testing.simulation.crash_sweep",
+    # After commit 2762885
+    "actors.testing": "testing.benches",
+    "loadgen.cli": "cli.main",
+    "orchestrator.checkers": "checkers",
+    "orchestrator.cli": "cli",
+    "orchestrator.console": "console",
+    "orchestrator.core.flow": "orchestrator.definitions.flow",
+    "orchestrator.core.flow_control": "orchestrator.core.service_limits",
+    "orchestrator.core.flow_progress": "orchestrator.core.flows.progress",
+    "orchestrator.core.flow_run": "orchestrator.core.flows.run",
+    "orchestrator.core.flow_stages": "orchestrator.core.flows.stages",
+    "orchestrator.core.ids": "orchestrator.wire.ids",
+    "orchestrator.core.messages": "orchestrator.wire.messages",
+    "orchestrator.core.records": "orchestrator.wire.records",
+    "orchestrator.core.retry": "orchestrator.retry",
+    "orchestrator.core.saga": "orchestrator.definitions.saga",
+    "orchestrator.core.settings": "orchestrator.definitions.settings",
+    "orchestrator.core.signals": "orchestrator.core.flows.signals",
+    "orchestrator.core.sleepers": "orchestrator.core.flows.sleepers",
+    "orchestrator.core.trace_context": "orchestrator.wire.trace_context",
+    "orchestrator.core.tx": "orchestrator.definitions.tx",
+    "orchestrator.core.waiting": "orchestrator.core.not_yet",
+    "orchestrator.doctor": "doctor",
+    "orchestrator.serve": "serve",
+    "orchestrator.testing": "testing",
+    "orchestrator.transaction_log.typed_times": "orchestrator.admin.typed_times",
 }
+
+
+def install() -> None:
+    """Make the old names inside of `raytx` importable."""
+    if not any(isinstance(finder, _OldNames) for finder in sys.meta_path):
+        # Before the finder of files, which would load a second copy from the package's folder.
+        sys.meta_path.insert(0, _OldNames())
 
 
 def alias(name: str) -> None:
@@ -64,32 +98,24 @@ def alias(name: str) -> None:
     Args:
         name: one of `OLD_NAMES`; its module calls this while it is imported.
     """
-    if not any(isinstance(finder, _OldNames) for finder in sys.meta_path):
-        # Before the finder of files, which would load a second copy from the package's folder.
-        sys.meta_path.insert(0, _OldNames())
     sys.modules[name] = import_module(f"raytx.{name}")
 
 
 class _OldNames(MetaPathFinder):
-    """Finds modules such as `actors.service`, once `alias` was called for the package."""
+    """Finds modules that have moved, and those such as `actors.service` once `alias` was called."""
 
     def find_spec(
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        package, _, rest = _old_name(fullname).partition(".")
-        if not rest or package not in OLD_NAMES or not _is_ours(package):
+        package, _, rest = fullname.partition(".")
+        if not rest or (package != "raytx" and not _is_ours(package)):
             return None
-        found = find_spec(current_name(_old_name(fullname)))
-        return (
-            None
-            if found is None
-            else ModuleSpec(
-                fullname,
-                _SameModule(),
-                origin=found.origin,
-                is_package=found.submodule_search_locations is not None,
-            )
-        )
+        current = current_name(_old_name(fullname))
+        found = None if current == fullname else find_spec(current)
+        if found is None:
+            return None
+        is_package = found.submodule_search_locations is not None
+        return ModuleSpec(fullname, _SameModule(), origin=found.origin, is_package=is_package)
 
 
 class _SameModule(Loader):
@@ -112,16 +138,16 @@ class _SameModule(Loader):
 
 
 def current_name(name: str) -> str:
-    """Return the current name of a module of the first release.
+    """Return the current name of a module.
 
     Args:
-        name: its old name, such as `actors.service`.
+        name: an old name such as `actors.service`, or one that begins with `raytx.`.
     """
-    parent, rest = name, ""
+    parent, rest = name.removeprefix("raytx."), ""
     while parent not in MOVED and parent:
         parent, _, last = parent.rpartition(".")
         rest = f".{last}{rest}"
-    return f"raytx.{MOVED[parent]}{rest}" if parent else f"raytx.{name}"
+    return current_name(MOVED[parent] + rest) if parent else f"raytx{rest}"
 
 
 def _old_name(name: str) -> str:
@@ -140,5 +166,5 @@ def _in_current_packages() -> dict[str, str]:
 
 
 def _is_ours(package: str) -> bool:
-    module = sys.modules.get(package)
+    module = sys.modules.get(package) if package in OLD_NAMES else None
     return module is not None and module is sys.modules.get(f"raytx.{package}")

@@ -17,7 +17,7 @@ import typer.main
 
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
-from raytx.orchestrator.testing.simulation.failure_catalogue import ROWS, Made, Marks
+from raytx.testing.simulation.failure_catalogue import ROWS, Made, Marks
 
 
 class MarksWriter:

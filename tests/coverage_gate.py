@@ -16,7 +16,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 COVERED = (
-    "orchestrator/core/*",
+    *(f"orchestrator/{name}" for name in ("core/*", "definitions/*", "wire/*", "retry.py")),
     "actors/runtime/ledger.py",
     "actors/runtime/batch.py",
     "actors/runtime/store.py",
@@ -30,7 +30,7 @@ COVERED = (
         for name in ("database", "disk_full", "high_water_mark", "migrations")
     ),
 )
-FOLDERS = ("actors", "admin", "core", "runtime", "shard", "storage", "telemetry", "transaction_log")
+FOLDERS = ("actors", "orchestrator")
 SLOW = "hundred_thousand or stormed or no_more_than_a_bound or do_not_need_a_stopped"
 
 

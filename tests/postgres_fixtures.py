@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
+from raytx.testing.postgres_server import PostgresServer, find_programs
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 
 from raytx.actors.bank.accounts import Accounts, OpeningLine, TransferAmount
 from raytx.actors.models import LINES_MAX, Identifier, Message
-from raytx.orchestrator.core.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
 NORTH, SOUTH = "north_bank", "south_bank"

@@ -34,9 +34,18 @@ from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
-from raytx.orchestrator.core.flow_control import FlowControlPolicy
-from raytx.orchestrator.core.ids import partition_in
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.core.service_limits import FlowControlPolicy
+from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
+from raytx.orchestrator.rpc.batching import BatchingServer
+from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
+from raytx.orchestrator.runtime.actor import Actor, Process
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.writer_thread import SHORT_MAX
+from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.ids import partition_in
+from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -50,16 +59,7 @@ from raytx.orchestrator.core.messages import (
     Status,
     decode_batch,
 )
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import FaultSettings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
-from raytx.orchestrator.rpc.batching import BatchingServer
-from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
-from raytx.orchestrator.runtime.actor import Actor, Process
-from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.writer_thread import SHORT_MAX
-from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.records import encode
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.tracing import ServiceSpans

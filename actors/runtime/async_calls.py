@@ -23,10 +23,9 @@ from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import CALLING
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALLS_MAX
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.retry import CALL_AGAIN_MS, CALLS_MAX
 from raytx.orchestrator.rpc.http_connections import UnknownEffectError
 from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -38,6 +37,7 @@ from raytx.orchestrator.user_code import (
     traceback_end,
 )
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 # How many calls of a service run at once, unless the settings say otherwise
 CALLS_AT_ONCE_MAX = 256

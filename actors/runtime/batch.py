@@ -23,9 +23,7 @@ from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Before, UndoLog
-from raytx.orchestrator.core.ids import partition_of, partitions_in
-from raytx.orchestrator.core.messages import Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.core.saga import describe
+from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.rpc.batching import BATCH_MAX
@@ -38,6 +36,8 @@ from raytx.orchestrator.user_code import (
     traceback_end,
 )
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import partition_of, partitions_in
+from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
 
 # Prepared steps whose decoded request and result are kept in memory for their commit
 PREPARED_STEPS_MAX = 4_096

@@ -16,9 +16,9 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 SIMULATED_DECLINE = "SIMULATED_DECLINE"
 SIMULATED_FAILURE = "a simulated transient failure: nothing was done"

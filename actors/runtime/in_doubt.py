@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable
 
 from raytx.actors.runtime.ledger import Key
-from raytx.orchestrator.core.retry import RetryPolicy
+from raytx.orchestrator.retry import RetryPolicy
 
 ASK_AGAIN_MS_MAX = 60_000
 

@@ -11,11 +11,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import began_ms_of, fingerprint_of
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.values.codec import plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
+from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 # Transaction and step
 Key = tuple[str, str]

@@ -22,16 +22,6 @@ from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import ledger_row, locked_step
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
-from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
-    Command,
-    CommandBatch,
-    Kind,
-    Reply,
-    ReplyBatch,
-    Status,
-)
-from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import (
     HandlerCall,
@@ -50,6 +40,16 @@ from raytx.orchestrator.storage.memory.service_tables import (
 )
 from raytx.orchestrator.storage.tables import PURGED
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    Command,
+    CommandBatch,
+    Kind,
+    Reply,
+    ReplyBatch,
+    Status,
+)
+from raytx.orchestrator.wire.records import encode
 
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 # By value; faster than the name of each member

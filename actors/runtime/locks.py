@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.actors.runtime.ledger import Key, Row
-from raytx.orchestrator.core.messages import LockWait
+from raytx.orchestrator.wire.messages import LockWait
 
 # Modes are bits: to hold both weaker ones excludes everybody, as EXCLUSIVE does
 SHARED: Final = 1

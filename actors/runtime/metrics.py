@@ -8,8 +8,8 @@ from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.core.messages import Kind, Status
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.wire.messages import Kind, Status
 
 _KINDS, _STATUSES = list(Kind), list(Status)
 

@@ -20,9 +20,7 @@ from typing import Any, Optional, Protocol
 from pydantic import BaseModel
 
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
-from raytx.orchestrator.core.tx import NoResult
+from raytx.orchestrator.definitions.tx import NoResult
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
@@ -30,8 +28,10 @@ from raytx.orchestrator.limits import (
     escape_control_characters,
     has_control_characters,
 )
+from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.values.annotations import is_union, signature_of, without_aliases
 from raytx.orchestrator.values.codec import Codec, codec_of
+from raytx.orchestrator.wire.messages import Command, Kind
 
 # Of a service or operation
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")

@@ -29,11 +29,11 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.store import Store
-from raytx.orchestrator.core.ids import began_ms_of
-from raytx.orchestrator.core.messages import Command, Kind, QueryRequest, Reply, Status
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.user_code import is_app_error
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import Command, Kind, QueryRequest, Reply, Status
 
 # A slot has one byte with the length of its content, 0 while it is empty. The first slot has the
 # deployment's run.

@@ -14,12 +14,12 @@ from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.views import View
-from raytx.orchestrator.core.messages import Position, QueryReply, QueryRequest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.user_code import location_of
+from raytx.orchestrator.wire.messages import Position, QueryReply, QueryRequest
 
 # Queries of all clients that may be queued
 WAITING_MAX = 10_000

@@ -43,8 +43,11 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.state import BatchState, Items, OperationState, refuse_late_use
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.core.ids import began_ms_of, partition_of
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import began_ms_of, partition_of
+from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     Command,
     Inquiry,
@@ -53,9 +56,6 @@ from raytx.orchestrator.core.messages import (
     Reply,
     Status,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
-from raytx.orchestrator.values.redaction import redact
 
 T = TypeVar("T")
 

@@ -15,7 +15,6 @@ from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import QUERY_S_MAX
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.core.messages import Reply, Status
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.app_transaction import (
@@ -27,6 +26,7 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
 )
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
 from raytx.orchestrator.user_code import describe_failure
+from raytx.orchestrator.wire.messages import Reply, Status
 
 # After a step has waited for a lock in vain, no step waits for so many times `lock_timeout_ms`
 NO_WAIT_FACTOR: Final = 10

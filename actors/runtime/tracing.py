@@ -12,9 +12,9 @@ from pydantic import BaseModel
 from raytx.actors.runtime.batch import Outcome
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.core.messages import Command, Kind, Status
-from raytx.orchestrator.core.trace_context import parse
 from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer
+from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.orchestrator.wire.trace_context import parse
 
 _FAILED = frozenset({Status.ERROR, Status.VIOLATION, Status.FENCED})
 MessageKey = tuple[str, str, Kind, int]

@@ -17,9 +17,9 @@ from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
 from raytx.actors.runtime.query import failed_read
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState
 from raytx.actors.runtime.store import Store
-from raytx.orchestrator.core.messages import Command, CommandBatch, Committing, Kind, Position
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.user_code import context_maker, is_app_error
+from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
 
 # How far the undo log reaches back
 UNDO_MS: Final = 2_000

@@ -34,7 +34,7 @@ from raytx.actors.shop.notification import Notification
 from raytx.actors.shop.payment import CURRENCY_DEFAULT, AccountLine, Payment
 from raytx.actors.shop.prices import OrderLine, divide_amount, is_goods, line_cost
 from raytx.actors.shop.shipping import Shipping
-from raytx.orchestrator.core.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
 # Without 13 digits in a row, which may be a card number

@@ -26,8 +26,8 @@ from pydantic import SecretStr
 
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
-from raytx.orchestrator.core.retry import CALL_MS_MAX
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
     HttpAnswer,

@@ -17,7 +17,7 @@ from raytx.actors.service import NotYet, Refused, SerializableService, Service, 
 from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.prices import is_goods
-from raytx.orchestrator.core.saga import Context, Step
+from raytx.orchestrator.definitions.saga import Context, Step
 from raytx.orchestrator.runtime.app import App
 
 _stock = inventory.Inventory()

@@ -17,7 +17,7 @@ from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.inventory import Inventory
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.shipping import Shipping
-from raytx.orchestrator.core.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
 

@@ -25,7 +25,7 @@ from benchmarks.smallbank.workload import MIX, OPENING_MINOR, Call, calls_of, ch
 from raytx.loadgen.clients.cpu_usage import CLIENT
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.testing.postgres_server import PostgresServer
+from raytx.testing.postgres_server import PostgresServer
 
 # What a transaction returns
 ABORTED, COMMITTED, OVERDRAWN = -1, 0, 1

@@ -23,7 +23,7 @@ from benchmarks.systems import rivals
 from benchmarks.systems.rivals import REFUSED, UNDELIVERABLE, AsyncPort, ThreadedPort
 from raytx.loadgen.clients.cpu_usage import Meter, Usage
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
-from raytx.orchestrator.testing.postgres_server import PostgresServer
+from raytx.testing.postgres_server import PostgresServer
 
 # Connections to its database, and maximum number of threads: more would wait for a connection
 POOL = 20

@@ -24,9 +24,9 @@ from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.actors.runtime.store import Store
 from raytx.actors.shop import card_fingerprint
 from raytx.loadgen.clients.cpu_usage import CLIENT
-from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.records import Begun, Decided, Decision, Ended
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
 
 
 def run(plan: Plan) -> Measured:

@@ -13,11 +13,11 @@ from benchmarks.inspection import RAY, Snapshot, event_times_s, memory, select_v
 from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, System, data_directory
 from benchmarks.stores import FLOW_SHOP, SHOP
+from raytx.cli.commands import parse_settings
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
-from raytx.orchestrator.cli.main import parse_settings
 from raytx.orchestrator.client.client import Client, connect
-from raytx.orchestrator.core.settings import LogLevel
+from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables

@@ -36,7 +36,7 @@ from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.core.settings import Settings, make_settings
+from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -186,7 +186,7 @@ class CliDeployment:
         self.raytx("down")
 
     def raytx(self, command: str, *options: str) -> subprocess.CompletedProcess[str]:
-        program = [*self.command, sys.executable, "-m", "raytx.loadgen.cli"]
+        program = [*self.command, sys.executable, "-m", "raytx.cli.main"]
         arguments = [*program, command, "--data", self.place.data, *options]
         return subprocess.run(  # noqa: S603 - this interpreter, this package
             arguments, env=dict(self.environment), capture_output=True, text=True, check=False

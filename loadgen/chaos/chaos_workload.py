@@ -17,18 +17,18 @@ from typing import Any
 import msgspec
 
 from raytx.actors.service import Refused
+from raytx.checkers.list_append import FLOW, SIDES
+from raytx.checkers.serial_replay import QueryAnswer
 from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
 from raytx.loadgen.clients.history import Call, HistoryWriter, RecordedClient
 from raytx.loadgen.workloads.appends import Appends
 from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, SeedDataFeed, Work, Workload
-from raytx.orchestrator.checkers.list_append import FLOW, SIDES
-from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import AnswerHandle, Handle
-from raytx.orchestrator.core.ids import partition_of_key
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.wire.ids import partition_of_key
 
 BASKETS = 10_000
 # Reserved orders, each of which is placed once, right after a kill

@@ -43,7 +43,6 @@ from raytx.loadgen.chaos.report import RequiredFaults
 from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
-from raytx.orchestrator.core.records import Decided
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
@@ -51,9 +50,10 @@ from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, wait_for_exit
 from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.records import Decided
+from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 
 def choose_fault(options: ChaosOptions) -> Fault:

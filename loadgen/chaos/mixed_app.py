@@ -1,7 +1,7 @@
 """The app of `raytx chaos --workload mixed`: the shop and the lists in one deployment."""
 
 from raytx.actors.shop import flow
-from raytx.orchestrator.checkers import list_append
+from raytx.checkers import list_append
 from raytx.orchestrator.runtime.app import App
 
 

@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 
 from typer import Option
 
+from raytx.cli.options import parse_data
 from raytx.loadgen.workloads.apps import MIXED, example_app
-from raytx.orchestrator.cli.options import parse_data
-from raytx.orchestrator.core.settings import Transport
+from raytx.orchestrator.definitions.settings import Transport
 
 Serializable = Annotated[
     bool, Option("--serializable", help="Run the shop on serializable services.")

@@ -18,7 +18,7 @@ from typing import Self
 
 import psutil
 
-from raytx.orchestrator.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
+from raytx.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
 from raytx.orchestrator.errors import DefiniteError, config_error, unreachable_error
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from raytx.checkers.list_append import SIDES
 from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, Kind
-from raytx.orchestrator.checkers.list_append import SIDES
-from raytx.orchestrator.core.ids import partition_of_key
+from raytx.orchestrator.wire.ids import partition_of_key
 
 NEEDED_BY_ORDERS = frozenset({"inventory", "payment", "shipping", "database"})
 NEEDED_TO_COMMIT = NEEDED_BY_ORDERS | set(SIDES)

@@ -9,10 +9,10 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Call, History, Operation
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.wire.ids import oldest_id
 
 
 class Claims(msgspec.Struct):

@@ -24,13 +24,13 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from raytx.checkers.anomalies import Access, Transaction, find_anomalies
 from raytx.loadgen.checker.balances import transitions_of
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Read
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
-from raytx.orchestrator.checkers.anomalies import Access, Transaction, find_anomalies
 from raytx.orchestrator.runtime.participant import LedgerRow
 
 # Phase of an order that was held and is absent again

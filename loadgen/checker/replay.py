@@ -22,7 +22,7 @@ from raytx.actors.runtime.state import BatchState, OperationState, encode_value
 from raytx.actors.service import NotYet, Operation, Refused, Service, State
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView
-from raytx.orchestrator.core.saga import decode_plain
+from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at

@@ -1,4 +1,4 @@
-"""Run the checkers of `raytx.orchestrator.checkers` on a run's history and stores.
+"""Run the checkers of `raytx.checkers` on a run's history and stores.
 
 S is serial replay, for apps with serializable services and for runs with snapshots. G includes the
 black-box check of the workload `append`, which reads nothing but the history.
@@ -8,18 +8,12 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
+from raytx.checkers.list_append import SIDES, Observed, Read, check_appends, operations_of
+from raytx.checkers.serial_replay import TakenSnapshot, replay_serially
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Stores, Transactions
 from raytx.loadgen.clients.history import History, Operation, Snapshot
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.checkers.list_append import (
-    SIDES,
-    Observed,
-    Read,
-    check_appends,
-    operations_of,
-)
-from raytx.orchestrator.checkers.serial_replay import TakenSnapshot, replay_serially
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 

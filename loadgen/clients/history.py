@@ -27,9 +27,9 @@ from typing import Any, Self
 
 import msgspec
 
+from raytx.checkers.serial_replay import QueryAnswer
 from raytx.loadgen.clients.loop import Pending
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.checkers.serial_replay import QueryAnswer
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle
 from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input

@@ -2,8 +2,7 @@
 
 from typing import Final
 
-from raytx.loadgen.workloads.workload import Source, Work
-from raytx.orchestrator.checkers.list_append import (
+from raytx.checkers.list_append import (
     FLOW,
     SAGA,
     TRANSACTIONS_PER_KEY,
@@ -11,6 +10,7 @@ from raytx.orchestrator.checkers.list_append import (
     key_at,
     make_transaction,
 )
+from raytx.loadgen.workloads.workload import Source, Work
 
 # Lists in use at a time: with a hundred transactions in flight, most of them conflict
 KEYS: Final = 64

@@ -29,7 +29,7 @@ def example_app(
     if workload == BANK:
         return "raytx.actors.bank:app"
     if workload == APPEND:
-        return "raytx.orchestrator.checkers.list_append:app"
+        return "raytx.checkers.list_append:app"
     if workload == MIXED or flow:
         module = "raytx.loadgen.chaos.mixed_app" if workload == MIXED else "raytx.actors.shop.flow"
         return f"{module}:{'serializable_app' if serializable else 'app'}"

@@ -10,7 +10,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from raytx.loadgen.workloads.workload import Answer, Feed, Source, Work
-from raytx.orchestrator.core.saga import Saga, encode_plain
+from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at

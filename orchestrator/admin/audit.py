@@ -29,9 +29,7 @@ from raytx.orchestrator.admin.audit_rules import (
 )
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.records import FlowRecords, Resolved, State, StoredTransaction
+from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader
@@ -39,6 +37,8 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.records import FlowRecords, Resolved, State, StoredTransaction
 
 # Called with the stage, the transactions judged so far, and their total.
 Progress = Callable[[str, int, int], None]

@@ -11,8 +11,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.wire.records import (
     Decision,
     FlowEnd,
     FlowRecords,
@@ -20,9 +23,6 @@ from raytx.orchestrator.core.records import (
     State,
     StoredTransaction,
 )
-from raytx.orchestrator.core.saga import Step
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 
 ABSENT: Final = ""
 # The state of a lock row, which stands in for the PREPARED row at a serializable service.

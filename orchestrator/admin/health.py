@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.waits import lock_waiters
-from raytx.orchestrator.core.records import Pause
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.limits import clipped
@@ -25,6 +24,7 @@ from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.records import Pause
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5

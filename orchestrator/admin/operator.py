@@ -9,9 +9,7 @@ import msgspec
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
-from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.core.records import Act, Pauses, StoredTransaction
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -25,6 +23,8 @@ from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, Pauses, StoredTransaction
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000

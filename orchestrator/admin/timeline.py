@@ -20,9 +20,19 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
-from raytx.orchestrator.core.flow_progress import logged_answers
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, LockedStep
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
+from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
+from raytx.orchestrator.values.codec import to_plain
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
     WAKE_SIGNALLED,
@@ -43,17 +53,7 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
     Woken,
 )
-from raytx.orchestrator.core.saga import decode_plain
-from raytx.orchestrator.core.trace_context import parse
-from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, LockedStep
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
-from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
-from raytx.orchestrator.values.codec import to_plain
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.trace_context import parse
 
 LOG_SOURCE = "log"
 # Events of the same millisecond are sorted by these ranks.

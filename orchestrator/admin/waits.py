@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raytx.orchestrator.admin.number_text import format_duration, plural
-from raytx.orchestrator.core.messages import FlowWait
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import FlowWait
 
 _LINES_MAX = 5
 _QUOTED_CHARS_MAX = 80

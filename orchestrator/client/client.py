@@ -18,21 +18,11 @@ from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, 
 from raytx.orchestrator.client.locate import named_app, named_directory
 from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.admission import check_deadline, check_key
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.ids import is_id
-from raytx.orchestrator.core.messages import (
-    ActKind,
-    ActRequest,
-    CancelRequest,
-    LookupRequest,
-    SignalRequest,
-    SubmitRequest,
-)
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.core.saga import INPUT_BYTES_MAX, NAME, Saga, in_ms
-from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.core.trace_context import parse, problem_of
-from raytx.orchestrator.core.tx import Event, check_item
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, in_ms
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.definitions.tx import Event, check_item
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.errors import (
@@ -50,6 +40,16 @@ from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
 from raytx.orchestrator.transaction_log.names import unknown_name
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encode_data
+from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.wire.messages import (
+    ActKind,
+    ActRequest,
+    CancelRequest,
+    LookupRequest,
+    SignalRequest,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.trace_context import parse, problem_of
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_DEFAULT = 30.0

@@ -23,21 +23,7 @@ import uvloop
 from raytx.orchestrator.client.follow import Follower, Question, Request
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, Snapshot, error_of, from_message
 from raytx.orchestrator.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
-from raytx.orchestrator.core.ids import partition_of, partition_of_key
-from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
-    ActRequest,
-    CancelRequest,
-    ClientBatch,
-    LookupRequest,
-    OutcomeBatch,
-    OutcomeMessage,
-    OutcomeStatus,
-    SignalRequest,
-    SubmitRequest,
-)
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import Settings, Transport
+from raytx.orchestrator.definitions.settings import Settings, Transport
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.errors import (
@@ -58,6 +44,20 @@ from raytx.orchestrator.rpc.transport import (
 )
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.ids import partition_of, partition_of_key
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    ActRequest,
+    CancelRequest,
+    ClientBatch,
+    LookupRequest,
+    OutcomeBatch,
+    OutcomeMessage,
+    OutcomeStatus,
+    SignalRequest,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.records import encode
 
 RETRY_S = 0.05
 WAITING_MAX = 100_000

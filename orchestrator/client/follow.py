@@ -26,8 +26,9 @@ from raytx.orchestrator.client.handle import (
     resolve,
     waiting_of,
 )
-from raytx.orchestrator.core.ids import input_fingerprint
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.wire.ids import input_fingerprint
+from raytx.orchestrator.wire.messages import (
     ActRequest,
     CancelRequest,
     LookupRequest,
@@ -37,7 +38,6 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
     Until,
 )
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
 
 POLL_S_MIN, POLL_S_MAX = 0.25, 5.0
 # A flow that is about to wake, or a submit that is about to be durable, takes milliseconds

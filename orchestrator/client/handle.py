@@ -16,10 +16,8 @@ from typing import Any, Generic, Protocol, Self
 from pydantic import ValidationError
 from typing_extensions import TypeVar
 
-from raytx.orchestrator.core.flow_progress import logged_answers
-from raytx.orchestrator.core.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
-from raytx.orchestrator.core.records import StoredTransaction
-from raytx.orchestrator.core.saga import decode_plain
+from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -34,6 +32,8 @@ from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.records import StoredTransaction
 
 T = TypeVar("T")
 ValueT = TypeVar("ValueT", default=Any)

@@ -21,10 +21,9 @@ from raytx.orchestrator.client.handle import (
     encoded_answers,
 )
 from raytx.orchestrator.client.spelling import check_names, typo_in_event
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.records import LoggedStep, StoredTransaction
-from raytx.orchestrator.core.saga import Saga, Step
-from raytx.orchestrator.core.tx import Target
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.tx import Target
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso
@@ -41,6 +40,7 @@ from raytx.orchestrator.values.plain import decode_plain, encode_in_order
 from raytx.orchestrator.values.readers import describe, encoded_reader
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.schemas import is_plain_in_json
+from raytx.orchestrator.wire.records import LoggedStep, StoredTransaction
 
 # Service, query and request, by label
 Queries = Mapping[str, tuple[str, str, Any]]

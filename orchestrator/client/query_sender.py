@@ -17,15 +17,6 @@ import msgspec
 from raytx.actors.runtime.operation import Refused
 from raytx.orchestrator.client.follow import RETRY_S_MAX, RETRY_S_MIN, backoff
 from raytx.orchestrator.client.handle import QueryHandle, Snapshot, snapshot_of
-from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
-    Position,
-    QueryBatch,
-    QueryReply,
-    QueryReplyBatch,
-    QueryRequest,
-)
-from raytx.orchestrator.core.records import encode
 from raytx.orchestrator.errors import (
     CATALOGUE,
     DefiniteError,
@@ -38,6 +29,15 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import ActorPort
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    Position,
+    QueryBatch,
+    QueryReply,
+    QueryReplyBatch,
+    QueryRequest,
+)
+from raytx.orchestrator.wire.records import encode
 
 # Queries of one client without an answer
 WAITING_MAX = 10_000

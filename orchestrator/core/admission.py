@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.core import trace_context
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.ids import KEY_BYTES_MAX
-from raytx.orchestrator.core.messages import SubmitRequest
-from raytx.orchestrator.core.records import Pause, Pauses
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, Saga
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, has_control_characters
+from raytx.orchestrator.wire import trace_context
+from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
+from raytx.orchestrator.wire.messages import SubmitRequest
+from raytx.orchestrator.wire.records import Pause, Pauses
 
 # Nobody knows when an operator resumes what is paused
 PAUSED_RETRY_MS = 5_000

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.not_yet import note_wait, review_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
-from raytx.orchestrator.core.saga import BuilderError
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import StepProgress, Transaction
-from raytx.orchestrator.core.waiting import note_wait, review_waits
+from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
 
 
 class Attempts:

@@ -30,18 +30,30 @@ from raytx.orchestrator.core.effects import (
     retry_message,
 )
 from raytx.orchestrator.core.executions import Executions, LockWaitReport, lock_waits
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.flow_control import (
+from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.flows.signals import Signals
+from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
+from raytx.orchestrator.core.flows.stages import FlowStages
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.operator_actions import OperatorActions
+from raytx.orchestrator.core.recovery import Recovery
+from raytx.orchestrator.core.service_limits import (
     FLOW_CONTROL,
     BreakerReport,
     FlowControl,
     FlowControlPolicy,
     Overload,
 )
-from raytx.orchestrator.core.flow_progress import FlowProgress
-from raytx.orchestrator.core.flow_stages import FlowStages
-from raytx.orchestrator.core.ids import input_fingerprint, make_id, partition_of, partition_of_key
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.core.states import RunState, Trust
+from raytx.orchestrator.core.timers import Timers
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.wire.ids import input_fingerprint, make_id, partition_of, partition_of_key
+from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,
     Inquiry,
@@ -52,9 +64,7 @@ from raytx.orchestrator.core.messages import (
     SubmitRequest,
     Until,
 )
-from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.operator_actions import OperatorActions
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.wire.records import (
     NOTHING_PAUSED,
     Act,
     AppendResult,
@@ -76,16 +86,6 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
     Woken,
 )
-from raytx.orchestrator.core.recovery import Recovery
-from raytx.orchestrator.core.saga import Saga
-from raytx.orchestrator.core.settings import APPLY_WAIT_MS
-from raytx.orchestrator.core.signals import Signals
-from raytx.orchestrator.core.sleepers import ABOUT_TO_WAKE, Sleepers
-from raytx.orchestrator.core.states import RunState, Trust
-from raytx.orchestrator.core.timers import Timers
-from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 # Bound once: see `two_phase_commit`
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW

@@ -12,12 +12,12 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.records import WHOLE_TRANSACTION, Decided, Decision, Parked
-from raytx.orchestrator.core.retry import RetryPolicy
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, durable_event
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision, Parked
 
 # A flow that has slept is parked when a handler has raised at this attempt, after a few seconds
 FAULT_ATTEMPTS = 8

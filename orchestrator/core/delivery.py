@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
-from raytx.orchestrator.core.flow_control import FlowControl, FlowControlPolicy
-from raytx.orchestrator.core.messages import Command, Kind, Reply
-from raytx.orchestrator.core.records import State
+from raytx.orchestrator.core.service_limits import FlowControl, FlowControlPolicy
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.orchestrator.wire.records import State
 
 # The id of a timer that concerns no transaction
 NO_TRANSACTION = ""

@@ -11,16 +11,16 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.user_code import context_maker
+from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,
     OutcomeMessage,
     OutcomeStatus,
     SignalRequest,
 )
-from raytx.orchestrator.core.records import DueRequest, Record
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.user_code import context_maker
+from raytx.orchestrator.wire.records import DueRequest, Record
 
 # A successor serves some seconds later
 DRAINING_RETRY_MS = 1_000

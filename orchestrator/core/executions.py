@@ -15,16 +15,6 @@ from typing import NamedTuple
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.messages import (
-    ALL_EXECUTIONS,
-    Command,
-    Inquiry,
-    Kind,
-    LockWait,
-    first_execution,
-)
-from raytx.orchestrator.core.records import Decided
-from raytx.orchestrator.core.saga import Saga, Step
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -33,7 +23,17 @@ from raytx.orchestrator.core.transaction import (
     Transaction,
     Waiter,
 )
+from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
+from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    Command,
+    Inquiry,
+    Kind,
+    LockWait,
+    first_execution,
+)
+from raytx.orchestrator.wire.records import Decided
 
 # A flow leaves memory when it sleeps. After each wake, its executions begin this much higher
 EXECUTIONS_PER_WAKE = 1 << 15

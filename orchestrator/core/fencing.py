@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from raytx.orchestrator.core.messages import Inquiry
+from raytx.orchestrator.wire.messages import Inquiry
 
 UNKNOWN_MAX = 10_000
 # Longer than any message is late; a participant repeats its inquiry at least once a minute

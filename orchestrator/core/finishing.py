@@ -14,11 +14,8 @@ from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import finishing_execution
-from raytx.orchestrator.core.flow_progress import StagedStep
-from raytx.orchestrator.core.messages import Kind, Reply, Status
+from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.records import Ended, Parked, State
-from raytx.orchestrator.core.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -28,7 +25,10 @@ from raytx.orchestrator.core.transaction import (
     outcome_of,
     unknown_results,
 )
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.wire.records import Ended, Parked, State
 
 # Bound once: see `two_phase_commit`
 _PREPARING, _COMMITTING, _ABORTING = State.PREPARING, State.COMMITTING, State.ABORTING

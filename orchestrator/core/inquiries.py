@@ -6,11 +6,11 @@ A service never gives up a hold or a lock on its own. Where there is no answer, 
 from __future__ import annotations
 
 from raytx.orchestrator.core.executions import execution_of, finishing_execution
-from raytx.orchestrator.core.ids import began_ms_of
-from raytx.orchestrator.core.messages import Command, Inquiry, Kind
-from raytx.orchestrator.core.records import Decided, FlowRecords, StoredTransaction
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import Command, Inquiry, Kind
+from raytx.orchestrator.wire.records import Decided, FlowRecords, StoredTransaction
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:

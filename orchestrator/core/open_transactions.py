@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.core.ids import partition_of
 from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.wire.ids import partition_of
 
 # This many parked or waiting transactions count as one open transaction at admission
 PARKED_PER_SLOT = 8

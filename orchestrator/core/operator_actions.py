@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.core.ids import is_id, partition_of
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.core.states import Phase, RunState
+from raytx.orchestrator.core.transaction import NEVER_MS, fate_of
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
+from raytx.orchestrator.wire.ids import is_id, partition_of
+from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
     Kind,
     OutcomeMessage,
     OutcomeStatus,
 )
-from raytx.orchestrator.core.records import Act, AppendResult, AppendStatus, Resolved
-from raytx.orchestrator.core.states import Phase, RunState
-from raytx.orchestrator.core.transaction import NEVER_MS, fate_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
+from raytx.orchestrator.wire.records import Act, AppendResult, AppendStatus, Resolved
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -18,10 +18,7 @@ from raytx.orchestrator.core.executions import (
     describe_wait,
     execution_of,
 )
-from raytx.orchestrator.core.flow_progress import StagedStep
-from raytx.orchestrator.core.messages import Reply, Status
-from raytx.orchestrator.core.records import Decided, Decision, State, StepAnswer
-from raytx.orchestrator.core.saga import BuilderError, Step
+from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -30,8 +27,11 @@ from raytx.orchestrator.core.transaction import (
     build_request,
     is_ready,
 )
+from raytx.orchestrator.definitions.saga import BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.records import Decided, Decision, State, StepAnswer
 
 # Refusals that come from the app's code not fitting a request, and not from a business rule
 _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)

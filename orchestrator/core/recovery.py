@@ -35,12 +35,19 @@ from pydantic import BaseModel
 from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall, LogEvent, Subscriber
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.flow_progress import FlowProgress
-from raytx.orchestrator.core.flow_run import FlowRun
-from raytx.orchestrator.core.ids import began_ms_of, input_fingerprint, partition_of
+from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.core.not_yet import is_confirmed, restore_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, Trust
+from raytx.orchestrator.core.transaction import Transaction, outcome_of
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, steps_of
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.notes import members_of
+from raytx.orchestrator.wire.ids import began_ms_of, input_fingerprint, partition_of
+from raytx.orchestrator.wire.records import (
     WAKE_DEADLINE_MS,
     WHOLE_TRANSACTION,
     Begun,
@@ -50,13 +57,6 @@ from raytx.orchestrator.core.records import (
     State,
     StoredTransaction,
 )
-from raytx.orchestrator.core.saga import Saga, steps_of
-from raytx.orchestrator.core.states import Phase, RunEvent, RunState, Trust
-from raytx.orchestrator.core.transaction import Transaction, outcome_of
-from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.core.waiting import is_confirmed, restore_waits
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.notes import members_of
 
 # How long an undecided suspect is tried alone at most
 TRIAL_MS = 2_000

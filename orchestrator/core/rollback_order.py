@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raytx.orchestrator.core.flow_progress import UNLOGGED, StagedStep
-from raytx.orchestrator.core.saga import Step
+from raytx.orchestrator.core.flows.progress import UNLOGGED, StagedStep
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.definitions.saga import Step
 
 
 def must_wait(txn: Transaction, step: Step | StagedStep, *, has_locks: bool) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 
-from raytx.orchestrator.core.records import State
+from raytx.orchestrator.wire.records import State
 
 
 class StateEvent(StrEnum):

@@ -17,26 +17,7 @@ import msgspec
 from raytx.orchestrator.core.circuit_breaker import Breaker
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
-from raytx.orchestrator.core.flow_progress import FlowProgress, StagedStep
-from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import (
-    Kind,
-    LockWait,
-    OutcomeMessage,
-    OutcomeStatus,
-    StepResult,
-)
-from raytx.orchestrator.core.records import WAKE_DEADLINE_MS, Begun, Decided, Decision, State
-from raytx.orchestrator.core.retry import RetryBudget
-from raytx.orchestrator.core.saga import (
-    AbortReason,
-    BuilderError,
-    Context,
-    RollbackOrder,
-    Saga,
-    Step,
-    decode_plain,
-)
+from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -48,9 +29,28 @@ from raytx.orchestrator.core.states import (
     StepEvent,
     Trust,
 )
+from raytx.orchestrator.definitions.saga import (
+    AbortReason,
+    BuilderError,
+    Context,
+    RollbackOrder,
+    Saga,
+    Step,
+    decode_plain,
+)
 from raytx.orchestrator.errors import DefiniteError, InvariantViolation
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
+from raytx.orchestrator.retry import RetryBudget
 from raytx.orchestrator.user_code import ContextMaker, fresh_context
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import (
+    Kind,
+    LockWait,
+    OutcomeMessage,
+    OutcomeStatus,
+    StepResult,
+)
+from raytx.orchestrator.wire.records import WAKE_DEADLINE_MS, Begun, Decided, Decision, State
 
 NEVER_MS = 1 << 62
 # Bound once, since these are needed for every message: see `two_phase_commit`

@@ -14,13 +14,13 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
-from raytx.orchestrator.core.messages import Reply, Status
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.prepares import Prepares
-from raytx.orchestrator.core.records import State
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, pending_kind
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.records import State
 
 # A timer takes memory until it is due, and most flows end or sleep long before their deadline
 FIRST_TIMER_MS = 1_000

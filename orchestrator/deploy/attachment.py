@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.orchestrator.deploy.record import (

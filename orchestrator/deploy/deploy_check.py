@@ -36,19 +36,9 @@ from raytx.actors.runtime.ledger import Row
 from raytx.actors.runtime.locks import LockRow
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.store import lock_of, row_of
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.flow_run import Fail, FlowRun, Next, Send
-from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.records import (
-    Begun,
-    Decision,
-    FlowEnd,
-    FlowRecords,
-    LoggedStep,
-    StepAnswer,
-    StoredTransaction,
-)
-from raytx.orchestrator.core.saga import AbortReason, BuilderError, Context, Saga, Step
+from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
@@ -61,6 +51,16 @@ from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decision,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    StepAnswer,
+    StoredTransaction,
+)
 
 # Transactions that are read at once; an input may have 4 MiB
 CHUNK_SIZE: Final = 200

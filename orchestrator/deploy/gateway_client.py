@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import msgspec
 
-from raytx.orchestrator.core.settings import PROTOCOL_VERSION
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.deploy.record import RecordWatch
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session

@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.child_process import Child, python_path, read_result, start_child
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up

@@ -26,9 +26,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from raytx.orchestrator.core.retry import RETRY_AFTER_MS_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
+from raytx.orchestrator.retry import RETRY_AFTER_MS_MAX
 from raytx.orchestrator.values.json_documents import read_document
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
-from raytx.orchestrator.core.settings import Transport
+from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.connection import SocketTransport
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort, SharedCall

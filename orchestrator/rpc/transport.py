@@ -11,9 +11,11 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import CommandBatch, Inquiry, Position
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.errors import IndefiniteError, unreachable_error
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Position
+from raytx.orchestrator.wire.records import (
     AppendReply,
     AppendRequest,
     DueRequest,
@@ -25,8 +27,6 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
     encode,
 )
-from raytx.orchestrator.errors import IndefiniteError, unreachable_error
-from raytx.orchestrator.telemetry.event_log import log_event
 
 LOG_ACTOR = "log"
 # After this time the outcome of a call counts as unknown

@@ -13,7 +13,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from raytx.orchestrator.core.settings import LogLevel, Transport, unpack_settings
+from raytx.orchestrator.definitions.settings import LogLevel, Transport, unpack_settings
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import MakePort

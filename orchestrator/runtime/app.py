@@ -16,8 +16,8 @@ from pydantic import BaseModel
 
 from raytx.old_names import OLD_NAMES, current_name
 from raytx.orchestrator.core.executions import lock_plan
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.saga import Saga, Step
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
@@ -261,7 +261,10 @@ def same_app(one: str, other: str) -> bool:
 
 def _is_old_name(old: str, new: str) -> bool:
     module, _, attribute = old.partition(":")
-    if module.partition(".")[0] not in OLD_NAMES or new != f"{current_name(module)}:{attribute}":
+    if (
+        module.partition(".")[0] not in {*OLD_NAMES, "raytx"}
+        or new != f"{current_name(module)}:{attribute}"
+    ):
         return False
     return _module(old.partition(":")[0]).__name__.startswith("raytx.")
 

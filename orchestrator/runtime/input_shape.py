@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel, RootModel
 
-from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 
 # For each model or dict of an input: its fields, and the models or dicts that each may hold.

@@ -27,33 +27,10 @@ from raytx.orchestrator.core.effects import (
     retry_message,
 )
 from raytx.orchestrator.core.fencing import Ownership, UnknownTransactions, ownership_of
-from raytx.orchestrator.core.flow import Flow
-from raytx.orchestrator.core.flow_control import FlowControlPolicy
-from raytx.orchestrator.core.ids import PARTITIONS, partition_of
+from raytx.orchestrator.core.flows.sleepers import POLL_MS, POLL_WITHOUT_FLOWS_MS
 from raytx.orchestrator.core.inquiries import is_asleep
-from raytx.orchestrator.core.messages import (
-    SCHEMA_VERSION,
-    ClientBatch,
-    Command,
-    CommandBatch,
-    Inquiry,
-    Kind,
-    OutcomeBatch,
-    OutcomeMessage,
-    OutcomeStatus,
-    Reply,
-    ReplyBatch,
-    Status,
-)
-from raytx.orchestrator.core.records import (
-    AppendReply,
-    AppendResult,
-    DueRequest,
-    Record,
-    TakeRequest,
-    encode,
-)
-from raytx.orchestrator.core.sleepers import POLL_MS, POLL_WITHOUT_FLOWS_MS
+from raytx.orchestrator.core.service_limits import FlowControlPolicy
+from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 from raytx.orchestrator.rpc.transport import (
@@ -69,6 +46,29 @@ from raytx.orchestrator.shard.metrics import ShardMeter
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    ClientBatch,
+    Command,
+    CommandBatch,
+    Inquiry,
+    Kind,
+    OutcomeBatch,
+    OutcomeMessage,
+    OutcomeStatus,
+    Reply,
+    ReplyBatch,
+    Status,
+)
+from raytx.orchestrator.wire.records import (
+    AppendReply,
+    AppendResult,
+    DueRequest,
+    Record,
+    TakeRequest,
+    encode,
+)
 
 if TYPE_CHECKING:
     from raytx.orchestrator.runtime.app import App

@@ -7,8 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.records import (
     RECORD_SCHEMA,
     AppendReply,
     AppendRequest,
@@ -22,8 +24,6 @@ from raytx.orchestrator.core.records import (
     Signalled,
     Staged,
 )
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
 
 # Ended records wait so long for others: losing one only repeats idempotent messages
 DELAY_S = 0.05

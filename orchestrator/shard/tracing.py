@@ -19,9 +19,10 @@ import msgspec
 from opentelemetry.trace import Span, SpanKind, StatusCode
 
 from raytx.orchestrator.core.effects import Effects, LogEvent
-from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status, SubmitRequest
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status, SubmitRequest
+from raytx.orchestrator.wire.records import (
     AppendResult,
     AppendStatus,
     Begun,
@@ -37,8 +38,7 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
     Woken,
 )
-from raytx.orchestrator.core.trace_context import TraceParent, parse, span_id_of
-from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
+from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
 
 # Events kept for one open span: a parked step is retried for ever
 EVENTS_MAX = 64

@@ -14,8 +14,10 @@ from typing import Any, Protocol
 
 import msgspec
 
-from raytx.orchestrator.core.messages import Wire
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.tables import Snapshot, Sql
+from raytx.orchestrator.wire.messages import Wire
+from raytx.orchestrator.wire.records import (
     RECORD_SCHEMA,
     WAKE_CANCELLED,
     Act,
@@ -33,8 +35,6 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
     Woken,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import Snapshot, Sql
 
 # The first digits of a transaction's id: its time in units of 256 ms.
 BUCKET_DIGITS = 10

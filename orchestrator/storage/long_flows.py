@@ -7,9 +7,9 @@ fetches the records after the last one that it has.
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raytx.orchestrator.core.records import FlowRecords
 from raytx.orchestrator.storage.log_rows import decode_record, indexed_rows
 from raytx.orchestrator.storage.tables import Sql
+from raytx.orchestrator.wire.records import FlowRecords
 
 # Flows with fewer records and bytes are cheap to read, and there may be very many of them
 RECORDS_MIN = 16

@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.core.records import WAKE_CANCELLED, Act, StoredTransaction, Woken
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
     STAGE_KINDS,
@@ -40,6 +39,7 @@ from raytx.orchestrator.storage.tables import (
     Sql,
     key_range,
 )
+from raytx.orchestrator.wire.records import WAKE_CANCELLED, Act, StoredTransaction, Woken
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000

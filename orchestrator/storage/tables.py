@@ -17,8 +17,9 @@ from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 import msgspec
 
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.core.ids import partition_of
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.records import (
     Act,
     Decided,
     Parked,
@@ -26,7 +27,6 @@ from raytx.orchestrator.core.records import (
     Resolved,
     StoredTransaction,
 )
-from raytx.orchestrator.errors import DefiniteError
 
 # The values of one row, in the order of its table's columns
 Columns = tuple[Any, ...]

@@ -25,7 +25,7 @@ from raytx.orchestrator.values.redaction import redact
 if TYPE_CHECKING:
     from loguru import Record
 
-    from raytx.orchestrator.core.settings import LogLevel
+    from raytx.orchestrator.definitions.settings import LogLevel
 
 FILE_BYTES_MAX = 50 * 1024 * 1024
 FILES_KEPT = 5

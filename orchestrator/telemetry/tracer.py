@@ -19,10 +19,10 @@ from opentelemetry.trace import (
     TraceFlags,
 )
 
-from raytx.orchestrator.core.trace_context import TraceParent
 from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.trace_context import TraceParent
 
 ZERO_ID = "0" * 16
 _SAMPLED = 1

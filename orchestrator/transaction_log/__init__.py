@@ -2,5 +2,5 @@
 
 An append passes through `actor.py`, `group_commit.py`, `store.py` and `append.py`; the package
 `storage` has the tables. `reader.py` reads the log, with or without a running deployment, using
-`queries.py` and `verify.py`. `names.py` and `typed_times.py` parse user input.
+`queries.py` and `verify.py`. `names.py` parses the names that users type.
 """

@@ -10,17 +10,6 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.core.ids import is_id
-from raytx.orchestrator.core.messages import ActKind
-from raytx.orchestrator.core.records import (
-    RECORD_SCHEMA,
-    Act,
-    AppendRequest,
-    DueRequest,
-    LoadRequest,
-    StoredTransaction,
-    TakeRequest,
-)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
@@ -32,6 +21,17 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.store import REPLY_BYTES_MAX, LogStore
+from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import (
+    RECORD_SCHEMA,
+    Act,
+    AppendRequest,
+    DueRequest,
+    LoadRequest,
+    StoredTransaction,
+    TakeRequest,
+)
 
 PURGE_EVERY_S = 10.0
 # Transactions deleted at a time, some 20 ms: appends wait no longer than that.

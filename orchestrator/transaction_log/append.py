@@ -19,9 +19,30 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import epoch_of, partition_of
-from raytx.orchestrator.core.messages import ActKind, FlowWait
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_BYTES_MAX
+from raytx.orchestrator.storage.log_rows import (
+    ABORTED,
+    COMMITTED,
+    TimeIndex,
+    code_term,
+    digest_of_key,
+    encode_record,
+    flow_kind,
+    saga_term,
+    service_term,
+)
+from raytx.orchestrator.storage.tables import (
+    ASLEEP,
+    Columns,
+    LogChanges,
+    LogMemory,
+    OpenTransaction,
+)
+from raytx.orchestrator.values.notes import same_content
+from raytx.orchestrator.wire.ids import epoch_of, partition_of
+from raytx.orchestrator.wire.messages import ActKind, FlowWait
+from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
     WAKE_SIGNALLED,
@@ -44,27 +65,6 @@ from raytx.orchestrator.core.records import (
     StoredTransaction,
     Woken,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_BYTES_MAX
-from raytx.orchestrator.storage.log_rows import (
-    ABORTED,
-    COMMITTED,
-    TimeIndex,
-    code_term,
-    digest_of_key,
-    encode_record,
-    flow_kind,
-    saga_term,
-    service_term,
-)
-from raytx.orchestrator.storage.tables import (
-    ASLEEP,
-    Columns,
-    LogChanges,
-    LogMemory,
-    OpenTransaction,
-)
-from raytx.orchestrator.values.notes import same_content
 
 STORED = AppendResult(AppendStatus.STORED)
 FENCED = AppendResult(AppendStatus.FENCED)

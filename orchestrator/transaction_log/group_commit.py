@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.core.records import AppendReply, AppendRequest
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.storage.tables import StoreFullError
@@ -19,6 +18,7 @@ from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.records import AppendReply, AppendRequest
 
 T = TypeVar("T")
 

@@ -17,9 +17,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.ids import is_id, oldest_id
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import WAKE_CANCELLED, Parked, State
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.log_rows import (
@@ -38,6 +35,9 @@ from raytx.orchestrator.storage.log_rows import (
 from raytx.orchestrator.storage.tables import ASLEEP, Snapshot, Sql
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import is_id, oldest_id
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import WAKE_CANCELLED, Parked, State
 
 LIMIT_MAX = 10_000
 # A drain names at most this many of the transactions that it leaves open.

@@ -15,8 +15,6 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from raytx.orchestrator.core.ids import is_id
-from raytx.orchestrator.core.records import Pauses, Record, Resolved, StoredTransaction
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
     StoredAct,
@@ -46,6 +44,8 @@ from raytx.orchestrator.transaction_log.queries import (
 )
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.transaction_log.verify import problems
+from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.wire.records import Pauses, Record, Resolved, StoredTransaction
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
 # Another process writes the log, so there is no event to wait for.

@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.core.records import StoredTransaction
 from raytx.orchestrator.storage.log_rows import count_sleepers
 from raytx.orchestrator.storage.tables import LogChanges, LogTables, Snapshot
+from raytx.orchestrator.wire.records import StoredTransaction
 
 Counts = dict[tuple[str, int], int]
 _NAME: Final = "sleepers"

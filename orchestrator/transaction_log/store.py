@@ -13,9 +13,24 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import epoch_of
-from raytx.orchestrator.core.messages import SCHEMA_VERSION, ActKind, Committing, Position
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.rpc.batching import count_that_fits
+from raytx.orchestrator.storage.log_rows import TimeIndex
+from raytx.orchestrator.storage.processes import boot_ms
+from raytx.orchestrator.storage.tables import (
+    LogChanges,
+    LogMemory,
+    LogTables,
+    Owner,
+    ShardProgress,
+    StoreFullError,
+    SupersededError,
+)
+from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
+from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
+from raytx.orchestrator.transaction_log.watermark import Watermark
+from raytx.orchestrator.wire.ids import epoch_of
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Position
+from raytx.orchestrator.wire.records import (
     Act,
     AppendReply,
     AppendRequest,
@@ -34,21 +49,6 @@ from raytx.orchestrator.core.records import (
     Woken,
     encode,
 )
-from raytx.orchestrator.rpc.batching import count_that_fits
-from raytx.orchestrator.storage.log_rows import TimeIndex
-from raytx.orchestrator.storage.processes import boot_ms
-from raytx.orchestrator.storage.tables import (
-    LogChanges,
-    LogMemory,
-    LogTables,
-    Owner,
-    ShardProgress,
-    StoreFullError,
-    SupersededError,
-)
-from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
-from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
-from raytx.orchestrator.transaction_log.watermark import Watermark
 
 T = TypeVar("T")
 

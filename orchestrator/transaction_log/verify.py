@@ -14,8 +14,20 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.storage.log_rows import (
+    FLOW_KINDS,
+    STAGE_KINDS,
+    count_sleepers,
+    decode_record,
+    digest_of_key,
+    flow_kind,
+    is_whole,
+    stored_act,
+)
+from raytx.orchestrator.storage.tables import ASLEEP, Snapshot
+from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_SIGNALLED,
     Act,
@@ -31,18 +43,6 @@ from raytx.orchestrator.core.records import (
     State,
     Woken,
 )
-from raytx.orchestrator.storage.log_rows import (
-    FLOW_KINDS,
-    STAGE_KINDS,
-    count_sleepers,
-    decode_record,
-    digest_of_key,
-    flow_kind,
-    is_whole,
-    stored_act,
-)
-from raytx.orchestrator.storage.tables import ASLEEP, Snapshot
-from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 
 PROBLEMS_MAX = 100
 _CHUNK = 1_000

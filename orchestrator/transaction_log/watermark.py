@@ -19,8 +19,8 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.core.ids import began_ms_of, oldest_id
 from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
+from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 
 WATERMARK_EVERY_MS: Final = 1_000
 ENDED_EXEMPT_MAX: Final = 100

@@ -96,7 +96,7 @@ class Raytx:
         command = [
             sys.executable,
             "-m",
-            "raytx.loadgen.cli",
+            "raytx.cli.main",
             *arguments,
             *(["--data", str(self.data)] if on_data else []),
         ]
@@ -242,7 +242,7 @@ def pages(raytx: Raytx) -> list[str]:
     command = [
         sys.executable,
         "-m",
-        "raytx.loadgen.cli",
+        "raytx.cli.main",
         "console",
         "--data",
         str(raytx.data),

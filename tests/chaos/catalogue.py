@@ -22,8 +22,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from raytx.orchestrator.testing.run_all import Plan, run_all
-from raytx.orchestrator.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Marks
+from raytx.testing.run_all import Plan, run_all
+from raytx.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Marks
 
 TESTS = Path(__file__).resolve().parents[1]
 SAGAS = ("actors.orders:place_order", "actors.orders:return_items", "simulation.trips:book_trip")

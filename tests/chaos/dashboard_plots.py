@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from dashboard_queries import START_S_MAX, served, without_variables
 from matplotlib.figure import Figure
 
-from raytx.orchestrator.cli.status import GRAFANA, shipped
+from raytx.cli.status import GRAFANA, shipped
 
 PANELS = (
     "Outcomes",

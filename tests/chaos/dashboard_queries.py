@@ -29,7 +29,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raytx.orchestrator.cli.status import ALERTS, GRAFANA, shipped
+from raytx.cli.status import ALERTS, GRAFANA, shipped
 
 START_S_MAX = 120.0
 RATE_INTERVAL = "10m"

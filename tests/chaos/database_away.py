@@ -25,11 +25,11 @@ from raytx.loadgen.chaos.chaos_workload import make_workload
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import full_disk, small_disk
 from raytx.loadgen.workloads.retail import parse_lines
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.testing.postgres_server import PostgresServer
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.testing.postgres_server import PostgresServer
 
 REFUSED = "E_UNAVAILABLE: the transaction log waits for the database"
 ORDERS = 300
@@ -37,7 +37,7 @@ WAIT_S_MAX = 120
 
 
 def raytx(command, place):
-    words = [sys.executable, "-m", "raytx.loadgen.cli", command, "--data", place.data, "--json"]
+    words = [sys.executable, "-m", "raytx.cli.main", command, "--data", place.data, "--json"]
     ended = subprocess.run(words, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended
     return json.loads(ended.stdout)

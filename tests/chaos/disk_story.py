@@ -13,8 +13,11 @@ import sqlite3
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.actors.runtime.store import Retention
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     Ended,
     EpochRecord,
@@ -22,11 +25,8 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.testing.disk.simulated_disk import Crashed
-from raytx.orchestrator.transaction_log.reader import LogReader
-from unit.storage.disk_bench import (
+from raytx.testing.disk.simulated_disk import Crashed
+from unit.orchestrator.storage.disk_bench import (
     LOG,
     RESERVED,
     TEMPLATE,
@@ -38,15 +38,15 @@ from unit.storage.disk_bench import (
     put,
     read_store,
 )
-from unit.transaction_log.log_bench import ABORT, COMMIT, NOW, begun, decided
+from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, NOW, begun, decided
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
     from raytx.actors.runtime.store import Store
-    from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
     from raytx.orchestrator.transaction_log.store import LogStore
+    from raytx.testing.disk.simulated_disk import SimulatedDisk
 
 HOUR_MS = 3_600_000
 LIVES_MAX = 60

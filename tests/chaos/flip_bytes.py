@@ -34,12 +34,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.disk_story import State, Story, log_story, state_of, store_story
 from raytx.orchestrator.errors import RaytxError
-from unit.storage.disk_bench import TEMPLATE
+from unit.orchestrator.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
+    from raytx.testing.disk.simulated_disk import SimulatedDisk
 
 STEPS = 6
 STORIES = {"log": log_story, "service": store_story}

@@ -63,7 +63,7 @@ def run_chaos(data, payment_url, loyalty_url):
         "RAYTX_LOYALTY_SECRET": OLD,
         "PYTHONPATH": str(TESTS),
     }
-    command = [sys.executable, "-m", "raytx.loadgen.cli", "chaos", *sys.argv[1:]]
+    command = [sys.executable, "-m", "raytx.cli.main", "chaos", *sys.argv[1:]]
     command += ["--app", "chaos.checkout_app:app", "--data", data]
     return subprocess.run(command, env=environment, check=False).returncode
 

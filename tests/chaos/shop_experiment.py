@@ -20,7 +20,7 @@ from raytx.loadgen.workloads.retail import make_baskets
 from raytx.loadgen.workloads.workload import OrderFeed, Workload, new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 

@@ -43,7 +43,7 @@ from raytx.actors.runtime.store import Store
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from unit.transaction_log.log_bench import DAY
+from unit.orchestrator.transaction_log.log_bench import DAY
 
 STORIES = {"log": log_story, "service": store_story}
 STEPS = 10

@@ -9,9 +9,12 @@ from unittest.mock import patch
 
 from conformance.engines import DAY_MS, HOUR_MS, RUN, START_MS, TEXTS, check_successor, same
 from conformance.log_model import LogModel
-from raytx.orchestrator.core.ids import make_id, partition_of
-from raytx.orchestrator.core.messages import ActKind, FlowWait
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import make_id, partition_of
+from raytx.orchestrator.wire.messages import ActKind, FlowWait
+from raytx.orchestrator.wire.records import (
     Act,
     AppendRequest,
     Begun,
@@ -29,9 +32,6 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
     Woken,
 )
-from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore
 
 PARTITIONS = (3, 255)
 STEPS = ("pay", "ship", "tell\0")

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import began_ms_of, epoch_of, oldest_id, partition_of
-from raytx.orchestrator.core.messages import ActKind, Committing
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.wire.ids import began_ms_of, epoch_of, oldest_id, partition_of
+from raytx.orchestrator.wire.messages import ActKind, Committing
+from raytx.orchestrator.wire.records import (
     NOTHING_PAUSED,
     Act,
     AppendRequest,

@@ -12,10 +12,10 @@ from conformance.shelf import SHELF
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Work
 from raytx.actors.runtime.ledger import Key, Row
 from raytx.actors.runtime.store import Retention, Store, row_of
-from raytx.orchestrator.core.ids import began_ms_of, make_id
-from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
+from raytx.orchestrator.wire.ids import began_ms_of, make_id
+from raytx.orchestrator.wire.messages import Command, Kind
 
 ACTIONS = {"run": 10, "fail": 1, "reopen": 1}
 DAYS = 4

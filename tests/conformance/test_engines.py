@@ -13,10 +13,10 @@ from conformance.engines import DAY_MS, START_MS, TEXTS, same
 from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
 from conformance.service_batches import run_service
 from raytx.actors.runtime.ledger import RowState
-from raytx.orchestrator.core.records import AppendStatus
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import Position
+from raytx.orchestrator.wire.records import AppendStatus
 from seeded.patching import Edit
 
 SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))

@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, step, wait
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import DueRequest, Ended, Parked, Woken
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage import long_flows
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.transaction_log.append import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
-from unit.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided, only
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import DueRequest, Ended, Parked, Woken
+from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided, only
 
 LATER = NOW + 10 * DAY
 

@@ -11,14 +11,14 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, wait
-from raytx.orchestrator.core.records import DueRequest, TakeRequest, Woken
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import RemoteLog
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import actor, store
-from unit.transaction_log.log_bench import ABORT, NOW, decided, sole
+from raytx.orchestrator.wire.records import DueRequest, TakeRequest, Woken
+from unit.orchestrator.transaction_log.log_bench import ABORT, NOW, decided, sole
 
 # Two sleepers fit, and three do not
 BYTES_MAX = 50_000

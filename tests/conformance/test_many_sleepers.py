@@ -10,8 +10,6 @@ import pytest
 
 from conformance.flow_log import FlowLog, event, flow_begun, step, wait
 from raytx.orchestrator.admin.backup import back_up, loaded
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import DueRequest, Ended, Woken
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.days import MANY_KEPT
@@ -19,7 +17,17 @@ from raytx.orchestrator.storage.sqlite.disk import RealFiles
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.storage.tables import ServiceChanges, lock_row
 from raytx.orchestrator.transaction_log.reader import LogReader
-from unit.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, begun, decided, only
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import DueRequest, Ended, Woken
+from unit.orchestrator.transaction_log.log_bench import (
+    ABORT,
+    COMMIT,
+    DAY,
+    NOW,
+    begun,
+    decided,
+    only,
+)
 
 SLEEPERS = int(os.environ.get("SLEEPERS", MANY_KEPT + 100))
 _ROWS_READ = """

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import Shop, open_shop
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head
 
 # Ray measures the machine and all processes every 5 s, which no test reads

@@ -22,7 +22,7 @@ def running_console(data):
     command = [
         sys.executable,
         "-m",
-        "raytx.loadgen.cli",
+        "raytx.cli.main",
         "console",
         "--port",
         "0",

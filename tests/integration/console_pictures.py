@@ -168,7 +168,7 @@ def _load(data: Path, rate: int, seconds: int) -> Iterator[None]:
     command = [
         sys.executable,
         "-m",
-        "raytx.loadgen.cli",
+        "raytx.cli.main",
         "load",
         "--data",
         str(data),
@@ -206,7 +206,7 @@ def _terminal(page: Any, out: Path, name: str, arguments: list[str]) -> None:
     """Take a screenshot of what a command writes to a terminal."""
     ours, its = os.openpty()
     termios.tcsetwinsize(its, TERMINAL_SIZE)
-    command = [sys.executable, "-m", "raytx.loadgen.cli", *arguments]
+    command = [sys.executable, "-m", "raytx.cli.main", *arguments]
     with subprocess.Popen(command, stdin=its, stdout=its, stderr=its) as process:
         os.close(its)
         written = b"".join(iter(partial(_read, ours), b""))

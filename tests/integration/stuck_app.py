@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from raytx.actors.service import Service, State
 from raytx.orchestrator import App, Saga, Step
-from raytx.orchestrator.core.saga import Context
+from raytx.orchestrator.definitions.saga import Context
 
 
 class Input(BaseModel):

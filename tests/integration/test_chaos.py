@@ -15,7 +15,7 @@ from integration.shop import running
 
 pytestmark = pytest.mark.slow
 
-COMMAND = [sys.executable, "-m", "raytx.loadgen.cli"]
+COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 
 
 def raytx(*arguments, timeout_s=240):

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from integration.console_browser import CHROMIUM, PHONE, WAIT_MS, opened_page, running_browser
-from raytx.orchestrator.console.connection import ConnectionState, ConnectionStatus
-from raytx.orchestrator.console.security import Access
+from raytx.console.connection import ConnectionState, ConnectionStatus
+from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.console.site import ConsoleSite, status_of, transaction_id, usual_records, write_log
 

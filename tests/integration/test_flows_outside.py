@@ -13,15 +13,15 @@ from typer.testing import CliRunner
 
 from integration.shop import SETTLE_S, running
 from raytx import Client, IndefiniteError, Settings, connect
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.core.settings import Transport
+from raytx.cli.commands import build_cli
+from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.serve import create_app
-from unit.client.market import YES, Order, approval, place_order
+from unit.orchestrator.client.market import YES, Order, approval, place_order
 from unit.serve.test_webhooks import SECRET, receiver  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("flows-outside")]
-APP = "unit.client.market:app"
+APP = "unit.orchestrator.client.market:app"
 
 
 @pytest.fixture(scope="module")

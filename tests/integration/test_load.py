@@ -14,7 +14,7 @@ from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator import Settings
 
-COMMAND = [sys.executable, "-m", "raytx.loadgen.cli"]
+COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 # `raytx demo` with fewer orders than its 2,000, which take half a minute
 DEMO = """
 from raytx.loadgen import cli, demo

@@ -6,16 +6,16 @@ import pytest
 
 from integration.shop import running
 from integration.test_load_kinds import raytx
+from raytx.checkers.serial_replay import replay_serially
 from raytx.loadgen.checker.stores import open_stores
 from raytx.loadgen.results.schema import LoadResult
-from raytx.orchestrator.checkers.serial_replay import replay_serially
 from raytx.orchestrator.runtime.app import load_app
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "is_isolated"), [("app", True), ("compensating_app", False)])
 def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_isolated):
-    data, path = tmp_path / "data", f"raytx.orchestrator.checkers.list_append:{name}"
+    data, path = tmp_path / "data", f"raytx.checkers.list_append:{name}"
     with running(data, path):
         load = ["--workload", "append", "--flow", "--orders", 300, "--concurrency", 32]
         ended = raytx("load", "--data", data, "--app", path, *load, "--json")

@@ -14,7 +14,7 @@ from raytx.loadgen.place import driver_processes
 from raytx.loadgen.results.schema import LoadResult
 from raytx.orchestrator.errors import RaytxError
 
-COMMAND = [sys.executable, "-m", "raytx.loadgen.cli"]
+COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 
 
 def raytx(*arguments, timeout_s=150):

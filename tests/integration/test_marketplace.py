@@ -47,7 +47,7 @@ SHORT_REVIEW = 'timedelta(seconds=1) if order.card == "forgotten" else timedelta
 
 
 def raytx(*arguments):
-    command = [sys.executable, "-m", "raytx.loadgen.cli", *map(str, arguments), "--json"]
+    command = [sys.executable, "-m", "raytx.cli.main", *map(str, arguments), "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert done.returncode == 0, f"{arguments}\n{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)

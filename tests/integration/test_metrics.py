@@ -7,7 +7,7 @@ import time
 import pytest
 
 from integration.shop import Shop, order
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.telemetry.metrics import series, total
 

@@ -17,11 +17,11 @@ from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.operator import ActionStatus, Operator
 from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.core.messages import ActKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.messages import ActKind
 
 WAIT_S = 30
 WHO = "ann@desk"

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from unit.deploy.small_deployment import SmallDeployment
+from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
 APP = """
 from pydantic import BaseModel

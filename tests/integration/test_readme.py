@@ -17,7 +17,7 @@ from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, blocks, patched, write_example
 from raytx import Operator, RefusedForNowError, connect
 
 RUN_S_MAX = 150
-RAYTX = ("-m", "raytx.loadgen.cli")
+RAYTX = ("-m", "raytx.cli.main")
 # The server's lifespan starts the deployment, which the other examples then share
 TRIPS = """
 import asyncio, runpy

@@ -65,7 +65,7 @@ app = App([Post()], [send])
 
 
 def raytx(data: Path, *arguments: str, expect: int = 0) -> dict:
-    command = [sys.executable, "-m", "raytx.loadgen.cli", *arguments, "--data", str(data), "--json"]
+    command = [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", str(data), "--json"]
     done = subprocess.run(
         command, cwd=data.parent, capture_output=True, text=True, timeout=RUN_S_MAX, check=False
     )

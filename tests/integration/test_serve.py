@@ -52,7 +52,7 @@ def receiver() -> Iterator[tuple[str, Queue[dict]]]:
 @contextmanager
 def running_api(shop: Shop, *options: str) -> Iterator[tuple[httpx2.Client, Callable[[], None]]]:
     """Run the command `raytx serve`; its `end` sends SIGTERM, which must end it in order."""
-    command = [sys.executable, "-m", "raytx.loadgen.cli", "serve", "--port", "0", *options]
+    command = [sys.executable, "-m", "raytx.cli.main", "serve", "--port", "0", *options]
     with subprocess.Popen(
         [*command, "--data", str(shop.deployment.data_dir)], stdout=subprocess.PIPE, text=True
     ) as process:

@@ -16,7 +16,7 @@ from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.with_providers import app, make_app
 from raytx.orchestrator.admin.timeline import timeline
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import ParticipantSpec

@@ -50,7 +50,7 @@ def test_the_example_with_a_kill_under_load(head, postgres_url, tmp_path, monkey
         kill_under_load(client, other)
         monkeypatch.setenv("RAYTX_DATA", data)
         assert f"$ python sell.py\n{python('sell.py')}```" in PAGE
-        load = "-m raytx.loadgen.cli load --workload warehouse:sale --orders 50"
+        load = "-m raytx.cli.main load --workload warehouse:sale --orders 50"
         assert "not checked: replay of stock: its state is in tables" in python(*load.split())
 
 

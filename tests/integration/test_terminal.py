@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from integration.shop import POOR, Shop, order
-from raytx.loadgen.cli import cli
-from raytx.orchestrator.cli.top import frame, view
+from raytx.cli.main import cli
+from raytx.cli.top import frame, view
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
 

@@ -23,7 +23,7 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
@@ -77,7 +77,7 @@ class Raytx:
         return json.loads(self(*arguments, "--json", expect=expect, given=given))
 
     def command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "raytx.loadgen.cli", *arguments, "--data", str(self.data)]
+        return [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", str(self.data)]
 
     def up(self) -> dict:
         return self.json("up", "--no-dashboard")

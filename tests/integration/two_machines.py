@@ -14,7 +14,7 @@ import pytest
 from raytx import Client
 from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.testing.postgres_server import PostgresServer
+from raytx.testing.postgres_server import PostgresServer
 
 WAIT_S_MAX = 180.0
 APP = """
@@ -83,7 +83,7 @@ class Site:
     def raytx(self, ip: str, line: str, code: int = 0) -> subprocess.CompletedProcess[str]:
         environment = {"RAYTX_DATA": self.url, "RAY_ADDRESS": self.cluster.address}
         ended = self.cluster.machines[ip].run(
-            *(sys.executable, "-m", "raytx.loadgen.cli", *line.split(), "--json"),
+            *(sys.executable, "-m", "raytx.cli.main", *line.split(), "--json"),
             environment=self.cluster.environment | environment,
         )
         assert ended.returncode == code, ended.stdout + ended.stderr

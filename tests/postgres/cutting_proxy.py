@@ -9,7 +9,7 @@ import tempfile
 import threading
 from contextlib import contextmanager, suppress
 
-from raytx.orchestrator.testing.postgres_server import PORT
+from raytx.testing.postgres_server import PORT
 
 TO_SERVER, TO_CLIENT = 0, 1
 SOCKET = f".s.PGSQL.{PORT}"

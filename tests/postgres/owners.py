@@ -6,8 +6,13 @@ import itertools
 import time
 from contextlib import ExitStack, closing
 
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.days import DAY_MS
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.tables import ServiceChanges
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     Begun,
     Decided,
@@ -15,11 +20,6 @@ from raytx.orchestrator.core.records import (
     EpochRecord,
     TakeRequest,
 )
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
-from raytx.orchestrator.storage.tables import ServiceChanges
-from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW, PARTITION = 1_700_000_000_000, 7
 _NUMBERS = itertools.count(1)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.backup import back_up
 from raytx.orchestrator.deploy.code_copy import CodeCopier, read_code
@@ -20,7 +20,7 @@ from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.storage.postgres import loading
 from release.reading import contents, expected, unpack
 from release.test_formats import lost
-from unit.shop.shop_in_process import BOOKS, Shop, order
+from unit.actors.shop.shop_in_process import BOOKS, Shop, order
 
 
 def copy(source, target, *more):

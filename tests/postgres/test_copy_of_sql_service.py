@@ -11,15 +11,15 @@ from typer.testing import CliRunner
 from postgres.owners import NOW, PARTITION
 from postgres.test_sql_service import Database, Job, Scripted
 from raytx import App, Saga, Step
-from raytx.loadgen.cli import cli
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import AppendRequest, Begun, EpochRecord, TakeRequest
+from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import AppendRequest, Begun, EpochRecord, TakeRequest
 
 step = Step(name="x", service="scripted", request=lambda given: given.input, compensation="undo")
 app = App(services=[Scripted()], sagas=[Saga(name="job", input=Job, steps=[step])])

@@ -10,15 +10,15 @@ from msgspec.structs import replace
 from raytx.actors.runtime.store import Retention
 from raytx.actors.shop import app
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.core.messages import Kind, Status
-from raytx.orchestrator.core.records import Decided, Decision, Ended, Parked, Resolved
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked, Resolved
+from unit.actors.shop.shop_in_process import BOOKS, Shop, order
 from unit.actors.test_actor import Rig, message
-from unit.shop.shop_in_process import BOOKS, Shop, order
-from unit.transaction_log.log_bench import DAY, NOW, Log, begun, statuses
+from unit.orchestrator.transaction_log.log_bench import DAY, NOW, Log, begun, statuses
 
 _TABLES = "SELECT count(*) FROM pg_tables WHERE schemaname = current_schema()"
 

@@ -12,8 +12,8 @@ from postgres.owners import PARTITION, Log, Service, Stores, until
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres import histories, tables
 from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededError
-from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs, url_of_all
-from unit.storage.small_disk import fill, mount
+from raytx.testing.postgres_server import PostgresServer, find_programs, url_of_all
+from unit.orchestrator.storage.small_disk import fill, mount
 
 
 @pytest.fixture(scope="module")

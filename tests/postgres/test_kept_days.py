@@ -7,12 +7,12 @@ import pytest
 from postgres.test_days import PostgresLog
 from raytx.actors.runtime.ledger import finished
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.core.messages import Kind
-from raytx.orchestrator.core.records import Ended, Parked
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.records import Ended, Parked
 from unit.actors.test_store import command, held, put
-from unit.transaction_log.log_bench import DAY, NOW
-from unit.transaction_log.test_wrong_clock import Machine
+from unit.orchestrator.transaction_log.log_bench import DAY, NOW
+from unit.orchestrator.transaction_log.test_wrong_clock import Machine
 
 # Rows left after each of eight is released: the first rewrite, one a day later, then by halves
 LEFT = [7, 7, 5, 5, 5, 2, 1, 0]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raytx import connect
 from raytx.actors.shop import app
 from raytx.loadgen.load_plan import app_for
-from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy import code_copy
 from raytx.orchestrator.deploy.record import RecordWatch
 from raytx.orchestrator.deploy.start_stop import bring_down

@@ -14,9 +14,10 @@ from postgres.owners import NOW, PARTITION, Log, Stores
 from postgres.test_histories import dump
 from postgres.test_sql_service import Done, Job, Scripted
 from raytx import Call
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     Begun,
     EpochRecord,
@@ -24,8 +25,7 @@ from raytx.orchestrator.core.records import (
     TakeRequest,
     Woken,
 )
-from raytx.orchestrator.storage.tables import SupersededError
-from unit.transaction_log.log_bench import DAY
+from unit.orchestrator.transaction_log.log_bench import DAY
 
 
 def begin(log: Log, key: str) -> None:

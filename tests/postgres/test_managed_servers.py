@@ -10,7 +10,7 @@ import pytest
 
 from postgres.owners import Log, Stores
 from postgres.test_sql_service import YES, Database, Done, Scripted
-from raytx.orchestrator.doctor.database import examine_database
+from raytx.doctor.database import examine_database
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.testing import SqlServiceBench
 

@@ -20,7 +20,7 @@ from raytx.orchestrator.storage.postgres.schema import SCHEMA_VERSION
 from raytx.orchestrator.storage.sql_tables import load_lock_rows
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from unit.transaction_log.log_bench import DAY, NOW
+from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
 _DOWNGRADE = (
     "DROP TABLE flow_records, sleepers, s1_stock_locks",

@@ -5,9 +5,9 @@ import json
 from msgspec.structs import replace
 
 from postgres.test_copy import copy
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import Staged
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import Staged
 from unit.cli.test_operate import run
 from unit.console import market
 from unit.console.site import BEGAN_MS, begun, transaction_id, write_log

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from postgres.test_days import PostgresLog
 from raytx import DefiniteError
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.snapshot import borrowed

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 from postgres.owners import Log, Service, Stores, until
 from postgres.test_sql_service import Scripted
 from raytx import DefiniteError, connect
-from raytx.loadgen.cli import cli
-from raytx.orchestrator.doctor.database import examine_database
+from raytx.cli.main import cli
+from raytx.doctor.database import examine_database
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing import SqlServiceBench
 

@@ -9,20 +9,20 @@ from typer.testing import CliRunner
 
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
+from raytx.cli.main import cli
+from raytx.console.security import Access
+from raytx.doctor.database import examine_database, judge
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
 from raytx.loadgen.chaos.faults import possible_kinds
 from raytx.loadgen.chaos.options import ChaosOptions
-from raytx.loadgen.cli import cli
 from raytx.orchestrator.admin.health import Observed, advise
-from raytx.orchestrator.console.security import Access
-from raytx.orchestrator.doctor.database import examine_database, judge
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.postgres.server_facts import read_facts
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.testing.postgres_server import PostgresServer, url_of_all
+from raytx.testing.postgres_server import PostgresServer, url_of_all
 from unit.console.site import ConsoleSite
 
 

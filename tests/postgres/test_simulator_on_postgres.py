@@ -12,15 +12,15 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.runtime.blocked_connections import allow
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.testing import Options, Simulator, Workload
-from raytx.orchestrator.testing.scratch_database import PREFIX
-from raytx.orchestrator.testing.simulation.crash_sweep import Sweep
-from raytx.orchestrator.testing.simulation.postgres_storage import scratch_schema
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.scratch_database import PREFIX
+from raytx.testing.simulation.crash_sweep import Sweep
+from raytx.testing.simulation.postgres_storage import scratch_schema
 from simulation.trips import app as trips
 
 COMMAND = ["test", "simulation.trips:book_trip", "--only", "simulator", "--seeds", "2", "--json"]

@@ -28,8 +28,6 @@ from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.query_server import TookTooLongError
 from raytx.actors.runtime.sql_runner import SqlBatchRunner, queries_on, with_connection
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.storage.engines import place_at
@@ -37,9 +35,11 @@ from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.testing.postgres_server import PostgresServer
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
 from raytx.testing import ServiceBench, SqlServiceBench, check_service
+from raytx.testing.postgres_server import PostgresServer
 from sql_example import FILES, own_tables
 
 NOW_MS = 1_800_000_000_000

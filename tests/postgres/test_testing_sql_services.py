@@ -15,11 +15,11 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx import DefiniteError
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.testing import Options, Rule, Simulator, Workload, check_app
-from raytx.orchestrator.testing.scratch_database import PREFIX, scratch_database
-from raytx.orchestrator.testing.simulation.postgres_storage import scratch_schema
+from raytx.testing import Options, Rule, Simulator, Workload, check_app
+from raytx.testing.scratch_database import PREFIX, scratch_database
+from raytx.testing.simulation.postgres_storage import scratch_schema
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/sql-service.md").read_text()
 SCHEMA, SOURCE = (

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raytx.orchestrator.admin.audit_rules import Found, Plan, Verdict, judge
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import State
-from raytx.orchestrator.core.saga import Step
+from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.runtime.participant import StepState
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import State
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

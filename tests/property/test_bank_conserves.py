@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from raytx.actors.bank.accounts import Accounts
 from raytx.actors.service import Refused
-from raytx.actors.testing import ServiceBench
+from raytx.testing.benches import ServiceBench
 
 accounts = st.sampled_from(["ada", "bob", "eve"])
 moves = st.fixed_dictionaries({"account": accounts, "amount_minor": st.integers(1, 8)})

@@ -13,8 +13,8 @@ from raytx.actors.shop import app
 from raytx.loadgen.checker.check import check
 from raytx.loadgen.clients.history import History
 from raytx.loadgen.workloads.workload import Answer
-from unit.checker.good_run import give_back, operation_of
-from unit.shop.shop_in_process import Shop, order
+from unit.actors.shop.shop_in_process import Shop, order
+from unit.loadgen.checker.good_run import give_back, operation_of
 
 BOOKS = {
     "stock": [{"sku": "85123A", "quantity": 12}],

@@ -18,15 +18,15 @@ import pytest
 from chaos.disk_story import FOLD_PAGES, Lives, LostError, log_story, states_of, store_story
 from raytx.orchestrator.storage.sqlite.checkpoint import WriteAheadLog
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, WAL_PAGES
-from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedFiles
-from unit.storage.disk_bench import TEMPLATE
+from raytx.testing.disk.simulated_disk import Crashed, SimulatedFiles
+from unit.orchestrator.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     import sqlite3
     from pathlib import Path
 
     from chaos.disk_story import State, Story
-    from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
+    from raytx.testing.disk.simulated_disk import SimulatedDisk
 
 STEPS = 30
 STORIES = {"log": log_story(3, STEPS), "service": store_story(3, STEPS)}

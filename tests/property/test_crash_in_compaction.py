@@ -9,15 +9,23 @@ import pytest
 
 from chaos.disk_story import HOUR_MS, NOW, Lives, State, Story, states_of, with_frequent_checkpoints
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import AppendRequest, Decision, Ended, EpochRecord, TakeRequest
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from unit.storage.disk_bench import LOG, RESERVED, TEMPLATE, VAULT, ended, open_store, put
-from unit.transaction_log.log_bench import begun, decided
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import AppendRequest, Decision, Ended, EpochRecord, TakeRequest
+from raytx.testing.disk.simulated_disk import SimulatedDisk
+from unit.orchestrator.storage.disk_bench import (
+    LOG,
+    RESERVED,
+    TEMPLATE,
+    VAULT,
+    ended,
+    open_store,
+    put,
+)
+from unit.orchestrator.transaction_log.log_bench import begun, decided
 
 TRANSACTIONS = 12
 LATER_MS = NOW + 100 * HOUR_MS

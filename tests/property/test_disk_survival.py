@@ -10,11 +10,11 @@ import pytest
 from chaos.disk_story import Lives, LostError, log_story, states_of, store_story
 from raytx.orchestrator.storage.sqlite import database as database_module
 from raytx.orchestrator.storage.sqlite import disk_failure
-from unit.storage.disk_bench import TEMPLATE
+from unit.orchestrator.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     from chaos.disk_story import State, Story
-    from raytx.orchestrator.testing.disk.simulated_disk import SimulatedDisk
+    from raytx.testing.disk.simulated_disk import SimulatedDisk
 
 STEPS = 7
 STORIES = {"log": log_story(1, STEPS), "service": store_story(1, STEPS)}

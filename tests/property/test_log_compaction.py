@@ -11,8 +11,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from property.memory_directory import RESERVED_BYTES, memory_directory
-from raytx.orchestrator.core.ids import began_ms_of, make_id
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import began_ms_of, make_id
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     Begun,
     Decided,
@@ -23,11 +28,6 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW = 1_700_000_000_000
 RETENTION_MS = 10_000

@@ -9,7 +9,7 @@ from raytx.actors.shop.inventory import Inventory
 from raytx.actors.shop.notification import Notification
 from raytx.actors.shop.payment import Payment
 from raytx.actors.shop.shipping import Shipping
-from raytx.actors.testing import ServiceBench
+from raytx.testing.benches import ServiceBench
 
 SKUS, ORDERS, RETURNS, ACCOUNTS = (
     ["A", "B", "C"],

@@ -7,14 +7,14 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Event, Service, State
-from raytx.orchestrator.core import signals
-from raytx.orchestrator.core import tx as tx_module
-from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.messages import Status, SubmitRequest
+from raytx.orchestrator.core.flows import signals
+from raytx.orchestrator.definitions import tx as tx_module
 from raytx.orchestrator.values.codec import codec_of, encode_data, encode_request
 from raytx.orchestrator.values.plain import encode_plain
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import Status, SubmitRequest
 from release.values_2762885 import STORED, VALUES, Charge, Entry, Note, Refund, Taxed, flow_of
-from unit.core.flow_bench import FlowBench, Number, approval
+from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, approval
 
 THEN = {
     name: {form: bytes.fromhex(text) for form, text in forms.items()}

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raytx.orchestrator.console.security import Access
+from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from release.command_line import commands, parse
 from unit.console import market

@@ -14,8 +14,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, Base64Bytes, BaseModel, BeforeValidator, Field, PlainSerializer
 
 from raytx import DefiniteError, Event, Flow
-from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.ids import fingerprint_of
 
 STORED = Path(__file__).parent / "2762885" / "values.json"
 

@@ -58,7 +58,7 @@ BEFORE_THE_DECISION: Final = (
             Edit(
                 f"{_PREPARES}._on_yes",
                 _DECIDE_COMMIT,
-                "from raytx.orchestrator.core.messages import OutcomeMessage, OutcomeStatus\n"
+                "from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus\n"
                 "        "
                 f"{_DECIDE_COMMIT}\n        for caller in txn.callers:\n"
                 "            self._call.effects.outcomes.append(("
@@ -159,7 +159,7 @@ BEFORE_THE_DECISION: Final = (
                 f"{_RECOVERY}.join",
                 "if subscriber.cancel:",
                 "if subscriber.cancel:\n"
-                "            from raytx.orchestrator.core.messages import OutcomeMessage, "
+                "            from raytx.orchestrator.wire.messages import OutcomeMessage, "
                 "OutcomeStatus\n"
                 "            txn.callers.remove(subscriber.caller)\n"
                 "            self._call.effects.outcomes.append((subscriber.caller, "

@@ -12,7 +12,7 @@ _OPERATOR_ACTIONS, _RECOVERY = (
 )
 _BATCH = "raytx.orchestrator.transaction_log.append:Batch"
 _STORE = "raytx.orchestrator.transaction_log.store:LogStore"
-_ABORT = '__import__("raytx.orchestrator.core.records").orchestrator.core.records.Decision.ABORT'
+_ABORT = '__import__("raytx.orchestrator.wire.records").orchestrator.core.records.Decision.ABORT'
 _ANY_DECISION = Edit(f"{_BATCH}._resolve", "or not required", "")
 
 OPERATOR: Final = (

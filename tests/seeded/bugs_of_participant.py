@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raytx.actors.runtime.ledger import Action, RowState
-from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.wire.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
 _RUNNER, _FENCE = "raytx.actors.runtime.batch:BatchRunner", "raytx.actors.runtime.ledger:Fence"

@@ -76,7 +76,7 @@ RECOVERY: Final = (
                 f"{_RECOVERY}._resume",
                 "elif txn.trust is Trust.QUARANTINED and",
                 "elif stored.recoveries > 1:\n"
-                "        from raytx.orchestrator.core.records import Decision\n"
+                "        from raytx.orchestrator.wire.records import Decision\n"
                 "        self._protocol.decisions.on_decided("
                 "txn, Decided(txn.id, Decision.ABORT, 0))\n"
                 "    elif txn.trust is Trust.QUARANTINED and",

@@ -22,7 +22,7 @@ from typing import Any
 from unittest.mock import patch
 
 from raytx.actors.runtime.ledger import TABLE, Action, RowState
-from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.wire.messages import Kind
 
 # The text of functions that are changed already, for a second edit
 _texts: dict[CodeType, str] = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raytx.actors.runtime.ledger import Action, RowState
-from raytx.orchestrator.core.messages import Kind
+from raytx.orchestrator.wire.messages import Kind
 from seeded.bugs_of_log import ANY_INPUT
 from seeded.patching import Bug, Cell, Edit
 
@@ -251,7 +251,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "66 15",
             (
                 Edit(
-                    "raytx.orchestrator.testing.simulation.log:SimulatedLog.read_log",
+                    "raytx.testing.simulation.log:SimulatedLog.read_log",
                     "cluster.log_epoch == tables.epoch",
                     "True",
                 ),

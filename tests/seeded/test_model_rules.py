@@ -16,14 +16,14 @@ from conformance.flow_log import FlowLog
 from seeded.bugs import BUGS
 from seeded.bugs_of_models import BY_TEST
 from seeded.patching import Bug
-from unit.core import (
+from unit.orchestrator.core import test_executions
+from unit.orchestrator.core.flows import (
     test_abandoned_steps,
-    test_executions,
     test_flow_run,
     test_flow_stages,
     test_sleepers,
 )
-from unit.transaction_log import test_exempt_list
+from unit.orchestrator.transaction_log import test_exempt_list
 
 ISOLATION_RULES = {
     "read_locks": "a step locks the keys that it reads",

@@ -20,8 +20,8 @@ from pydantic import BaseModel
 
 from raytx import Abort, App, Event, Flow, Saga, Step, StepFailed, Tx, WaitTimeout
 from raytx.actors.service import Call, NotYet, Refused, Service, State
-from raytx.orchestrator.checkers import list_append
-from raytx.orchestrator.core.saga import Context
+from raytx.checkers import list_append
+from raytx.orchestrator.definitions.saga import Context
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 DAY_MS = 24 * 3_600_000

@@ -7,7 +7,8 @@ from collections import Counter
 import pytest
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.shard.actor import Shard
+from raytx.orchestrator.wire.messages import (
     ClientBatch,
     Command,
     CommandBatch,
@@ -21,11 +22,10 @@ from raytx.orchestrator.core.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.core.records import AppendRequest, Decided, Decision, EpochRecord, encode
-from raytx.orchestrator.shard.actor import Shard
-from raytx.orchestrator.testing import Options, Simulator, Workload
-from raytx.orchestrator.testing.simulation import schedule
-from raytx.orchestrator.testing.simulation.calm_phase import CalmPhase, Deadlocks
+from raytx.orchestrator.wire.records import AppendRequest, Decided, Decision, EpochRecord, encode
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation import schedule
+from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
 
 Sent = tuple[str, bytes]
 

@@ -9,13 +9,13 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, Refused, Saga, Service, State, Step
-from raytx.orchestrator.core.settings import FaultSettings
-from raytx.orchestrator.testing import Options
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-from raytx.orchestrator.testing.simulation.process import Message
-from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, at_rest, settle
-from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
-from raytx.orchestrator.testing.simulation.simulator import run_opening
+from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.testing import Options
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.process import Message
+from raytx.testing.simulation.schedule import BOOT_MS, at_rest, settle
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.simulator import run_opening
 
 # Long enough for a commit, and for deferred commands to leave
 HOP_MS = 12

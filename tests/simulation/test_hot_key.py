@@ -25,11 +25,11 @@ from raytx.actors.shop.payment import Payment
 from raytx.actors.shop.shipping import Shipping
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.messages import OutcomeStatus, SubmitRequest
-from raytx.orchestrator.core.records import AppendResult, AppendStatus, Decided
-from raytx.orchestrator.core.saga import Saga
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
+from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
 
 TURN_MS = 20
 # Orders at once, so that a queue forms

@@ -14,16 +14,16 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import Event
 from raytx.actors.runtime import query_server
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import load_app
-from raytx.orchestrator.testing import Options, Simulator, Workload, explore, tell
-from raytx.orchestrator.testing.simulation import invariants, schedule
-from raytx.orchestrator.testing.simulation.step_checks import StepChecks
-from raytx.orchestrator.testing.simulation.waits import wrong_events
-from raytx.orchestrator.testing.simulation.workload import Signal, sample_bodies
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
+from raytx.testing import Options, Simulator, Workload, explore, tell
+from raytx.testing.simulation import invariants, schedule
+from raytx.testing.simulation.step_checks import StepChecks
+from raytx.testing.simulation.waits import wrong_events
+from raytx.testing.simulation.workload import Signal, sample_bodies
 from seeded.patching import Edit
 from simulation.exchange import DAY_MS, app
 

@@ -12,8 +12,7 @@ from raytx.actors.runtime import ledger
 from raytx.actors.runtime.async_calls import AsyncCalls, OutsideCalls
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.service import Call
-from raytx.orchestrator.testing import Simulator, Workload, explore, given, sweep, tell
-from raytx.testing import check_app
+from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
 from simulation.checkout import app
 
 SEEDS = 80

@@ -8,16 +8,16 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from raytx.orchestrator.core.ids import epoch_of, partition_of_key
-from raytx.orchestrator.core.messages import CommandBatch, Inquiry, OutcomeStatus
-from raytx.orchestrator.core.records import RECORD_SCHEMA, TakeRequest, encode
-from raytx.orchestrator.testing import given
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-from raytx.orchestrator.testing.simulation.fault_options import Options
-from raytx.orchestrator.testing.simulation.process import Call, Message
-from raytx.orchestrator.testing.simulation.schedule import BOOT_MS, settle
-from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
-from raytx.orchestrator.testing.simulation.simulator import run_opening
+from raytx.orchestrator.wire.ids import epoch_of, partition_of_key
+from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, OutcomeStatus
+from raytx.orchestrator.wire.records import RECORD_SCHEMA, TakeRequest, encode
+from raytx.testing import given
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.process import Call, Message
+from raytx.testing.simulation.schedule import BOOT_MS, settle
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.simulator import run_opening
 from simulation.trips import PLACES, app
 
 TRIP = {"name": "north", "people": 2}

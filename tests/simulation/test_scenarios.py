@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.testing import given
+from raytx.testing import given
 from simulation.trips import app
 
 TRIP = {"name": "north", "people": 2}

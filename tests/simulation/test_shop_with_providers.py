@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx import App
-from raytx.orchestrator.testing import Simulator, Workload, explore
-from raytx.testing import check_app, given
+from raytx.testing import Simulator, Workload, check_app, explore, given
 from simulation.shop_with_providers import strict_shop
 
 

@@ -18,15 +18,15 @@ from raytx import Saga
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.ledger import Action
 from raytx.actors.shop import app as shop
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.orchestrator.core.fencing import UnknownTransactions
-from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.testing import Options, Simulator, Workload, explore, sweep, tell
-from raytx.orchestrator.testing.run_all import Plan, run_all
-from raytx.orchestrator.testing.simulation.cluster import SimulatedCluster
-from raytx.orchestrator.testing.simulation.schedule import settle
-from raytx.orchestrator.testing.simulation.seeded_random import SeededRandom
+from raytx.orchestrator.wire.messages import Kind
+from raytx.testing import Options, Simulator, Workload, explore, sweep, tell
+from raytx.testing.run_all import Plan, run_all
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.schedule import settle
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.trips import app as trips
 
 SAGAS = [
@@ -131,7 +131,7 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     here = [simulator.run(seed).digest.hex() for seed in range(15)]
     assert [simulator.run(seed).digest.hex() for seed in range(15)] == here
     program = (
-        "from raytx.orchestrator.testing import Simulator, Workload; "
+        "from raytx.testing import Simulator, Workload; "
         "from simulation.trips import app; "
         "s = Simulator(Workload(app, 'book_trip')); "
         "print([s.run(seed).digest.hex() for seed in range(15)])"

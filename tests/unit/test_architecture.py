@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("orchestrator", "actors", "loadgen", "benchmarks")
+PACKAGES = ("orchestrator", "actors", "loadgen", "raytx", "benchmarks")
 FUNCTION_LINES_MAX = 70
 FUNCTION_LINES_USUAL = 35
 USUAL_SHARE = 0.9
@@ -50,12 +50,14 @@ PURE_LIBRARIES = frozenset(
         "zlib",
     }
 )
+PURE = ("wire", "retry", "definitions", "core")
 PURE_OWN = frozenset(
     f"orchestrator.{name}"
-    for name in ("core", "coroutines", "errors", "limits", "user_code", "values")
+    for name in (*PURE, "coroutines", "errors", "limits", "user_code", "values")
 )
-# From the ground up: a folder or file imports only what stands above it here, or lies in it.
+# A folder or file imports only from itself and from the entries before it.
 LAYERS = (
+    "old_names",
     "orchestrator.errors",
     "orchestrator.limits",
     "orchestrator.values",
@@ -63,6 +65,9 @@ LAYERS = (
     "orchestrator.user_code",
     "orchestrator.time_limit",
     "orchestrator.coroutines",
+    "orchestrator.wire",
+    "orchestrator.retry",
+    "orchestrator.definitions",
     "orchestrator.core",
     "orchestrator.telemetry",
     "orchestrator.storage",
@@ -74,9 +79,8 @@ LAYERS = (
     "actors.service",
     "actors.http_service",
     "actors.sql_service",
-    "actors.testing",
     "orchestrator.deploy",
-    "orchestrator.doctor",
+    "doctor",
     "orchestrator.client",
     "orchestrator",
     "actors.models",
@@ -85,11 +89,12 @@ LAYERS = (
     "actors.bank",
     "actors",
     "orchestrator.admin",
-    "orchestrator.console",
-    "orchestrator.serve",
-    "orchestrator.checkers",
-    "orchestrator.testing",
-    "orchestrator.cli",
+    "web",
+    "console",
+    "serve",
+    "checkers",
+    "testing",
+    "cli",
     "loadgen.tables",
     "loadgen.workloads",
     "loadgen.clients",
@@ -97,10 +102,15 @@ LAYERS = (
     "loadgen.chaos",
     "loadgen.results",
     "loadgen",
+    "cli.main",
+    "old_app",
+    "raytx",
     "benchmarks",
 )
 # Their coroutines are those of a flow, which no event loop runs, and `Tx.now` is a datetime
-DRIVEN_BY_HAND = {PurePosixPath(f"orchestrator/core/{name}.py") for name in ("tx", "flow_run")}
+DRIVEN_BY_HAND = {
+    PurePosixPath(f"orchestrator/{name}.py") for name in ("definitions/tx", "core/flows/run")
+}
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
 # They compare raytx with actors without it
 RIVALS = "benchmarks"
@@ -139,9 +149,14 @@ def is_part_of(name: str, modules: frozenset[str]) -> bool:
 
 
 def is_pure(path: PurePosixPath) -> bool:
-    return path.is_relative_to("orchestrator/core") or path == PurePosixPath(
-        "actors/runtime/ledger.py"
+    return is_part_of(module_of(path), frozenset(f"orchestrator.{name}" for name in PURE)) or (
+        path == PurePosixPath("actors/runtime/ledger.py")
     )
+
+
+def module_of(path: PurePosixPath) -> str:
+    """The name of a file's module, without `raytx.`."""
+    return ".".join(path.with_suffix("").parts).removesuffix(".__init__").removeprefix("raytx.")
 
 
 @cache
@@ -155,20 +170,17 @@ def layer_of(name: str) -> int:
 def wrong_imports(source: Source) -> list[str]:
     """Imports of what stands below the module in `LAYERS`."""
     path, tree, _ = source
-    own = layer_of(".".join(path.with_suffix("").parts).removesuffix(".__init__"))
+    own = layer_of(module_of(path))
     return [
         f"{path} imports {name}"
         for name in imported(tree)
-        if is_part_of(name, frozenset(PACKAGES)) and layer_of(name) > own
+        if is_part_of(name, frozenset(LAYERS)) and layer_of(name) > own
     ]
 
 
 def import_cycle(modules: Iterable[Source]) -> list[str]:
     """Files that import each other in a circle, also within functions or only for types."""
-    trees = {
-        ".".join(path.with_suffix("").parts).removesuffix(".__init__"): tree
-        for path, tree, _ in modules
-    }
+    trees = {module_of(path): tree for path, tree, _ in modules}
     graph = {
         module: {
             name if name in trees else name.rpartition(".")[0] for name in imported(tree)
@@ -357,7 +369,8 @@ def test_every_module_is_named_after_a_concept(found: Findings) -> None:
             "orchestrator/shard/actor.py",
             "def late():\n    from raytx.actors.runtime.store import Store",
         ),
-        ("actors/runtime/actor.py", "from raytx.loadgen.cli import main"),
+        ("actors/runtime/actor.py", "from raytx.cli.main import main"),
+        ("orchestrator/definitions/saga.py", "from raytx.orchestrator.core import effects"),
         (
             "actors/runtime/actor.py",
             "from raytx.orchestrator.deploy.supervisor.deployment import start_deployment",
@@ -401,19 +414,19 @@ def test_a_right_import_is_not(text: str) -> None:
     ],
 )
 def test_an_impurity_is_caught(text: str) -> None:
-    assert impurities(sample("orchestrator/core/retry.py", text))
+    assert impurities(sample("orchestrator/retry.py", text))
 
 
 @pytest.mark.parametrize(
     "text",
     [
         "import msgspec\nfrom enum import Enum",
-        "from raytx.orchestrator.core.messages import Wire",
+        "from raytx.orchestrator.wire.messages import Wire",
         "x = now(1)",
     ],
 )
 def test_purity_is_not_an_impurity(text: str) -> None:
-    assert impurities(sample("orchestrator/core/retry.py", text)) == []
+    assert impurities(sample("orchestrator/retry.py", text)) == []
 
 
 @pytest.mark.parametrize(

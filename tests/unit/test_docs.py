@@ -12,14 +12,14 @@ import pytest
 from raytx.actors.models import REFUSALS, RefusalCode
 from raytx.actors.runtime.ledger import TABLE, RowState
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, PLANNED
-from raytx.orchestrator.core.messages import Kind
 from raytx.orchestrator.core.transaction import TRANSITIONS
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
+from raytx.orchestrator.wire.messages import Kind
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = [
     path
-    for package in ("orchestrator", "actors", "loadgen")
+    for package in ("orchestrator", "actors", "loadgen", "raytx")
     for path in sorted((ROOT / package).rglob("*.py"))
 ]
 PAGES = [

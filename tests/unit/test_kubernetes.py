@@ -11,7 +11,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from raytx.orchestrator.doctor.cluster import HEALTH_CHECKS
+from raytx.doctor.cluster import HEALTH_CHECKS
 
 TEXT = (Path(__file__).parents[2] / "docs/examples/kubernetes.yaml").read_text()
 KUBERNETES = "1.34"

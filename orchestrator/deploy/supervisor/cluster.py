@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 import ray
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.child_process import Reporter
 from raytx.orchestrator.deploy.code_copy import (

@@ -23,7 +23,7 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.orchestrator.core.admission import newest
-from raytx.orchestrator.core.settings import PROTOCOL_VERSION, Settings, make_settings
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.deploy.deploy_check import definitions_of, stored_definitions

@@ -8,17 +8,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import oldest_id
-from raytx.orchestrator.core.records import (
-    WAKE_CANCELLED,
-    Act,
-    FlowRecords,
-    Parked,
-    Pause,
-    Pauses,
-    State,
-    StoredTransaction,
-)
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
@@ -30,6 +19,17 @@ from raytx.orchestrator.storage.tables import (
     OpenTransaction,
     Owner,
     ShardProgress,
+)
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.records import (
+    WAKE_CANCELLED,
+    Act,
+    FlowRecords,
+    Parked,
+    Pause,
+    Pauses,
+    State,
+    StoredTransaction,
 )
 
 # By value; faster than a call of the enum

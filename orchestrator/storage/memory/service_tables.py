@@ -4,7 +4,6 @@ from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
 from raytx.orchestrator.storage.tables import (
@@ -17,6 +16,7 @@ from raytx.orchestrator.storage.tables import (
     ServiceTables,
     key_range,
 )
+from raytx.orchestrator.wire.ids import oldest_id
 
 _STATE: Final = LEDGER_COLUMNS.split(", ").index("state")
 

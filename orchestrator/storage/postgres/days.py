@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 
 import psycopg
 
-from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
 from raytx.orchestrator.storage.postgres.connection import Connection, array
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry
+from raytx.orchestrator.wire.ids import oldest_id
 
 DAY_MS: Final = 86_400_000
 # A day has a whole number of the time index's buckets

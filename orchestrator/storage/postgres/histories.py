@@ -17,13 +17,13 @@ from typing import Final
 
 import psycopg
 
-from raytx.orchestrator.core.ids import PARTITIONS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import Connection, may_pass
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
 from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.ids import PARTITIONS
 
 # A restart keeps it; a promotion and a restored dump change it
 _LINEAGE: Final = (

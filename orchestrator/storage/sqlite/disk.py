@@ -2,7 +2,7 @@
 
 `OwnedDatabase`, its high-water mark, its lock and its reserved space reach the disk only through
 `Files`. So tests run the same code on a simulated disk
-(`raytx.orchestrator.testing.disk.simulated_disk`).
+(`raytx.testing.disk.simulated_disk`).
 """
 
 import contextlib

@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.ids import oldest_id
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.contents import chunks_of, meta_of
 from raytx.orchestrator.storage.log_rows import (
@@ -47,6 +46,7 @@ from raytx.orchestrator.storage.tables import (
     writes_of,
 )
 from raytx.orchestrator.telemetry.metrics import database_bytes
+from raytx.orchestrator.wire.ids import oldest_id
 
 _SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 # Numbers of values in a statement: with few different ones, prepared statements are used again.

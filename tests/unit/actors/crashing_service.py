@@ -17,7 +17,10 @@ from pydantic import BaseModel
 
 from raytx import App, Call, Service, State
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.definitions.settings import make_settings
+from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.messages import (
     Command,
     CommandBatch,
     Committing,
@@ -28,10 +31,7 @@ from raytx.orchestrator.core.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.settings import make_settings
-from raytx.orchestrator.runtime.participant import ParticipantSpec
-from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.records import encode
 
 
 class Life(msgspec.Struct):

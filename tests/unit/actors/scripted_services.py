@@ -8,9 +8,9 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.service import Refused, SerializableService, Service, State
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Kind, Reply, Status
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind, Reply, Status
 
 NOW_MS = 1_700_000_000_000
 

@@ -15,11 +15,8 @@ from raytx.actors.runtime.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.batch import run_batch
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Call, Refused, Service, State
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.core.settings import FaultSettings, LogLevel, make_settings
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.settings import FaultSettings, LogLevel, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.runtime.app import App
@@ -32,6 +29,9 @@ from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
+from raytx.orchestrator.wire.records import encode
 
 P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
 

@@ -12,7 +12,14 @@ from raytx.actors.runtime import actor as actor_module
 from raytx.actors.runtime import query_server, views
 from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
 from raytx.actors.runtime.store import Store
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.settings import make_settings
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.storage.tables import StoreError, SupersededError
+from raytx.orchestrator.wire.messages import (
     CommandBatch,
     Committing,
     Inquiry,
@@ -22,14 +29,7 @@ from raytx.orchestrator.core.messages import (
     QueryRequest,
     ReplyBatch,
 )
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import decode_plain, encode_plain
-from raytx.orchestrator.core.settings import make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.runtime.participant import ParticipantSpec
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.tables import StoreError, SupersededError
+from raytx.orchestrator.wire.records import encode
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,

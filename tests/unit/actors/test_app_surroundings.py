@@ -13,19 +13,19 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.actor import ServiceProcess
-from raytx.actors.testing import ServiceBench
 from raytx.orchestrator import user_code
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.definitions.saga import Context as BuilderContext
+from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.values.codec import decode_plain, encode_plain
+from raytx.orchestrator.wire.messages import (
     Command,
     Kind,
     QueryBatch,
     QueryReplyBatch,
     QueryRequest,
 )
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import Context as BuilderContext
-from raytx.orchestrator.runtime.app import load_app
-from raytx.orchestrator.values.codec import decode_plain, encode_plain
+from raytx.orchestrator.wire.records import encode
+from raytx.testing.benches import ServiceBench
 from unit.actors.test_actor import rig_of, txn  # noqa: F401 - a fixture
 
 ROUNDING = """

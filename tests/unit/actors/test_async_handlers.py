@@ -24,15 +24,15 @@ from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.provider import Provider, is_unreachable
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Call, NotYet, Refused, Service, State
-from raytx.actors.testing import ServiceBench
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.wire.records import encode
+from raytx.testing.benches import ServiceBench
 
 NOW_MS = 5_000
 

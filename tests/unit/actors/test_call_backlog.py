@@ -13,8 +13,8 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Service
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
-from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.messages import Command, Kind
 
 STEPS, TURNS = 200, 4
 

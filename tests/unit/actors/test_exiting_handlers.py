@@ -18,11 +18,11 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
-from raytx.orchestrator.core.saga import BuilderError, Context, Step, encode_plain
+from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
 
 # as the libraries that are written in Rust raise it
 PanicException = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})

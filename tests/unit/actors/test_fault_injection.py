@@ -7,10 +7,10 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.fault_injection import Draws, FaultyService
 from raytx.actors.runtime.operation import Operation, Refused
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 
 class Anything(BaseModel):

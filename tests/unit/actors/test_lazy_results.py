@@ -13,7 +13,7 @@ from raytx import SerializableService, State
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.core.messages import Reply, Status
+from raytx.orchestrator.wire.messages import Reply, Status
 from unit.actors.scripted_services import NOW_MS, Script, Seen, brief, commit, prepare, run_script
 
 

@@ -19,8 +19,8 @@ from raytx.actors.runtime.ledger import (
     reply_for,
     tombstone,
 )
-from raytx.orchestrator.core.ids import fingerprint_of, make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
+from raytx.orchestrator.wire.ids import fingerprint_of, make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
 
 BEGAN_MS = 1_000_000
 TXN = make_id(BEGAN_MS, 7, 1, 1)

@@ -17,7 +17,7 @@ from raytx.actors.runtime.locks import (
     LockTable,
     Waiter,
 )
-from raytx.orchestrator.core.messages import ALL_EXECUTIONS, Command, Kind
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind
 
 
 def ask(table: LockTable, transaction: str, modes, step: str = "s", execution: int = 1) -> bool:

@@ -6,11 +6,11 @@ from pydantic import BaseModel
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
 
 STEPS = 100
 

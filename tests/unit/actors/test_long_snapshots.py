@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime import query_server, views
-from raytx.orchestrator.core.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
+from raytx.orchestrator.wire.records import encode
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare
 from unit.actors.test_actor_isolation import Rig, start, until
 

@@ -18,10 +18,10 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
-from raytx.orchestrator.core.retry import CALL_AGAIN_MS
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.retry import CALL_AGAIN_MS
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
 
 TXN = make_id(1, 1, 1, 1)
 KEY = (TXN, "pay")

@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.quarantine import CRASHES_MAX, CrashMarks, Lane, Mark, Quarantine
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
 REFUSED = "NO E_QUARANTINED"

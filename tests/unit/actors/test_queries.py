@@ -16,8 +16,15 @@ from pydantic import BaseModel
 from raytx.actors.runtime import query_server, store
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.service import Refused, Service, State
-from raytx.actors.testing import ServiceBench
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.settings import make_settings
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.rpc import batching
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.wire.messages import (
     Command,
     CommandBatch,
     Kind,
@@ -27,15 +34,8 @@ from raytx.orchestrator.core.messages import (
     QueryRequest,
     ReplyBatch,
 )
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import decode_plain, encode_plain
-from raytx.orchestrator.core.settings import make_settings
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.rpc import batching
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import ParticipantSpec
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.wire.records import encode
+from raytx.testing.benches import ServiceBench
 from unit.actors.test_actor import OneLoop, Owner, txn
 
 

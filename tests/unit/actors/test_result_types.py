@@ -16,14 +16,14 @@ from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
-from raytx.actors.testing import ServiceBench
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
-from raytx.orchestrator.core.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types, without_notes
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.testing.benches import ServiceBench
 
 
 class Size(Enum):

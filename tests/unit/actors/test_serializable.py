@@ -14,12 +14,12 @@ from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.state import QueryState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused
-from raytx.actors.testing import ServiceBench
-from raytx.orchestrator.core.messages import Inquiry
-from raytx.orchestrator.core.settings import FaultSettings
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
+from raytx.orchestrator.wire.messages import Inquiry
+from raytx.testing.benches import ServiceBench
 from unit.actors.scripted_services import (
     NOW_MS,
     Stack,

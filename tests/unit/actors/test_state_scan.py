@@ -10,12 +10,12 @@ from raytx.actors.runtime.local import JournalReader
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State, encode_value
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.actors.testing import PlainState
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.testing.benches import PlainState
 
 KEYS = ["", "a", "a\0", "a/", "a/é", "a/\U0010ffff", "a0", "b", *(f"a/{n:03}" for n in range(90))]
 DATA = {key: [number] for number, key in enumerate(KEYS)}

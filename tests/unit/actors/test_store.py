@@ -9,14 +9,14 @@ from raytx.actors.runtime.cache import LruCache, RecentIds
 from raytx.actors.runtime.ledger import RowState, finished, prepared, tombstone
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import ServiceAudit, StepState
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind
 
 
 def txn(number):

@@ -42,16 +42,16 @@ from pydantic.alias_generators import to_camel, to_pascal
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
-from raytx.actors.testing import ServiceBench
-from raytx.orchestrator.core.ids import fingerprint_of, make_id
-from raytx.orchestrator.core.messages import Command, Kind, Status
-from raytx.orchestrator.core.saga import Saga, Step
+from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.testing.contract.check import check_app
 from raytx.orchestrator.values.codec import encode_plain, stored_reader
+from raytx.orchestrator.wire.ids import fingerprint_of, make_id
+from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.testing.benches import ServiceBench
+from raytx.testing.contract.check import check_app
 
 T = TypeVar("T")
 STRICT = ConfigDict(strict=True)

@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from raytx.orchestrator.core.messages import Kind, Status
-from raytx.orchestrator.core.trace_context import span_id_of
+from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.trace_context import span_id_of
 from unit.actors.test_actor import message, purse, rig_of, txn
 
 # The fixture

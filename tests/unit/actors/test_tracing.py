@@ -15,10 +15,10 @@ from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.operation import bind_operations
 from raytx.actors.runtime.tracing import ServiceSpans, open_service_spans
 from raytx.actors.shop import app
-from raytx.orchestrator.core.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.core.trace_context import span_id_of
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.telemetry.tracer import Tracer, check_tracing, current_traceparent
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.wire.trace_context import span_id_of
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 PLACE = f"00-{TRACE}-{span_id_of('t', 's')}-01"

@@ -21,8 +21,8 @@ import pytest
 from pydantic import BaseModel, SecretStr
 
 from raytx.actors.runtime.state import BatchState, OperationState, decode_value, encode_value
-from raytx.actors.testing import PlainState
 from raytx.orchestrator.values.codec import decode_plain
+from raytx.testing.benches import PlainState
 
 
 class Status(StrEnum):

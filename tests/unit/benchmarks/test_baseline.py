@@ -25,12 +25,12 @@ from raytx.actors.runtime.ledger import Row
 from raytx.actors.runtime.store import Retention, Store, row_of, value_crc
 from raytx.loadgen.workloads.workload import Workload
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.core.messages import Command, Kind
-from raytx.orchestrator.core.saga import Context, Step, decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import Context, Step, decode_plain, encode_plain
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.messages import Command, Kind
 
 SHOP = load_app("actors.orders:app")
 PLAN = Plan(system=System.FLOOR, orders=40, warm_up=5, concurrency=16)

@@ -24,12 +24,12 @@ from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, Answer, Feed
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.core.ids import make_id
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
+from raytx.orchestrator.wire.ids import make_id
 
 BEFORE = Snapshot(
     rss={"log": 100},

@@ -17,10 +17,10 @@ from benchmarks.smallbank.workload import MIX, OPENING_MINOR, Call, calls_of, ch
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.core.messages import OutcomeStatus
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.engines import place_at
-from unit.shop.shop_in_process import Shop
+from raytx.orchestrator.wire.messages import OutcomeStatus
+from unit.actors.shop.shop_in_process import Shop
 
 # Each call, and whether it commits; the first empties customer 0
 CALLS = [

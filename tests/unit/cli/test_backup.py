@@ -13,14 +13,14 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli.main import build_cli
+from raytx.cli.commands import build_cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 # Sends itself a signal as soon as something is copied.
 KILLED = """
 import os, sys
 from raytx.orchestrator.admin import backup
-from raytx.orchestrator.cli.main import build_cli
+from raytx.cli.commands import build_cli
 number = int(sys.argv.pop())
 backup._check_room = lambda *_: os.kill(os.getpid(), number)
 build_cli("raytx.actors.shop:app")()

@@ -8,9 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli import web
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.console.security import AccessToken
+from raytx.cli import web
+from raytx.cli.commands import build_cli
+from raytx.console.security import AccessToken
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 SERVED = {}

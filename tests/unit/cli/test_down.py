@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from raytx.cli.commands import build_cli
 from raytx.orchestrator import connect
-from raytx.orchestrator.cli.main import build_cli
-from unit.deploy.small_deployment import in_a_process
+from unit.orchestrator.deploy.small_deployment import in_a_process
 
 
 @pytest.mark.parametrize("options", [[], ["--drain"]])

@@ -13,13 +13,13 @@ import pytest
 from rich.console import Console
 
 from raytx import OutcomeKind, TransactionQuery
+from raytx.cli.show import render
+from raytx.cli.status import backlog_lines
+from raytx.cli.top import frame, view
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.admin.operator import Operator
 from raytx.orchestrator.admin.timeline import Phase, join_timeline, lanes, timeline, with_lock_waits
 from raytx.orchestrator.admin.waits import lock_waiters
-from raytx.orchestrator.cli.show import render
-from raytx.orchestrator.cli.status import backlog_lines
-from raytx.orchestrator.cli.top import frame, view
 from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot

@@ -9,7 +9,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 
 COMMANDS = typer.main.get_command(cli).commands  # type: ignore[attr-defined]
 OPTION = re.compile(r"--[a-z][a-z-]+")

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.cli.transactions import transactions_table
-from raytx.orchestrator.core.records import Parked
+from raytx.cli.transactions import transactions_table
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
+from raytx.orchestrator.wire.records import Parked
 
 NOW = 1_700_000_000_000
 ID = "018bcfe5680007000000010000000001"

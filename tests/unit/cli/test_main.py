@@ -7,10 +7,17 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli.lifecycle import parse_settings
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import (
+from raytx.cli.commands import build_cli
+from raytx.cli.lifecycle import parse_settings
+from raytx.orchestrator.admin.typed_times import parse_time
+from raytx.orchestrator.definitions.settings import LogLevel
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     Begun,
     Decided,
@@ -19,13 +26,6 @@ from raytx.orchestrator.core.records import (
     EpochRecord,
     TakeRequest,
 )
-from raytx.orchestrator.core.settings import LogLevel
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
-from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.transaction_log.typed_times import parse_time
 from unit.console.site import transaction_id, usual_records, write_log
 
 # 2025-11-22T18:40:00Z

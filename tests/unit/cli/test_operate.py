@@ -14,13 +14,19 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
+from raytx.cli.commands import build_cli
+from raytx.cli.operate import default_operator, exit_code
 from raytx.orchestrator.admin.operator import ActionStatus, Operator
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.cli.operate import default_operator, exit_code
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import ActKind
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import (
     Act,
     AppendRequest,
     Begun,
@@ -30,12 +36,6 @@ from raytx.orchestrator.core.records import (
     Parked,
     TakeRequest,
 )
-from raytx.orchestrator.core.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
-from raytx.orchestrator.transaction_log.store import LogStore
 
 NOW_MS = 1_763_836_800_000
 UNDECIDED, PARKED = make_id(NOW_MS, 7, 1, 1), make_id(NOW_MS + 1, 7, 1, 2)

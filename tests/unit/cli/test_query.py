@@ -9,10 +9,10 @@ from typing import Any, Self
 import pytest
 from typer.testing import CliRunner
 
-from raytx.orchestrator.cli import options
-from raytx.orchestrator.cli.main import build_cli
+from raytx.cli import options
+from raytx.cli.commands import build_cli
 from raytx.orchestrator.client.handle import QueryHandle
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from unit.serve.till import APP
 

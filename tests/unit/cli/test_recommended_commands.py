@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from raytx.loadgen.cli import cli
-from raytx.orchestrator.cli.output import Typed, complete_commands
+from raytx.cli.main import cli
+from raytx.cli.output import Typed, complete_commands
 
 
 @pytest.fixture(autouse=True)

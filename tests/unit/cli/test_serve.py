@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from raytx.orchestrator.cli import web
-from raytx.orchestrator.cli.main import build_cli
+from raytx.cli import web
+from raytx.cli.commands import build_cli
 from raytx.orchestrator.client import client as client_module
-from raytx.orchestrator.serve import app as app_module
+from raytx.serve import app as app_module
 from unit.cli.test_console import data  # noqa: F401 - a fixture
 
 TOKEN = "t" * 40

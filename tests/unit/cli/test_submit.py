@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from raytx.orchestrator.cli import submit as submitting
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.cli.submit import (
+from raytx.cli import submit as submitting
+from raytx.cli.commands import build_cli
+from raytx.cli.submit import (
     IN_FLIGHT_MAX,
     ROWS_MAX,
     Outcomes,
@@ -30,11 +30,11 @@ from raytx.orchestrator.cli.submit import (
     submit_all,
 )
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from unit.deploy.small_deployment import APP, SmallDeployment
+from unit.orchestrator.deploy.small_deployment import APP, SmallDeployment
+from unit.orchestrator.transaction_log.log_bench import Log
 from unit.serve import till
-from unit.transaction_log.log_bench import Log
 
 
 class Shard:

@@ -10,8 +10,8 @@ import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, StrictInt
 
 from raytx.actors.service import Service, State
-from raytx.orchestrator.cli.submit import read_submissions
-from raytx.orchestrator.core.saga import Saga, Step
+from raytx.cli.submit import read_submissions
+from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 

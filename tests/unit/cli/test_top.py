@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raytx.orchestrator.cli.top import frame, view
+from raytx.cli.top import frame, view
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 

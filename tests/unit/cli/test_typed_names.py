@@ -10,18 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli.lifecycle import parse_settings
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    EpochRecord,
-    Parked,
-    TakeRequest,
-)
+from raytx.cli.commands import build_cli
+from raytx.cli.lifecycle import parse_settings
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -34,7 +24,17 @@ from raytx.orchestrator.transaction_log.names import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
-from unit.deploy.small_deployment import APP, SmallDeployment
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import (
+    AppendRequest,
+    Begun,
+    Decided,
+    Decision,
+    EpochRecord,
+    Parked,
+    TakeRequest,
+)
+from unit.orchestrator.deploy.small_deployment import APP, SmallDeployment
 
 NOW = 1_741_435_200_000
 # A key that looks like an id

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from raytx.loadgen.cli import DEFAULT_APP, cli
+from raytx.cli.main import DEFAULT_APP, cli
 from raytx.orchestrator.deploy import start_stop
 from raytx.orchestrator.storage.place import Place
-from unit.deploy.small_deployment import SmallDeployment
+from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
 NOTE = f"raytx: this is the example shop, {DEFAULT_APP}; to deploy your own app, give --app "
 

@@ -11,14 +11,14 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.cli.main import build_cli
-from raytx.orchestrator.core.messages import ActKind
-from raytx.orchestrator.core.records import Act, Begun, Decided, Decision, Ended, Parked
+from raytx.cli.commands import build_cli
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
-from unit.transaction_log.log_bench import NOW, Log
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Ended, Parked
+from unit.orchestrator.transaction_log.log_bench import NOW, Log
 
 LIMIT_S = 0.05
 

@@ -10,11 +10,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from raytx.orchestrator.cli.web import connection_limits
+from raytx.cli.web import connection_limits
 
 SERVER = """
 import resource
-from raytx.orchestrator.cli.web import WebServer, listen, run_server
+from raytx.cli.web import WebServer, listen, run_server
 
 async def app(scope, receive, send):
     await send({"type": "http.response.start", "status": 204})

@@ -21,8 +21,9 @@ from raytx import (
     StepFailed,
     Tx,
 )
-from raytx.orchestrator.core.messages import FlowWait
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
     Decision,
@@ -36,7 +37,6 @@ from raytx.orchestrator.core.records import (
     StepAnswer,
     Woken,
 )
-from raytx.orchestrator.core.saga import encode_plain
 from unit.console.site import BEGAN_MS, HOSTILE, transaction_id
 
 PATH = "unit.console.market:app"

@@ -8,13 +8,18 @@ from anyio.from_thread import BlockingPortal
 from starlette.testclient import TestClient
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.console.charts import RecentMetrics, Sample
-from raytx.orchestrator.console.connection import ConnectionState, ConnectionStatus
-from raytx.orchestrator.console.queries import Queries
-from raytx.orchestrator.console.security import Access
-from raytx.orchestrator.console.site import build_site
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.records import (
+from raytx.console.charts import RecentMetrics, Sample
+from raytx.console.connection import ConnectionState, ConnectionStatus
+from raytx.console.queries import Queries
+from raytx.console.security import Access
+from raytx.console.site import build_site
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import (
     Act,
     AppendRequest,
     Begun,
@@ -26,11 +31,6 @@ from raytx.orchestrator.core.records import (
     Record,
     TakeRequest,
 )
-from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
-from raytx.orchestrator.transaction_log.store import LogStore
 
 # 2025-11-22T18:40:00Z
 BEGAN_MS = 1_763_836_800_000

@@ -8,12 +8,12 @@ from contextlib import closing
 import msgspec
 import pytest
 
+from raytx.console import connection as module
+from raytx.console.connection import Connection, ConnectionState
 from raytx.orchestrator.admin.operator import Operator
-from raytx.orchestrator.console import connection as module
-from raytx.orchestrator.console.connection import Connection, ConnectionState
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from unit.deploy.small_deployment import SmallDeployment
+from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
 WAIT_S = 60.0
 PAUSE = {"saga": "added_later", "who": "ann", "reason": "a test"}

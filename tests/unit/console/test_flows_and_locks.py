@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, create_model
 
-from raytx.orchestrator.console.event_form import fields_of
-from raytx.orchestrator.console.security import Access
+from raytx.console.event_form import fields_of
+from raytx.console.security import Access
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.console import market

@@ -8,7 +8,7 @@ from base64 import b64encode
 
 import pytest
 
-from raytx.orchestrator.console.security import (
+from raytx.console.security import (
     BODY_BYTES_MAX,
     FIELDS_MAX,
     HEADERS,

@@ -2,8 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.admin.number_text import UNKNOWN, number, size
-from raytx.orchestrator.console.charts import (
+from raytx.console.charts import (
     HEIGHT,
     KEPT_MS,
     LEFT,
@@ -17,7 +16,8 @@ from raytx.orchestrator.console.charts import (
     plot,
     plots,
 )
-from raytx.orchestrator.console.pages import saga_metrics
+from raytx.console.pages import saga_metrics
+from raytx.orchestrator.admin.number_text import UNKNOWN, number, size
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from unit.growth import LINEAR, growth

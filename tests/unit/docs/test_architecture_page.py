@@ -17,9 +17,10 @@ def test_the_walk_names_eight_files_and_what_they_define() -> None:
 
 
 def test_the_layout_names_every_package_and_no_other() -> None:
-    named = set(re.findall(r"`((?:orchestrator|actors)/\w+)/`", PAGE))
+    named = set(re.findall(r"`((?:orchestrator|actors|raytx)/\w+)/`", PAGE))
     assert named == {
         package.parent.relative_to(ROOT).as_posix()
-        for top in ("orchestrator", "actors")
+        for top in ("orchestrator", "actors", "raytx")
         for package in (ROOT / top).glob("*/__init__.py")
+        if not package.parent.is_symlink()
     }

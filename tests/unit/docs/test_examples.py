@@ -17,7 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from manual import EXAMPLES, ROOT, blocks, patched, write_examples
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.testing import ServiceBench, check_app, check_service, given
 
 APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout", "expenses", "patient"]

@@ -15,7 +15,7 @@ import pytest
 
 from raytx import App, HttpService
 from raytx.actors.http_service import JsonObject
-from raytx.orchestrator.core.messages import Command, Kind
+from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import check_app
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/http-service.md").read_text()

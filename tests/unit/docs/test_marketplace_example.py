@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from manual import ROOT
 from marketplace_example import FOLDER, order, write_copy
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.testing import given
 
 YES, NO = {"approved": True}, {"approved": False}

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from manual import EXAMPLES
 from raytx import Call
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 
 SOURCE = EXAMPLES["cards"]
 VOID = "await self.provider.void(order=call.key, idempotency_key=call.request_key)"

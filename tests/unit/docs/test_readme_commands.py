@@ -11,8 +11,8 @@ import typer
 from pydantic import BaseModel
 
 from benchmarks.__main__ import cli as benchmarks
-from raytx.loadgen.cli import cli
-from raytx.orchestrator.core.settings import FaultSettings, Settings
+from raytx.cli.main import cli
+from raytx.orchestrator.definitions.settings import FaultSettings, Settings
 from raytx.orchestrator.telemetry.event_log import EVENTS
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ PAGES = [
 ]
 SOURCE = "".join(
     path.read_text()
-    for package in ("orchestrator", "actors", "loadgen")
+    for package in ("orchestrator", "actors", "loadgen", "raytx")
     for path in sorted((ROOT / package).rglob("*.py"))
 )
 FENCED = re.compile(r"^```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -7,7 +7,7 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 from raytx.loadgen.load_command import parse_columns
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.baskets import Basket

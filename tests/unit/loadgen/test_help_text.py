@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from typer.testing import CliRunner
 
-from raytx.loadgen.cli import cli
+from raytx.cli.main import cli
 
 
 @pytest.mark.parametrize("command", [[], ["up"], ["load"], ["load", "compare"]])

@@ -10,7 +10,7 @@ from raytx.loadgen.load import check_attached
 from raytx.loadgen.load_command import parse_arrivals, parse_faults, parse_search, parse_share
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.retail import LineRange, parse_lines
-from raytx.orchestrator.core.settings import Settings, Transport
+from raytx.orchestrator.definitions.settings import Settings, Transport
 from raytx.orchestrator.errors import DefiniteError
 
 HEADER = "InvoiceNo,StockCode,Quantity,UnitPrice,CustomerID\n"

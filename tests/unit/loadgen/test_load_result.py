@@ -18,8 +18,8 @@ from matplotlib.figure import Figure
 from rich.console import Console
 from typer.testing import CliRunner
 
+from raytx.cli.main import cli
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.cli import cli
 from raytx.loadgen.clients.cpu_usage import Sample, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.compare import Comparison

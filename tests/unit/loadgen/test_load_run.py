@@ -18,12 +18,12 @@ from raytx.loadgen.load import run_load
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import CapacityResult
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
 from raytx.orchestrator.storage.processes import this_process
-from unit.shop.shop_in_process import Shop
+from unit.actors.shop.shop_in_process import Shop
 
 
 class Client:

@@ -19,7 +19,7 @@ from raytx.loadgen.workloads.retail import SKUS, LineRange, OrderProfile, make_b
 from raytx.loadgen.workloads.transfers import DISTINCT, Transfers
 from raytx.loadgen.workloads.workload import Answer, SeedDataFeed
 from raytx.orchestrator.errors import DefiniteError
-from unit.shop.shop_in_process import Shop
+from unit.actors.shop.shop_in_process import Shop
 
 SHOP = "raytx.actors.shop:app"
 

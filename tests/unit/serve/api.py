@@ -11,11 +11,11 @@ import msgspec
 from integration.shop import order
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.core.ids import fingerprint_of
-from raytx.orchestrator.core.settings import Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.serve.app import create_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.serve.app import create_app
 from unit.console.site import begun
 
 URL = "http://127.0.0.1:8400"

@@ -10,8 +10,7 @@ from starlette.routing import Mount
 
 from integration.shop import order
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.core.messages import StepResult
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -19,8 +18,9 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RefusedForNowError,
 )
-from raytx.orchestrator.serve import app as app_module
-from raytx.orchestrator.serve.app import create_app
+from raytx.orchestrator.wire.messages import StepResult
+from raytx.serve import app as app_module
+from raytx.serve.app import create_app
 from unit.serve.api import COMMITTED, ID, OPEN_INPUT, OPEN_ORDER, ORDERS, caller
 
 KEY = {"Idempotency-Key": "order-1"}

@@ -9,10 +9,10 @@ import pytest
 from pydantic import BaseModel, model_validator
 
 from raytx import App, DefiniteError, Saga
-from raytx.orchestrator.cli.submit import read_submissions
+from raytx.cli.submit import read_submissions
 from raytx.orchestrator.client.json_forms import _read_exactly
-from raytx.orchestrator.serve.openapi import openapi_document
 from raytx.orchestrator.values.json_documents import read_document
+from raytx.serve.openapi import openapi_document
 from unit.serve import till
 from unit.serve.api import caller
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from openapi_spec_validator import validate
 
-from unit.client.market import Market, open_market
+from unit.orchestrator.client.market import Market, open_market
 from unit.serve.api import caller
 
 PLACE, TRANSFER = "/v1/sagas/place/transactions", "/v1/sagas/transfer/transactions"

@@ -11,7 +11,7 @@ import pytest
 
 from integration.shop import order
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.serve.requests import BODY_BYTES_MAX
+from raytx.serve.requests import BODY_BYTES_MAX
 from unit.serve.api import ID, ORDERS, URL, caller
 
 KEY = {"Idempotency-Key": "k"}

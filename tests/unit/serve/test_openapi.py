@@ -16,8 +16,8 @@ from pydantic import AfterValidator, BaseModel, Field, SecretStr
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.admission import newest
-from raytx.orchestrator.core.saga import Saga, Step
-from raytx.orchestrator.serve.openapi import openapi_document
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.serve.openapi import openapi_document
 from unit.serve.api import caller
 
 T = TypeVar("T")

@@ -33,8 +33,8 @@ def test_a_replica_on_any_machine_finds_the_data(monkeypatch, tmp_path, data):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("ray.serve", serve, raising=False)
-    monkeypatch.setattr("raytx.orchestrator.serve.app.connect", connect)
-    monkeypatch.setattr("raytx.orchestrator.serve.app.create_app", MagicMock())
+    monkeypatch.setattr("raytx.serve.app.connect", connect)
+    monkeypatch.setattr("raytx.serve.app.create_app", MagicMock())
     ray_serve_app(data)
     (build,) = serve.ingress.call_args.args
     build()

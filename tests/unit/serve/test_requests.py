@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from integration.shop import order
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.serve import requests
+from raytx.serve import requests
 from unit.serve.api import ID, ORDERS, caller
 
 KEY = {"Idempotency-Key": "order-1"}

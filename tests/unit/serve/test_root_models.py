@@ -8,9 +8,9 @@ from jsonschema import Draft202012Validator
 from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, RootModel
 
 from raytx import App, Event, Flow, Service, State, Tx
-from unit.client import market
+from unit.orchestrator.client import market
+from unit.orchestrator.values.type_grammar import CENTS
 from unit.serve.api import caller
-from unit.values.type_grammar import CENTS
 
 
 class Scans(RootModel[list[str] | None]):

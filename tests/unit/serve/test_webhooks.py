@@ -11,24 +11,24 @@ from aiohttp import web
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.core.messages import StepResult
-from raytx.orchestrator.core.records import (
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.rpc.http_connections import Signer
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.messages import StepResult
+from raytx.orchestrator.wire.records import (
     AppendRequest,
     Decided,
     Decision,
     EpochRecord,
     TakeRequest,
 )
-from raytx.orchestrator.core.retry import RetryPolicy
-from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.http_connections import Signer
-from raytx.orchestrator.serve import webhooks as module
-from raytx.orchestrator.serve.app import create_app
-from raytx.orchestrator.serve.webhooks import Webhooks
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.serve import webhooks as module
+from raytx.serve.app import create_app
+from raytx.serve.webhooks import Webhooks
 from unit.console.site import BEGAN_MS, begun, transaction_id
 from unit.serve import till
 from unit.serve.api import FakeClient

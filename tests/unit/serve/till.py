@@ -11,8 +11,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import App, DefiniteError, Saga, Service, Settings, State, Step
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.core.messages import StepResult
-from raytx.orchestrator.core.saga import encode_plain
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.messages import StepResult
 
 
 class Payment(BaseModel):

@@ -20,9 +20,9 @@ from raytx.actors.shop import app
 from raytx.actors.shop.inventory import Inventory
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.testing import check_app, check_service
-from raytx.orchestrator.testing.contract.report import Rule
-from raytx.orchestrator.testing.contract.side_effects import NondeterminismCheck
+from raytx.testing import check_app, check_service
+from raytx.testing.contract.report import Rule
+from raytx.testing.contract.side_effects import NondeterminismCheck
 from unit.testing import wrong_services as wrong
 
 SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}

@@ -9,11 +9,10 @@ from datetime import timedelta
 import pytest
 
 from raytx import App, Saga, Service, State, Step, Tx
-from raytx.orchestrator.cli import prove
-from raytx.orchestrator.testing import run_all
-from raytx.orchestrator.testing.simulation import crash_sweep, simulator
-from raytx.orchestrator.testing.simulation.event_loop import SimulatedLoop
-from raytx.testing import Options, Simulator, Workload, given, sweep
+from raytx.cli import testing as prove
+from raytx.testing import Options, Simulator, Workload, given, run_all, sweep
+from raytx.testing.simulation import crash_sweep, simulator
+from raytx.testing.simulation.event_loop import SimulatedLoop
 from unit.testing import parcels
 from unit.testing.parcels import Parcel, Register, app_of, approval
 

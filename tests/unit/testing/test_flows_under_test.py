@@ -13,12 +13,12 @@ from pydantic import BaseModel, Field
 
 from raytx import Event, State, StepFailed, Tx
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.testing.contract import flows
-from raytx.orchestrator.testing.contract.events import bodies_of
-from raytx.orchestrator.testing.run_all import Plan, run_all
-from raytx.orchestrator.testing.simulation import crash_sweep
-from raytx.orchestrator.testing.simulation.client import SimulatedClient
 from raytx.testing import Rule, Simulator, Workload, check_app, check_service, given, sweep
+from raytx.testing.contract import flows
+from raytx.testing.contract.events import bodies_of
+from raytx.testing.run_all import Plan, run_all
+from raytx.testing.simulation import crash_sweep
+from raytx.testing.simulation.client import SimulatedClient
 from unit.testing import parcels
 from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of, approval
 

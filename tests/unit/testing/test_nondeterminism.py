@@ -19,7 +19,7 @@ from enum import StrEnum
 import pytest
 from loguru import logger
 
-from raytx.orchestrator.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
+from raytx.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
 
 
 class Colour(StrEnum):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.testing.disk.simulated_disk import Crashed, SimulatedDisk
+from raytx.testing.disk.simulated_disk import Crashed, SimulatedDisk
 
 if TYPE_CHECKING:
     from raytx.orchestrator.storage.sqlite.disk import DataFile

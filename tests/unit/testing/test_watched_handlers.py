@@ -5,8 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from raytx.actors.shop.inventory import Inventory, Reserved
-from raytx.orchestrator.core.ids import make_id
-from raytx.orchestrator.core.messages import (
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -15,9 +17,7 @@ from raytx.orchestrator.core.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.core.records import encode
-from raytx.orchestrator.core.saga import encode_plain
-from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.wire.records import encode
 
 
 def send(participant, *commands: Command) -> list[Reply]:

@@ -1,0 +1,8 @@
+"""Runs flows on the commit protocol; `definitions` has the `Flow` and `Tx` that users see.
+
+- `run` drives a flow's function, and replays it from the log.
+- `stages` logs the steps that it asks for, sends them, and collects their answers.
+- `progress` is the state of an awake flow, and `abandoned_steps` rolls steps back early.
+- `sleepers` puts flows to sleep and wakes them, with `wake_quota` and `resident_flows`.
+- `signals` takes the events that they wait for.
+"""

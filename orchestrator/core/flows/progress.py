@@ -1,0 +1,188 @@
+"""A flow in a shard's memory, and the steps and results that follow from its records.
+
+Nothing here runs the flow's function: the log names every step that has to be finished.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
+from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.records import (
+    Decided,
+    Decision,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    Staged,
+    StepAnswer,
+)
+
+# The stage of a step that belongs to none in the log: a locking step, or a perform
+UNLOGGED = -1
+
+
+class StagedStep(msgspec.Struct, frozen=True, gc=False):
+    """A step of a flow, with the attributes of a `Step` that the commit protocol reads."""
+
+    name: str
+    service: str
+    operation: str
+    stage: int
+    finish_retry: RetryPolicy
+    prepare_retry: RetryPolicy = PREPARE_RETRY
+    # Empty for a step from the log, unless it is after_commit
+    request: bytes = b""
+    after_commit: bool = False
+    is_performed: bool = False
+    after: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        """Its name in metrics; the names of a flow's steps are unbounded."""
+        return self.operation
+
+
+class FlowProgress:
+    """What a shard knows about one awake flow.
+
+    Attributes:
+        records: those that are durable.
+        loaded_events: how many of their events came with them, and so are in the log's order.
+        run: the function, while it runs or waits for answers.
+        staging: the steps to send once the stage that is on its way to the log is durable.
+        answers: to the steps that the function waits for, in their order; None until one is known.
+        has_failure: one of those steps has failed.
+        has_new_refusal: one was refused, and the function has not been tried with that answer.
+        is_marked: the log has the whole flow as parked.
+        rollbacks: (stage, step) of the rollbacks that others wait for, the latest last.
+        unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
+            holds up later steps at its service.
+        released: those whose acknowledgement the next stage will record.
+        sleep: the stage of a wait that is postponed until those steps are rolled back.
+        due_ms: when to sleep all the same, to give up on the steps beside a failed one, or to retry
+            the parked flow; 0 for never.
+        retries: how often it has been retried automatically.
+        attempts: by step, the attempts before those retries.
+    """
+
+    __slots__ = (
+        "answers",
+        "attempts",
+        "due_ms",
+        "has_failure",
+        "has_new_refusal",
+        "has_slept",
+        "is_marked",
+        "loaded_events",
+        "records",
+        "released",
+        "retries",
+        "rollbacks",
+        "run",
+        "sleep",
+        "staging",
+        "unanswered",
+        "unreleased",
+    )
+
+    def __init__(self, records: FlowRecords) -> None:
+        self.records = FlowRecords([*records.stages], [*records.wakes], [*records.events])
+        self.has_slept, self.loaded_events = bool(records.wakes), len(records.events)
+        self.run: FlowRun | None = None
+        self.staging: list[FlowStep] | None = None
+        self.answers: dict[str, StepAnswer | None] = {}
+        self.unanswered = self.due_ms = self.retries = 0
+        self.is_marked = self.has_failure = self.has_new_refusal = False
+        self.attempts: dict[str, int] = {}
+        self.rollbacks: list[tuple[int, str]] = []
+        self.unreleased: dict[str, bool] = {}
+        if records.stages:
+            self.unreleased = {name: True for name, done in records.abandoned().items() if not done}
+        self.released: list[str] = []
+        self.sleep: Staged | None = None
+
+    @property
+    def rolls_back_in_reverse(self) -> bool:
+        return bool(self.records.stages) and self.records.stages[0].reversed_rollback
+
+    def stop(self) -> None:
+        """Close the function, if it runs."""
+        if self.run is not None:
+            self.run.close()
+        self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0
+        self.answers = {}
+
+    def end_of_abort(self) -> FlowEnd:
+        return FlowEnd() if self.run is None else self.run.end_of_abort()
+
+    def logged_steps(self) -> Iterator[StagedStep]:
+        """The compensating steps of all stages. Any of them may have been sent."""
+        for stage in self.records.stages:
+            for step in stage.steps:
+                yield logged_step(step, stage.number)
+
+    def finish(self, decided: Decided, after_abort: Iterable[LoggedStep]) -> list[StagedStep]:
+        """Stop the function, and return the steps that a decision adds to the logged ones."""
+        self.stop()
+        stages, end = self.records.stages, decided.flow or FlowEnd()
+        if self.rolls_back_in_reverse:
+            commits = set(decided.commits or ())
+            self.rollbacks = [
+                (stage.number, step.name)
+                for stage in stages
+                for step in stage.steps
+                if step.name not in commits
+            ]
+        added = [logged_step(step, UNLOGGED) for step in end.locking]
+        if decided.decision is Decision.COMMIT:
+            added += [_performed(step, after_commit=True) for step in end.performs]
+        else:
+            added += [_performed(step, after_commit=False) for step in after_abort]
+        return added
+
+    def committed(self, decided: Decided, number: int, *, applied: bool) -> OutcomeMessage:
+        """The outcome of a commit, as the answer to a client's request `number`."""
+        end, commits = decided.flow or FlowEnd(), set(decided.commits or ())
+        results = [
+            StepResult(answer.step, answer.result)
+            for answer in (*logged_answers(self.records), *end.answers)
+            if answer.step in commits
+        ]
+        return OutcomeMessage(
+            number,
+            decided.transaction,
+            OutcomeStatus.COMMITTED,
+            results,
+            applied=applied,
+            value=end.value,
+        )
+
+
+def logged_answers(records: FlowRecords) -> Iterator[StepAnswer]:
+    """The answers to all stages but the last."""
+    for stage in records.stages:
+        yield from stage.answers
+
+
+def logged_step(step: LoggedStep, stage: int) -> StagedStep:
+    policy = step.finish_retry or FINISH_RETRY
+    return StagedStep(step.name, step.service, step.operation, stage, policy)
+
+
+def _performed(step: LoggedStep, *, after_commit: bool) -> StagedStep:
+    return StagedStep(
+        step.name,
+        step.service,
+        step.operation,
+        UNLOGGED,
+        step.finish_retry or FINISH_RETRY,
+        request=step.request,
+        after_commit=after_commit,
+        is_performed=True,
+    )

@@ -1,0 +1,64 @@
+"""Keeps the functions of a few long flows open while they sleep.
+
+A wake normally loads all of a flow's records and replays its function, so a loop of waits would get
+slower with every round. This is only a cache: the log has everything, and a flow that is not here
+is replayed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.wire import trace_context
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.records import Begun, FlowRecords
+
+# Shorter flows are cheap to replay
+STAGES_MIN = 8
+FLOWS_MAX = 256
+# Of the results and events of all of them
+BYTES_MAX = 64 * 1024 * 1024
+
+
+class Resident(NamedTuple):
+    """A function that is open in its wait, with the flow's records up to that wait."""
+
+    run: FlowRun
+    records: FlowRecords
+    size: int
+    # Its spans are built from the log's answer to the wake, which must therefore be complete
+    is_traced: bool
+
+
+class ResidentFlows:
+    """The flows that fell asleep last, within the limits above."""
+
+    def __init__(self) -> None:
+        self._flows: dict[str, Resident] = {}
+        self._size = 0
+
+    def keep(self, begun: Begun, run: FlowRun, records: FlowRecords) -> None:
+        transaction = begun.transaction
+        size = run.size + sum([len(event.body) for event in records.events])
+        self.drop(transaction)
+        trace = trace_context.parse(begun.traceparent) if begun.traceparent else None
+        self._flows[transaction] = Resident(run, records, size, bool(trace and trace.sampled))
+        self._size += size
+        while len(self._flows) > FLOWS_MAX or self._size > BYTES_MAX:
+            self.drop(next(iter(self._flows)))
+
+    def take(self, transaction: str) -> Resident | None:
+        """Remove a flow; the caller resumes or closes its function."""
+        found = self._flows.pop(transaction, None)
+        self._size -= found.size if found else 0
+        return found
+
+    def drop(self, transaction: str) -> None:
+        if (found := self.take(transaction)) is not None:
+            found.run.close()
+
+    def drop_partitions(self, partitions: Collection[int]) -> None:
+        for transaction in [one for one in self._flows if partition_of(one) in partitions]:
+            self.drop(transaction)

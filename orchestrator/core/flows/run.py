@@ -1,0 +1,561 @@
+"""Drives a flow's function: replays its logged stages, then says what the shard must do next.
+
+A stage is the steps that the function awaits together, or one wait. Compensating steps are logged
+before they are sent, and their answers with the next record. Locking steps are never logged as a
+stage: they have no effect before the decision, and run again in every execution.
+
+A step that has failed, or belongs to a failed `gather`, is abandoned. The next record names it, so
+that the shard can roll it back before the decision. If a wait or locking steps come next, the
+record is a stage of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.coroutines import (
+    ASYNCIO_IN_A_FLOW,
+    CallSite,
+    NoEventLoop,
+    describe_interruption,
+    unfinished,
+)
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import RollbackOrder
+from raytx.orchestrator.definitions.tx import (
+    Abort,
+    Ask,
+    Asked,
+    FlowError,
+    FlowStep,
+    StepFailed,
+    Tx,
+    WaitFor,
+    cause_of,
+)
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
+from raytx.orchestrator.retry import FINISH_RETRY
+from raytx.orchestrator.user_code import (
+    ContextMaker,
+    describe_failure,
+    fresh_context,
+    location_of,
+    traceback_end,
+)
+from raytx.orchestrator.values.plain import as_text, encode_unchecked
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import (
+    Begun,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    Staged,
+    StepAnswer,
+)
+
+_NOT_DETERMINISTIC = (
+    "the flow asked for other locking steps when it ran again with the same results"
+)
+
+
+class Send(msgspec.Struct, frozen=True):
+    """Send these prepares, all locking or all compensating, once the record is durable."""
+
+    # Empty if the record only abandons steps before a wait
+    steps: list[FlowStep]
+    # None for a stage that is in the log already, and usually for locking steps
+    record: Staged | None
+
+
+class Sleep(msgspec.Struct, frozen=True):
+    """Append the record of a wait, and forget the flow."""
+
+    record: Staged
+
+
+class Commit(msgspec.Struct, frozen=True):
+    """The function has returned."""
+
+    commits: list[str]
+    end: FlowEnd
+
+
+class Fail(msgspec.Struct, frozen=True):
+    """The function has aborted or, with `is_fault`, has a bug."""
+
+    code: str
+    message: str
+    service: str = ""
+    step: str = ""
+    is_fault: bool = False
+    traceback: str = ""
+
+
+Next = Send | Sleep | Commit | Fail
+
+
+class FlowRun:
+    """One transaction of a flow in a shard's memory.
+
+    After anything but `Send`, the function is closed, and only `end_of_abort` may be called. With
+    `stays_open`, it survives a `Sleep`, and the caller must `wake` or `close` it.
+
+    Attributes:
+        stages: those from the log, and those that it has proposed since.
+        has_slept: whether the flow has woken from a wait.
+        size: the bytes of all results and events so far.
+    """
+
+    def __init__(
+        self,
+        flow: Flow,
+        begun: Begun,
+        data: Any,
+        records: FlowRecords,
+        new_context: ContextMaker = fresh_context,
+    ) -> None:
+        self.stages = list(records.stages)
+        self.has_slept = bool(records.wakes)
+        self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
+        self._wakes = {woken.stage: woken for woken in records.wakes}
+        self._events = {(one.event, one.item): one.body for one in records.events}
+        # By the number of the stage that they answer
+        self._answers = {stage.number - 1: stage.answers for stage in self.stages[1:]}
+        self._function: Coroutine[Any, Any, Any] | None = None
+        self._locking: list[FlowStep] = []
+        self.stays_open = self._is_asleep = False
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the function has stayed open in a wait."""
+        return self._function is not None and self._is_asleep
+
+    def start(self, wall_ms: int) -> Next:
+        """Run the function from its first line, through the logged stages."""
+        self._asked = Asked(self._flow.targets, self._flow.by_event)
+        self._asked.now_ms = self._begun.began_ms
+        self._loop, self._context = NoEventLoop(self._asked.refuse), self._new_context()
+        self._function = self._call()
+        # The number of the next stage
+        self._position = self.size = self._waits = 0
+        # The events that waits have received
+        self._delivered: set[tuple[str, str]] = set()
+        # The abandoned steps that no stage names yet, and all others
+        self._unlogged: dict[str, None] = {}
+        self._abandoned: set[str] = set()
+        self._is_premature = False
+        self._locking = []
+        self._locks_ended = False
+        self._sent: list[FlowStep] = []
+        # The compensating steps of a stage with both kinds, while its locking steps run
+        self._held_back: list[FlowStep] = []
+        return self._advance(wall_ms)
+
+    def restart(self, wall_ms: int) -> Next:
+        """Begin a new execution; the answers to compensating steps are replayed from memory."""
+        self.close()
+        # The function may have modified its input
+        self._input = None
+        return self.start(wall_ms)
+
+    def answer(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
+        """Resume the function with the answers to the last `Send`, in the order of its steps."""
+        sent, held_back, self._held_back = self._sent, self._held_back, []
+        if not sent:
+            return self._advance(wall_ms, self._follow(self._ask, wall_ms))
+        following: Next | None = self._take(sent, answers)
+        if following is None and not sent[0].locking:
+            self._answers[self._position - 1] = list(answers)
+        if following is None and held_back:
+            following = self._stage(held_back, wall_ms)
+        return self._advance(wall_ms, following)
+
+    def answer_early(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next | None:
+        """Like `answer`, but some steps are `UNANSWERED`; None if the function needs one of them.
+
+        That shows only when it runs. Its branches have then run in another order than they would
+        on replay, so it is replayed up to the last `Send`.
+        """
+        number, locking = self._position - 1, {step.name: step for step in self._locking}
+        following = self.answer(answers, wall_ms)
+        if not self._is_premature:
+            return following
+        del self._answers[number]
+        following = self.restart(wall_ms)
+        while isinstance(following, Send) and following.steps[0].locking:
+            known = []
+            for step in following.steps:
+                before = locking.get(step.name)
+                if before is None or before.answer is None or _logged(before) != _logged(step):
+                    return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, step.site))
+                known.append(before.answer)
+            following = self.answer(known, wall_ms)
+        return None if isinstance(following, Send) else following
+
+    def wake(self, records: FlowRecords, wall_ms: int) -> Next:
+        """Resume a function that has stayed open; the records end with the wake of its wait."""
+        self.has_slept, self._position = True, self._position - 1
+        self._wakes[self._position], wait = records.wakes[-1], self._ask.wait
+        assert wait is not None
+        if event := records.event(wait.event, wait.item):
+            self._events[wait.event, wait.item] = event.body
+        return self._advance(wall_ms, self._follow(self._ask, wall_ms))
+
+    def end_of_abort(self) -> FlowEnd:
+        """The part of the flow that an ABORT stores."""
+        answers = self._answers.get(len(self.stages) - 1, [])
+        return FlowEnd(
+            [*answers, *(step.answer for step in self._locking if step.answer)],
+            [_logged(step) for step in self._locking],
+        )
+
+    def close(self) -> Fail | None:
+        """Close the function; returns the fault if it had to be interrupted.
+
+        Its `finally` clauses run, but cannot use `tx`.
+        """
+        function, self._function, fault = self._function, None, None
+        if function is None:
+            return None
+        # Python would warn about those that were never awaited
+        for coroutine in unfinished([function, *self._asked.awaitables]):
+            try:
+                self._loop.run(self._context, coroutine.close)
+            except BaseException as error:  # noqa: BLE001 - it may raise anything when it is closed
+                fault = fault or (self._failure(error) if describe_interruption(error) else None)
+        return fault
+
+    async def _call(self) -> Any:
+        if self._input is None:
+            self._input = self._flow.decode_input(self._begun.input)
+        return await self._flow.run(Tx(self._begun.transaction, self._asked), self._input)
+
+    def _advance(self, wall_ms: int, following: Next | None = None) -> Next:
+        while following is None:
+            following = self._resume(wall_ms)
+        self._is_asleep = isinstance(following, Sleep)
+        if isinstance(following, Send) or (self.stays_open and self._is_asleep):
+            return following
+        fault = self.close()
+        # Otherwise it would hold up the shard again at every wait
+        return fault if fault and self._is_asleep else following
+
+    def _resume(self, wall_ms: int) -> Next | None:
+        """Run the function up to its next await; None if the log has the answer to that."""
+        function, asked, stages = self._function, self._asked, self.stages
+        assert function is not None
+        asked.is_running, asked.is_replaying = True, self._is_replaying
+        asked.has_waited = self.has_slept
+        asked.has_branch_contexts = (
+            self._position == len(stages) or stages[self._position].has_branch_contexts
+        )
+        try:
+            self._ask = ask = self._loop.run(self._context, function.send, None)
+            if not isinstance(ask, Ask):
+                # Raised inside the function, so that the traceback has its line
+                asked.fatal = asked.fatal or FlowError(ASYNCIO_IN_A_FLOW)
+                self._loop.run(self._context, function.throw, asked.fatal)
+        except StopIteration as stop:
+            return self._broken_rule() or self._commit(stop.value)
+        except BaseException as error:  # noqa: BLE001 - not even CancelledError may end the shard
+            return self._failure(asked.fatal or cause_of(error))
+        finally:
+            asked.is_running = False
+        return self._broken_rule() or self._follow(ask, wall_ms)
+
+    def _broken_rule(self) -> Fail | None:
+        """Check a function that has returned or reached an await."""
+        asked = self._asked
+        if asked.fatal:
+            return self._failure(asked.fatal)
+        if asked.failed_gather:
+            return _fault(
+                "the flow went on after a tx.gather with steps at serializable services had "
+                "failed, but such steps cannot be left out: let the exception abort the flow, or "
+                "catch StepFailed inside the branch",
+                asked.failed_gather,
+            )
+        return self._pass_abandoned() if asked.abandoned or self._is_replaying else None
+
+    @property
+    def _is_replaying(self) -> bool:
+        return self._position < len(self.stages)
+
+    def _pass_abandoned(self) -> Fail | None:
+        """Note the steps that the function has abandoned, which must include the logged ones."""
+        for name in self._asked.abandoned:
+            if name not in self._abandoned:
+                self._unlogged[name] = None
+        self._asked.abandoned.clear()
+        while self._is_replaying:
+            stage = self.stages[self._position]
+            for name in stage.abandoned:
+                if name not in self._unlogged and name not in self._abandoned:
+                    return self._mismatch(f"kept the step {name}", None, "has rolled it back")
+                self._unlogged.pop(name, None)
+                self._abandoned.add(name)
+            if not stage.only_abandons:
+                break
+            self._position += 1
+        return None
+
+    def _follow(self, ask: Ask, wall_ms: int) -> Next | None:
+        if ask.wait is not None:
+            return self._wait(ask.wait, wall_ms)
+        locking = []
+        for step in ask.steps:
+            if step.answer is not None:
+                self._is_premature = True
+                message = f"on replay, the flow waited for {step.name}, which it had abandoned"
+                return Fail(ErrorCode.REPLAY, f"{message} ({step.site})", is_fault=True)
+            if step.name in self._flow.by_name:
+                return _fault(
+                    f"{step.name!r} is also the name of a step after the abort: pass another name=",
+                    step.site,
+                )
+            if step.locking:
+                locking.append(step)
+        if not locking:
+            return self._stage(ask.steps, wall_ms)
+        self._held_back = [step for step in ask.steps if not step.locking]
+        return self._lock(locking, wall_ms)
+
+    def _lock(self, steps: list[FlowStep], wall_ms: int) -> Next:
+        if self._locks_ended:
+            return _fault(
+                "a flow's steps at serializable services must be consecutive: move the other "
+                "steps before or after them",
+                steps[0].site,
+            )
+        later = self.stages[self._position :]
+        # Under the name of a logged step, it would take the place of that step's rollback
+        taken = {step.name for stage in later for step in stage.steps}
+        if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
+            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+        self._locking += steps
+        self._sent = steps
+        must_log = self._unlogged and not later
+        return Send(steps, self._new_stage([], None, wall_ms) if must_log else None)
+
+    def _stage(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
+        logged = [_logged(step) for step in steps]
+        number = self._position
+        self._locks_ended = bool(self._locking)
+        self._sent = steps
+        if number == len(self.stages):
+            return Send(steps, self._new_stage(logged, None, wall_ms))
+        stored = self.stages[number].steps
+        if [*map(_identity, logged)] != [*map(_identity, stored)] and not _matches_unsorted(
+            steps, stored
+        ):
+            return self._steps_mismatch(steps, logged, stored)
+        self._position += 1
+        if number not in self._answers:
+            return Send(steps, None)
+        return self._take(steps, self._answers[number])
+
+    def _wait(self, wait: WaitFor, wall_ms: int) -> Next | None:
+        if self._locking:
+            return _fault(
+                "a flow cannot wait after a step at a serializable service, because it would keep "
+                "the locks: wait first",
+                wait.site,
+            )
+        number = self._position
+        if number == len(self.stages):
+            return self._new_wait(wait, wall_ms)
+        stored = self.stages[number].wait
+        if stored is None or (stored.event, stored.item) != (wait.event, wait.item):
+            return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
+        woken = self._wakes.get(number)
+        if woken is None:
+            return Sleep(self.stages[number])
+        self._position += 1
+        self._asked.now_ms = woken.at_ms
+        self._waits += 1
+        if woken.by_event:
+            wait.body = self._events[wait.event, wait.item]
+            self._delivered.add((wait.event, wait.item))
+            self.size += len(wait.body)
+        return None
+
+    def _new_wait(self, wait: WaitFor, wall_ms: int) -> Next:
+        if (wait.event, wait.item) in self._delivered:
+            item = f" for the item {wait.item!r}" if wait.item else ""
+            return _fault(
+                f"the event {wait.event}{item} has already satisfied an earlier wait: give each "
+                "wait its own item=, and send each event with that item",
+                wait.site,
+            )
+        if self._waits >= FLOW_WAITS_MAX:
+            return _fault(
+                f"a flow has at most {FLOW_WAITS_MAX} waits and sleeps: wait less often and for "
+                "longer",
+                wait.site,
+            )
+        if self._unlogged:
+            self._sent = []
+            return Send([], self._new_stage([], None, wall_ms))
+        until_ms = wall_ms + wait.timeout_ms if wait.event else wait.until_ms
+        return Sleep(
+            self._new_stage([], FlowWait(wait.event, wait.item, wall_ms, until_ms), wall_ms)
+        )
+
+    def _new_stage(self, steps: list[LoggedStep], wait: FlowWait | None, wall_ms: int) -> Staged:
+        number, abandoned = self._position, list(self._unlogged)
+        if abandoned:
+            self._abandoned.update(abandoned)
+            self._unlogged.clear()
+        record = Staged(
+            self._begun.transaction,
+            number,
+            wall_ms,
+            self._answers.get(number - 1, []),
+            steps,
+            wait,
+            number == 0 and self._flow.rollback_order is RollbackOrder.REVERSED,
+            abandoned,
+            has_branch_contexts=True,
+        )
+        self.stages.append(record)
+        self._position += 1
+        return record
+
+    def _take(self, steps: list[FlowStep], answers: Sequence[StepAnswer]) -> Fail | None:
+        """Give the steps their answers. The function never sees the failure of a locking step."""
+        for answer in answers:
+            self.size += len(answer.result)
+        if self.size > FLOW_BYTES_MAX:
+            return Fail(
+                ErrorCode.TOO_LARGE,
+                f"the flow's results and events have {self.size} bytes, at most {FLOW_BYTES_MAX}",
+                steps[0].service,
+                steps[0].name,
+            )
+        failure = None
+        for step, answer in zip(steps, answers, strict=True):
+            step.answer = answer
+            if answer.code and step.locking:
+                failure = failure or Fail(answer.code, answer.message, step.service, step.name)
+            elif answer.code:
+                self._asked.abandoned.append(step.name)
+        return failure
+
+    def _commit(self, value: Any) -> Commit | Fail:
+        asked = self._asked
+        if site := asked.never_awaited():
+            return _fault("this call was never awaited: write await before it", site)
+        if self._is_replaying:
+            return self._mismatch("returned", None)
+        try:
+            payload = self._loop.run(self._context, self._flow.encode_value, value)
+            if self.size + len(payload) > FLOW_BYTES_MAX:
+                raise ValueError(f"it has {len(payload)} bytes")  # noqa: TRY301
+        except BaseException as error:  # noqa: BLE001 - a user's validator may raise anything
+            message = f"the flow's return value is unusable: {describe_failure(error)}"
+            return Fail(ErrorCode.FLOW_FAILED, message + location_of(self._flow.run), is_fault=True)
+        commits = [
+            step.name
+            for step in asked.steps
+            if step.answer and not step.answer.code and not step.abandoned
+        ]
+        performs = [_performed(step) for step in asked.performs if not step.abandoned]
+        # They are all in the decision's record, which every other append would wait for
+        if (size := sum(len(step.request) for step in performs)) > FLOW_BYTES_MAX:
+            message = (
+                f"the requests of tx.after_commit have {size} bytes together, at most "
+                f"{FLOW_BYTES_MAX}: send a reference to the data instead"
+            )
+            return Fail(ErrorCode.TOO_LARGE, message)
+        end = self.end_of_abort()
+        return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload))
+
+    def _failure(self, error: BaseException) -> Fail:
+        if not isinstance(error, Abort):
+            message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
+            return Fail(ErrorCode.FLOW_FAILED, clipped(message), "", "", True, traceback_end(error))
+        try:
+            # A subclass, or the function, may have set the attributes to anything
+            checked = Abort(as_text(error.code), as_text(error.message))
+        except Exception as problem:  # noqa: BLE001
+            message = (
+                f"the flow raised {describe_failure(error)}, which is not a valid Abort: "
+                f"call super().__init__(code, message) ({describe_failure(problem)})"
+            )
+            return Fail(ErrorCode.FLOW_FAILED, clipped(message), is_fault=True)
+        if fault := self._pass_abandoned():
+            return fault
+        if self._is_replaying:
+            return self._mismatch(f"aborted with {checked.code}", None)
+        if isinstance(error, StepFailed):
+            return Fail(checked.code, checked.message, error.service, error.step)
+        return Fail(checked.code, checked.message)
+
+    def _steps_mismatch(
+        self, steps: list[FlowStep], logged: list[LoggedStep], stored: list[LoggedStep]
+    ) -> Fail:
+        if [_identity(one)[:3] for one in logged] != [_identity(one)[:3] for one in stored]:
+            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+        step = next(
+            step
+            for step, new, old in zip(steps, logged, stored, strict=True)
+            if new.fingerprint != old.fingerprint
+        )
+        return self._mismatch(f"made a different request for {step.name}", step.site)
+
+    def _mismatch(self, did: str, site: CallSite | None, logged: str = "") -> Fail:
+        stage = self.stages[self._position]
+        logged = (
+            logged or f"has {_wait_text(stage.wait) if stage.wait else _steps_text(stage.steps)}"
+        )
+        where = f" ({site})" if site else location_of(self._flow.run)
+        found = f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
+        if self._locking:
+            # No bug: the data that the locking steps read has changed since the crash
+            return Fail(
+                ErrorCode.FINGERPRINT, clipped(f"after its locking steps ran again, {found}")
+            )
+        return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
+
+
+def _fault(message: str, site: CallSite) -> Fail:
+    return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
+
+
+def _logged(step: FlowStep) -> LoggedStep:
+    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
+    fingerprint = fingerprint_of(step.operation, step.request)
+    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
+
+
+def _matches_unsorted(steps: list[FlowStep], stored: list[LoggedStep]) -> bool:
+    """Whether an earlier release logged these steps; it did not sort sets in untyped fields."""
+    for step, logged in zip(steps, stored, strict=False):
+        if step.given is not None and _logged(step).fingerprint != logged.fingerprint:
+            step.request = encode_unchecked(step.given) or step.request
+    return [_identity(_logged(step)) for step in steps] == [*map(_identity, stored)]
+
+
+def _performed(step: FlowStep) -> LoggedStep:
+    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
+    return LoggedStep(step.name, step.service, step.operation, b"", policy, step.request)
+
+
+def _identity(step: LoggedStep) -> tuple[str, str, str, bytes]:
+    """What a replay must reproduce; retry policies and timeouts may change."""
+    return step.name, step.service, step.operation, step.fingerprint
+
+
+def _steps_text(steps: Sequence[FlowStep | LoggedStep]) -> str:
+    return clipped(", ".join(f"{step.name} at {step.service}" for step in steps), 200)
+
+
+def _wait_text(wait: WaitFor | FlowWait) -> str:
+    if not wait.event:
+        return "a timer"
+    return f"a wait for {wait.event}" + (f" ({wait.item!r})" if wait.item else "")

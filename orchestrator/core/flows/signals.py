@@ -1,0 +1,206 @@
+"""Events for flows: each is validated against its transaction's version, then sent to the log.
+
+The log decides whether an event is the first of its name and whether it is in time. An event
+whose wait has timed out is held here while the flow runs, because the flow may wait for it again.
+It goes to the log once more when the flow next waits or is decided.
+
+To accept an event, the shard needs none of the flow's other records. It loads them only before a
+refusal, since the event may be a repeat of one that was accepted under an older model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.core.effects import NOT_THE_OWNER, CoreCall, Lookup, ReplyTo, Subscriber
+from raytx.orchestrator.core.operator_actions import WHO_CHARS_MAX
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, decode_plain
+from raytx.orchestrator.definitions.tx import Event, check_item, encode_again
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.limits import (
+    ECHO_CHARS_MAX,
+    EVENT_BYTES_MAX,
+    FLOW_BYTES_MAX,
+    clipped,
+    escape_control_characters,
+)
+from raytx.orchestrator.values.notes import same_content, without_notes
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import SignalRequest
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    AppendStatus,
+    Begun,
+    Decided,
+    Decision,
+    Signalled,
+    StoredTransaction,
+)
+
+# The sender of an event that is held for this long is asked to send it again, as it may be gone
+HELD_MS_MAX = 10_000
+
+
+class _Sender(NamedTuple):
+    caller: ReplyTo
+    # Set if the event has not been compared with the flow's records
+    unchecked: SignalRequest | None
+
+
+class Signals:
+    """Handles `SignalRequest`s for transactions whose Begun is durable.
+
+    Attributes:
+        held: by transaction, the events that wait for the flow's next wait or its decision.
+    """
+
+    def __init__(self, call: CoreCall, sagas: Mapping[tuple[str, int], Saga]) -> None:
+        self._call, self._sagas = call, sagas
+        # The senders of each record that is held or on its way to the log
+        self._senders: dict[Signalled, list[_Sender]] = {}
+        self.held: dict[str, list[tuple[Signalled, int]]] = {}
+
+    def look_up(self, caller: ReplyTo, request: SignalRequest, *, is_brief: bool) -> None:
+        """Load a transaction that is not in memory; `signal` gets the answer."""
+        subscriber = Subscriber(caller, None)
+        lookup = Lookup(subscriber, request.key, request.transaction, None, request, is_brief)
+        self._call.look_up(lookup)
+
+    def signal(
+        self, caller: ReplyTo, request: SignalRequest, stored: StoredTransaction, *, is_brief: bool
+    ) -> None:
+        """Append the event, or refuse it. With `is_brief`, `stored` lacks the flow's records."""
+        try:
+            body = self._body_of(request, stored)
+        except DefiniteError as error:
+            if is_brief and stored.flow is not None:
+                self.look_up(caller, request, is_brief=False)
+            else:
+                self._call.reject(caller, error.code, error.message)
+            return
+        sender = escape_control_characters(request.sender[:WHO_CHARS_MAX])
+        record = Signalled(
+            stored.begun.transaction, request.event, request.item, body, sender, self._call.wall_ms
+        )
+        senders = self._senders.setdefault(record, [])
+        if not senders:
+            self._call.append(record)
+        senders.append(_Sender(caller, request if is_brief else None))
+
+    def on_appended(self, record: Signalled, result: AppendResult) -> None:
+        if result.status is AppendStatus.BETWEEN_WAITS:
+            if record in self._senders:
+                until_ms = self._call.now_ms + HELD_MS_MAX
+                self.held.setdefault(record.transaction, []).append((record, until_ms))
+            return
+        for caller, unchecked in self._senders.pop(record, []):
+            if result.status is AppendStatus.STORED:
+                self._call.accept(caller, record.transaction)
+            elif result.status is AppendStatus.CONFLICT and unchecked is not None:
+                self.look_up(caller, unchecked, is_brief=False)
+            else:
+                self._call.reject(caller, *_refusal(record, result))
+
+    def release(self, transaction: str) -> None:
+        """A flow has begun to wait or is decided: the log can now answer its held events."""
+        for record, _ in self.held.pop(transaction, []):
+            self._call.append(record)
+
+    def expire(self) -> None:
+        for transaction, held in list(self.held.items()):
+            while held and held[0][1] <= self._call.now_ms:
+                self._ask_to_retry(held.pop(0)[0], "the flow may still wait for this event again")
+            if not held:
+                del self.held[transaction]
+
+    def hand_over(self, partitions: Collection[int]) -> None:
+        """Another shard owns these partitions: ask the callers to send their events again."""
+        for record in [one for one in self._senders if partition_of(one.transaction) in partitions]:
+            self.held.pop(record.transaction, None)
+            self._ask_to_retry(record, NOT_THE_OWNER)
+
+    def _ask_to_retry(self, record: Signalled, why: str) -> None:
+        for sender in self._senders.pop(record):
+            self._call.ask_to_retry(sender.caller, why)
+
+    def _body_of(self, request: SignalRequest, stored: StoredTransaction) -> bytes:
+        """The body as the event's model encodes it, so that equal events have equal bytes.
+
+        Raises:
+            DefiniteError: the event cannot be stored; the message says why.
+        """
+        begun, records = stored.begun, stored.flow
+        if records is None:
+            raise _not_a_flow(begun)
+        if problem := check_item(request.item):
+            raise invalid_input(problem)
+        if len(request.body) > EVENT_BYTES_MAX:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"event: its body has {len(request.body)} bytes, at most {EVENT_BYTES_MAX}",
+            )
+        first = records.event(request.event, request.item)
+        flow = self._sagas.get((begun.saga, begun.version))
+        if first is not None and first.body in (request.body, without_notes(request.body)):
+            # It was accepted before, perhaps under another model
+            return first.body
+        if not isinstance(flow, Flow):
+            if first is not None or stored.decided is not None:
+                # The log will refuse it, and say why
+                return request.body
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_SAGA,
+                f"flow {begun.saga!r} version {begun.version} is not in the deployed app, so the "
+                "event cannot be validated: deploy that version, then send the event again",
+            )
+        event = flow.event_named(request.event)
+        try:
+            decode_plain(request.body)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise invalid_input(f"event {event.name}: its body is not msgpack: {error}") from None
+        body = encode_again(event, request.body)
+        return first.body if first is not None and _is_repeat(event, first.body, body) else body
+
+
+def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
+    """Whether a body equals the first one, which an earlier release may have encoded otherwise."""
+    try:
+        return same_content(first, body) or same_content(encode_again(event, first), body)
+    except DefiniteError:
+        return False
+
+
+def _not_a_flow(begun: Begun) -> DefiniteError:
+    if not begun.saga:
+        return DefiniteError(ErrorCode.TOO_LATE, "the key was cancelled before it was submitted")
+    return DefiniteError(
+        ErrorCode.UNKNOWN_EVENT, f"event: {begun.saga} is a Saga, and only a Flow takes events"
+    )
+
+
+def _refusal(record: Signalled, result: AppendResult) -> tuple[ErrorCode, str]:
+    item = f" for item {clipped(record.item, ECHO_CHARS_MAX)!r}" if record.item else ""
+    event = f"event {record.event!r}{item}"
+    if result.status is AppendStatus.CONFLICT:
+        return ErrorCode.EVENT_CONFLICT, f"{event} was already accepted with a different body"
+    if result.status is AppendStatus.FULL:
+        why = "the transaction log's disk is full: free some space, then send the event again"
+        return ErrorCode.DISK_FULL, why
+    if result.status is AppendStatus.TOO_LARGE:
+        why = f"the flow has too many events, or over {FLOW_BYTES_MAX} bytes of results and events"
+        return ErrorCode.TOO_LARGE, f"{event} was not stored: {why}"
+    if result.status is AppendStatus.UNKNOWN:
+        return ErrorCode.UNKNOWN, f"no transaction {record.transaction} in the log"
+    why = _outcome_text(result.decided) if result.decided else "its wait has timed out"
+    return ErrorCode.TOO_LATE, f"{event} came too late: {why}"
+
+
+def _outcome_text(decided: Decided) -> str:
+    if decided.decision is Decision.COMMIT:
+        return "the transaction has already committed"
+    reason = ": ".join(filter(None, (decided.code, decided.message)))
+    return f"the transaction has already aborted with {reason}"

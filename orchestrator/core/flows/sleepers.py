@@ -1,0 +1,266 @@
+"""Flows that wait for an event or a timer, and exist only in the log.
+
+A flow leaves memory when the stage of its wait is durable, and only the reply to a `Woken` record
+brings it back. An event or a cancel only makes it due. A lookup never resumes it, because the log's
+answer may be stale.
+
+Wakes are paced like recovery, and `WakeQuota` limits them by saga. Cancelled sleepers are exempt,
+so their holds are always released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall, Subscriber
+from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.core.flows.resident_flows import Resident, ResidentFlows
+from raytx.orchestrator.core.flows.wake_quota import WakeQuota
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
+from raytx.orchestrator.core.transaction import NEVER_MS, Transaction
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    AppendStatus,
+    Decided,
+    Decision,
+    DueRequest,
+    DueSleeper,
+    FlowEnd,
+    FlowRecords,
+    Staged,
+    StoredTransaction,
+    Woken,
+)
+
+# How often the shell calls `poll`, which finds the timeouts of long waits. An app without flows may
+# have sleepers of a version that was removed
+POLL_MS = 1_000
+POLL_WITHOUT_FLOWS_MS = 60_000
+# A shorter wait gets a timer of its own
+TIMER_MS_MAX = 10_000
+# How often to look for room while a saga's quota is full, and when to report that
+FULL_CHECK_MS = 100
+FULL_REPORT_MS = 5_000
+ABOUT_TO_WAKE = "the flow is about to continue"
+
+
+class Sleepers:
+    """Puts flows to sleep, answers their callers, and wakes those that are due.
+
+    Attributes:
+        wakes: how many flows have woken.
+    """
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        protocol: TwoPhaseCommit,
+        recovery: Recovery,
+        *,
+        open_max: int,
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._protocol, self._recovery = protocol, recovery
+        self._quota, self._residents = WakeQuota(open_transactions, open_max), ResidentFlows()
+        self.wakes = 0
+        # The callers of each flow whose Woken is on its way to the log
+        self._waking: dict[str, list[Subscriber]] = {}
+        # The saga of each flow whose ABORT is on its way while it is not in memory
+        self._aborting: dict[str, str] = {}
+        # Those of them whose functions have stayed open
+        self._resuming: dict[str, Resident] = {}
+        # When to ask the log next; at most one question is under way
+        self._ask_ms, self._is_asking = NEVER_MS, False
+        # Since when the quota of each saga has been full, and when to look at those again
+        self._full: dict[str, int] = {}
+        self._check_ms = NEVER_MS
+        # The ends of short waits, in `INTERVAL_MS`
+        self._timeouts: set[int] = set()
+
+    def count_recovered(self, transactions: Iterable[StoredTransaction]) -> None:
+        for one in transactions:
+            if one.flow and one.flow.wakes:
+                self._quota.add(one.begun.transaction)
+
+    @property
+    def crowded(self) -> list[str]:
+        """The sagas whose sleepers have had no room to wake for some time."""
+        before_ms = self._call.now_ms - FULL_REPORT_MS
+        return [saga for saga, since_ms in self._full.items() if since_ms <= before_ms]
+
+    def on_asleep(self, txn: Transaction, record: Staged, wait: FlowWait) -> None:
+        """The stage of a wait is durable: forget the flow and its callers."""
+        assert txn.flow is not None
+        records = txn.flow.records
+        records.stages.append(record)
+        run = txn.flow.run
+        if run is not None and run.is_asleep:
+            txn.flow.run = None
+            events = records.events[: txn.flow.loaded_events]
+            self._residents.keep(txn.begun, run, replace(records, events=events))
+        self._protocol.finishing.forget(txn)
+        subscribers = [Subscriber(caller, None) for caller in txn.callers]
+        if txn.deciding is not None and not txn.decision_may_be_lost:
+            self._aborting[txn.id] = txn.begun.saga
+            self._wake(txn.id, record.number, subscribers)
+            return
+        left_ms = 0 if records.event(wait.event, wait.item) else wait.until_ms - self._call.wall_ms
+        if left_ms <= 0:
+            self._ask_to_retry(subscribers)
+            self.ask_soon()
+            return
+        self._report_waiting(txn.id, records, wait, subscribers)
+        if left_ms <= TIMER_MS_MAX:
+            due = (self._call.now_ms + left_ms) // INTERVAL_MS + 1
+            self._timeouts.add(due)
+            self._delivery.arm_tick(due * INTERVAL_MS)
+
+    def answer(self, stored: StoredTransaction, subscribers: Iterable[Subscriber]) -> None:
+        """Answer callers about a flow that is neither in memory nor has ended, or cancel it."""
+        identity, flow = stored.begun.transaction, stored.flow
+        assert flow is not None
+        fitting = self._recovery.fitting(stored, subscribers)
+        is_cancelled = stored.decided is not None or any(one.cancel for one in fitting)
+        if identity in self._waking:
+            self._waking[identity] += fitting
+        elif flow.wait is None or not self._open.holds(identity):
+            self._ask_to_retry(fitting)
+        elif is_cancelled:
+            self._cancel(stored, len(flow.stages) - 1, fitting)
+        elif flow.wake_ms is not None and flow.wake_ms <= self._call.wall_ms:
+            self._ask_to_retry(fitting)
+        else:
+            self._report_waiting(identity, flow, flow.wait, fitting)
+
+    def on_decided(self, record: Decided, stored: Decided | None) -> None:
+        """The log has answered the ABORT of a flow that was not in memory."""
+        saga = self._aborting.pop(record.transaction, None)
+        if saga is not None and stored == record:
+            self._protocol.finishing.counts.decide(
+                saga, record.code, self._call.wall_ms - record.at_ms
+            )
+
+    def ask_soon(self, after_ms: int = 0) -> None:
+        """Ask the log for due sleepers, since there may be one."""
+        if self._call.now_ms + after_ms < self._ask_ms:
+            self._ask_ms = self._call.now_ms + after_ms
+            if after_ms:
+                self._delivery.arm_tick(self._ask_ms)
+
+    def tick(self) -> None:
+        now_ms = self._call.now_ms
+        if self._timeouts and min(self._timeouts) * INTERVAL_MS <= now_ms:
+            self._timeouts = {due for due in self._timeouts if due * INTERVAL_MS > now_ms}
+            self.ask_soon()
+
+    def ask_if_due(self) -> None:
+        """Ask the log for due sleepers if it is time, and the previous ones have woken."""
+        now_ms = self._call.now_ms
+        if (now_ms < self._ask_ms and now_ms < self._check_ms) or self._is_asking or self._waking:
+            return
+        rooms, were_full = self._quota.measure(), self._full
+        self._full = {saga: were_full.get(saga, now_ms) for saga in rooms if not rooms[saga]}
+        if not self._full:
+            self._check_ms = NEVER_MS
+        elif not now_ms < self._check_ms < NEVER_MS:
+            self._check_ms = now_ms + FULL_CHECK_MS
+            self._delivery.arm_tick(self._check_ms)
+        if now_ms >= self._ask_ms or were_full.keys() - self._full.keys():
+            self._ask_ms, self._is_asking = NEVER_MS, True
+            partitions, wall_ms = list(self._open.epochs), self._call.wall_ms
+            self._call.effects.due = DueRequest(partitions, wall_ms, self._quota.room(), rooms)
+
+    def on_due(self, due: Sequence[DueSleeper]) -> None:
+        """Wake the sleepers that the log has named, as far as there is room for all together."""
+        self._is_asking = False
+        for one in due:
+            identity = one.transaction
+            is_known = identity in self._waking or identity in self._open.by_id
+            if is_known or not self._open.holds(identity):
+                continue
+            if not one.saga or self._quota.take(one.saga):
+                self._wake(identity, one.stage, [])
+
+    def on_woken(self, record: Woken, result: AppendResult) -> None:
+        """The log has answered a Woken: resume the flow from the records in that answer."""
+        subscribers = self._waking.pop(record.transaction, [])
+        txn = self._open.by_id.get(record.transaction)
+        resident, stored = self._resuming.pop(record.transaction, None), result.stored
+        is_woken = result.status is AppendStatus.STORED and self._open.holds(record.transaction)
+        if txn is None and is_woken and stored is not None and stored.flow is not None:
+            self.wakes += 1
+            self._quota.add(record.transaction)
+            if record.known_events is not None:
+                assert resident is not None
+                records = resident.records.extended((*stored.flow.wakes, *stored.flow.events))
+                stored = replace(stored, flow=records)
+            txn = self._recovery.restore_now(stored, resident.run if resident else None)
+            # More may be due than the log has named
+            self.ask_soon(INTERVAL_MS)
+        elif resident is not None:
+            resident.run.close()
+        if txn is None:
+            self._ask_to_retry(subscribers)
+        else:
+            self._recovery.join(txn, subscribers)
+
+    def hand_over(self, partitions: Collection[int]) -> None:
+        """Another shard owns these partitions: have the callers ask there."""
+        for identity in [one for one in self._waking if partition_of(one) in partitions]:
+            self._aborting.pop(identity, None)
+            self._ask_to_retry(self._waking.pop(identity))
+            if (resident := self._resuming.pop(identity, None)) is not None:
+                resident.run.close()
+        self._residents.drop_partitions(partitions)
+
+    def _cancel(self, stored: StoredTransaction, stage: int, callers: list[Subscriber]) -> None:
+        """Propose ABORT for a sleeper, and wake it so that its holds are rolled back."""
+        identity = stored.begun.transaction
+        if stored.decided is None:
+            self._aborting[identity] = stored.begun.saga
+            self._call.append(
+                Decided(
+                    identity,
+                    Decision.ABORT,
+                    self._call.wall_ms,
+                    ErrorCode.CANCELLED,
+                    "cancelled by the caller",
+                    flow=FlowEnd(),
+                )
+            )
+        self._wake(identity, stage, callers)
+
+    def _wake(self, identity: str, stage: int, subscribers: list[Subscriber]) -> None:
+        self._waking.setdefault(identity, []).extend(subscribers)
+        resident, known_events = self._residents.take(identity), None
+        if resident is not None and resident.records.stages[-1].number != stage:
+            # The caller's lookup was stale, and the log will refuse this wake
+            resident.run.close()
+        elif resident is not None:
+            self._resuming[identity] = resident
+            known_events = None if resident.is_traced else len(resident.records.events)
+        self._call.append(Woken(identity, stage, self._call.wall_ms, known_events=known_events))
+
+    def _report_waiting(
+        self, identity: str, records: FlowRecords, wait: FlowWait, callers: Sequence[Subscriber]
+    ) -> None:
+        results = [StepResult(a.step, a.result) for a in logged_answers(records) if not a.code]
+        for caller in (subscriber.caller for subscriber in callers):
+            self._call.answer(
+                caller,
+                OutcomeMessage(caller.number, identity, OutcomeStatus.WAITING, results, wait=wait),
+            )
+
+    def _ask_to_retry(self, subscribers: Iterable[Subscriber]) -> None:
+        for subscriber in subscribers:
+            self._call.ask_to_retry(subscriber.caller, ABOUT_TO_WAKE)

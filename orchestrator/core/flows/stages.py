@@ -1,0 +1,248 @@
+"""Runs flows up to their decision: logs each stage, sends its steps, and collects their answers.
+
+`FlowRun` drives the function and says what comes next. A compensating step joins the transaction's
+steps when its stage is durable, so that any successor can roll it back. A locking step joins them
+at once: it has no effect before the decision, and inquiries remove a row that it leaves behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raytx.orchestrator.core.decisions import STEP_TIMEOUTS
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
+from raytx.orchestrator.core.flows.progress import UNLOGGED, FlowProgress, StagedStep, logged_step
+from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Sleep
+from raytx.orchestrator.core.recovery import Recovery
+from raytx.orchestrator.core.states import Phase, RunState, StepEvent
+from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
+
+# How long a failed step waits for the others of its stage before the function sees the failure
+SIBLINGS_WAIT_MS = 1_000
+# How long a flow stays awake for the rollbacks of its abandoned steps
+ROLLBACK_WAIT_MS = 1_000
+
+
+class FlowStages:
+    """Feeds the commit protocol with the steps that flows ask for."""
+
+    def __init__(
+        self, call: CoreCall, delivery: Delivery, protocol: TwoPhaseCommit, recovery: Recovery
+    ) -> None:
+        self._call, self._delivery = call, delivery
+        self._protocol, self._recovery = protocol, recovery
+        protocol.prepares.flows = self
+
+    def start(self, txn: Transaction) -> None:
+        """Run the function from its first line, or from the wait in which it has stayed open."""
+        flow, wall_ms = _flow_of(txn), self._call.wall_ms
+        if flow.unreleased:
+            self._roll_back(txn)
+        if flow.run is not None:
+            run = flow.run
+            following = run.wake(flow.records, wall_ms) if run.is_asleep else run.restart(wall_ms)
+            self._follow(txn, following)
+            return
+        assert isinstance(txn.saga, Flow)
+        flow.run = FlowRun(txn.saga, txn.begun, txn.input, flow.records, self._call.new_context)
+        flow.run.stays_open = len(flow.records.stages) >= resident_flows.STAGES_MIN
+        # The function may modify it, so the steps after an abort read the stored one
+        txn.input = None
+        self._follow(txn, flow.run.start(wall_ms))
+
+    def on_staged(self, txn: Transaction, record: Staged) -> None:
+        """A stage without a wait is durable: go on, unless the flow was stopped meanwhile."""
+        flow = _flow_of(txn)
+        flow.records.stages.append(record)
+        steps, flow.staging = flow.staging, None
+        if steps is None:
+            for step in record.steps:
+                txn.add_step(logged_step(step, record.number))
+            return
+        if record.abandoned:
+            flow.unreleased |= dict.fromkeys(record.abandoned, True)
+            self._roll_back(txn)
+        if steps:
+            self._send(txn, steps)
+        else:
+            assert flow.run is not None
+            self._follow(txn, flow.run.answer([], self._call.wall_ms))
+
+    def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
+        """Resume the function once all steps that it awaits have voted or failed."""
+        flow = _flow_of(txn)
+        progress.timeout_ms = NEVER_MS
+        # A timeout must not take the place of an earlier refusal
+        is_timeout = answer.code in STEP_TIMEOUTS
+        if is_timeout and flow.has_new_refusal and self._answer_early(txn):
+            return
+        flow.answers[answer.step] = answer
+        flow.unanswered -= 1
+        if flow.unanswered:
+            flow.has_failure |= bool(answer.code)
+            flow.has_new_refusal |= bool(answer.code) and not is_timeout
+            if flow.has_failure and not flow.due_ms:
+                self._set_timer(txn, min(self._call.now_ms + SIBLINGS_WAIT_MS, txn.expires_ms))
+            return
+        flow.due_ms = 0
+        if txn.waits:
+            # Before the next record, with which the flow may leave memory
+            self._protocol.attempts.review_waits(txn)
+        assert flow.run is not None
+        answers = [one for one in flow.answers.values() if one is not None]
+        self._follow(txn, flow.run.answer(answers, self._call.wall_ms))
+
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
+        """Go on with the rollbacks, steps or sleep that have waited for an abandoned step."""
+        flow, service = _flow_of(txn), progress.step.service
+        abandoned_steps.note_reply(flow, progress)
+        if txn.deciding is not None:
+            return
+        self._roll_back(txn)
+        if flow.sleep is not None and not flow.unreleased:
+            self._sleep(txn, flow.sleep)
+        held_up = [
+            one
+            for one in map(txn.steps.get, flow.answers)
+            if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
+            if one.step.service == service
+        ]
+        if not abandoned_steps.must_wait(txn, flow, service):
+            for one in held_up:
+                self._protocol.prepares.send(txn, one)
+        elif any(one.timeout_ms == NEVER_MS for one in held_up):
+            self._protocol.decisions.hold_if_failing(txn, progress)
+
+    def on_due(self, txn: Transaction) -> None:
+        """The flow's own timer is due; see `FlowProgress.due_ms`."""
+        flow = _flow_of(txn)
+        flow.due_ms = 0
+        if txn.run_state is RunState.HELD:
+            self._recovery.retry_held(txn)
+        elif flow.sleep is not None:
+            self._sleep(txn, flow.sleep)
+        else:
+            self._answer_early(txn)
+
+    def _answer_early(self, txn: Transaction) -> bool:
+        """Abandon the unanswered steps if a failed one ends their gather; returns whether so."""
+        flow = _flow_of(txn)
+        assert flow.run is not None
+        flow.has_new_refusal = False
+        why = "another step of its gather failed first"
+        answers = [
+            one or StepAnswer(name, b"", UNANSWERED, why) for name, one in flow.answers.items()
+        ]
+        following = flow.run.answer_early(answers, self._call.wall_ms)
+        if following is None:
+            return False
+        for name in (name for name, answer in flow.answers.items() if answer is None):
+            if txn.steps[name].phase is not Phase.REFUSED:
+                txn.move_step(txn.steps[name], StepEvent.FAIL)
+            self._delivery.withdraw(txn, txn.steps[name])
+        flow.due_ms = 0
+        self._protocol.attempts.review_waits(txn)
+        self._follow(txn, following)
+        return True
+
+    def _follow(self, txn: Transaction, following: Next) -> None:
+        flow = _flow_of(txn)
+        if isinstance(following, Commit):
+            self._commit(txn, following)
+        elif isinstance(following, Fail):
+            self._fail(txn, following)
+        elif isinstance(following, Sleep) and flow.unreleased:
+            flow.sleep, now_ms = following.record, self._call.now_ms
+            # The deadline must not pass meanwhile
+            self._set_timer(txn, min(now_ms + ROLLBACK_WAIT_MS, (now_ms + txn.expires_ms) // 2))
+        elif isinstance(following, Sleep):
+            self._sleep(txn, following.record)
+        elif following.record is None:
+            self._send(txn, following.steps)
+        else:
+            flow.staging = following.steps
+            self._log_stage(flow, following.record)
+
+    def _sleep(self, txn: Transaction, record: Staged) -> None:
+        flow = _flow_of(txn)
+        flow.sleep, flow.due_ms = None, 0
+        self._recovery.acquit(txn)
+        self._protocol.decisions.unmark_flow(txn)
+        self._log_stage(flow, record)
+
+    def _log_stage(self, flow: FlowProgress, record: Staged) -> None:
+        self._call.append(abandoned_steps.with_released(flow, record) if flow.released else record)
+
+    def _set_timer(self, txn: Transaction, due_ms: int) -> None:
+        _flow_of(txn).due_ms = due_ms
+        self._delivery.arm(txn, due_ms)
+
+    def _roll_back(self, txn: Transaction) -> None:
+        for progress in abandoned_steps.rollbacks_due(txn, _flow_of(txn)):
+            self._protocol.finishing.roll_back_abandoned(txn, progress)
+
+    def _send(self, txn: Transaction, steps: Sequence[FlowStep]) -> None:
+        flow = _flow_of(txn)
+        flow.answers, flow.unanswered = {step.name: None for step in steps}, len(steps)
+        flow.has_failure = flow.has_new_refusal = False
+        stage = UNLOGGED if steps[0].locking else len(flow.records.stages) - 1
+        for step in steps:
+            staged = StagedStep(
+                step.name,
+                step.service,
+                step.operation,
+                stage,
+                step.finish_retry,
+                step.prepare_retry,
+                step.request,
+            )
+            progress = txn.add_step(staged)
+            # After a recovery, it continues its wait on `NotYet`
+            progress.waits = step.name in txn.waits
+            if flow.attempts and (before := flow.attempts.get(step.name)):
+                # The numbers go on, but the earlier attempts do not count towards a limit
+                progress.attempt = progress.answered_attempt = progress.polls = before
+                progress.first_sent_ms = self._call.now_ms
+            if step.timeout_ms:
+                progress.timeout_ms = self._call.now_ms + step.timeout_ms
+                self._delivery.arm(txn, progress.timeout_ms)
+            if not flow.unreleased or not abandoned_steps.must_wait(txn, flow, step.service):
+                self._protocol.prepares.send(txn, progress)
+
+    def _commit(self, txn: Transaction, commit: Commit) -> None:
+        decided = Decided(
+            txn.id,
+            Decision.COMMIT,
+            self._call.wall_ms,
+            execution=txn.execution_number,
+            commits=commit.commits,
+            flow=commit.end,
+        )
+        self._protocol.decisions.decide(txn, decided)
+
+    def _fail(self, txn: Transaction, fail: Fail) -> None:
+        if not fail.is_fault:
+            self._protocol.decisions.decide_abort(
+                txn, fail.code, fail.message, txn.steps.get(fail.step)
+            )
+            return
+        self._delivery.log(
+            txn,
+            "flow_failed",
+            "ERROR",
+            code=fail.code,
+            message=fail.message,
+            traceback=fail.traceback,
+        )
+        self._protocol.decisions.on_fault(txn, fail.code, fail.message)
+
+
+def _flow_of(txn: Transaction) -> FlowProgress:
+    assert txn.flow is not None
+    return txn.flow

@@ -1,0 +1,79 @@
+"""Steps whose service has answered `NotYet`, and what the log records about them.
+
+A wait is no fault. The step is polled on a retry budget of its own, does not count towards its
+service's bulkhead, and its transaction takes an eighth of a slot. A wait that lasts is recorded in
+the log, so that operators can see it and a crash of the shard is not blamed on it.
+"""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import StepProgress, Transaction, Wait
+from raytx.orchestrator.wire.records import Parked, StoredTransaction
+
+# Shorter waits are not worth two records
+RECORD_AFTER_MS = 1_000
+# A reason that keeps changing, such as a position in a queue, must not fill the log
+RECORD_EVERY_MS = 60_000
+NO_REASON = "no reason given"
+_ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
+
+
+def note_wait(txn: Transaction, progress: StepProgress, reason: str, wall_ms: int) -> None:
+    """The step's latest attempt was answered with `NotYet`."""
+    progress.waits = True
+    progress.polls += 1
+    txn.waits.setdefault(progress.step.name, Wait(wall_ms)).reason = reason or NO_REASON
+
+
+def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> None:
+    """Continue the recorded waits of a transaction; after a crash they are recorded again."""
+    for record in stored.waits:
+        if record.step in txn.steps:
+            txn.steps[record.step].waits = True
+            recorded_ms = None if stored.recoveries else wall_ms
+            txn.waits[record.step] = Wait(record.at_ms, record.message, record.message, recorded_ms)
+
+
+def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
+    """Drop the waits that are over, and return the records that bring the log up to date.
+
+    The log takes any record as progress. So a wait is recorded only while nothing else of the
+    transaction is under way: otherwise it could hide a request builder that crashes the shard.
+    """
+    records = []
+    for name, wait in list(txn.waits.items()):
+        progress = txn.steps[name]
+        if _is_over(txn, progress):
+            progress.waits = False
+            del txn.waits[name]
+            if wait.recorded_reason and not txn.ended:
+                records.append(Parked.end_wait(txn.id, name, wall_ms))
+    if txn.deciding is None and is_confirmed(txn):
+        for name, wait in txn.waits.items():
+            progress = txn.steps[name]
+            # While a poll is under way, `due_ms` is its timeout and says nothing about the wait
+            is_answered = progress.answered_attempt == progress.attempt
+            if _needs_record(wait, wall_ms, progress.due_ms - now_ms if is_answered else 0):
+                wait.recorded_reason, wait.recorded_ms = wait.reason, wall_ms
+                service = progress.step.service
+                records.append(
+                    Parked.wait(txn.id, name, wait.since_ms, reason=wait.reason, service=service)
+                )
+    return records
+
+
+def is_confirmed(txn: Transaction) -> bool:
+    """Whether the transaction only waits, and its services have said so to this process."""
+    return txn.is_waiting and all(txn.steps[name].polls for name in txn.waits)
+
+
+def _is_over(txn: Transaction, progress: StepProgress) -> bool:
+    is_decided = txn.decided is not None and not progress.step.is_performed
+    return not progress.waits or progress.parked or progress.phase in _ANSWERED or is_decided
+
+
+def _needs_record(wait: Wait, wall_ms: int, next_poll_in_ms: int) -> bool:
+    if wait.recorded_ms is None:
+        return wall_ms + next_poll_in_ms - wait.since_ms >= RECORD_AFTER_MS
+    return wait.reason != wait.recorded_reason and wall_ms - wait.recorded_ms >= RECORD_EVERY_MS

@@ -1,0 +1,309 @@
+"""How much a shard may send to each service, and which new transactions it refuses for that."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerPolicy, BreakerState
+from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.core.effects import LogEvent
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import ServiceLoad, StepProgress
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.retry import (
+    BUDGET_PER_S,
+    BUDGET_PERCENT,
+    RetryBudget,
+    RetryPolicy,
+    spread_ms,
+)
+from raytx.orchestrator.wire.messages import Kind
+
+# An answer is late after this many times the average answer time
+SLOW_FACTOR = 3
+SLOW_MS_MAX = 5_000
+BREAKER = BreakerPolicy()
+# Bound once: see `two_phase_commit`
+_SENT = Phase.SENT
+
+
+@dataclass(frozen=True, slots=True)
+class FlowControlPolicy:
+    """Limits for a service that answers badly; `Settings` describes them."""
+
+    repeats_per_s: int = BUDGET_PER_S
+    repeats_percent: int = BUDGET_PERCENT
+    breaker: BreakerPolicy = BREAKER
+
+    @classmethod
+    def of(cls, settings: Settings) -> FlowControlPolicy:
+        breaker = BreakerPolicy(
+            settings.breaker_failures, settings.breaker_silent_ms, settings.breaker_probe_ms
+        )
+        return cls(settings.repeats_per_s, settings.repeats_percent, breaker)
+
+
+FLOW_CONTROL = FlowControlPolicy()
+
+
+class Overload(NamedTuple):
+    """The service that keeps new transactions out, since too many steps wait for it."""
+
+    service: str
+    why: str
+
+
+class BreakerReport(NamedTuple):
+    """A circuit breaker as operators see it; the last three fields are empty while it is closed.
+
+    `since_ms` is when it last opened or closed, in Unix ms, and 0 if it never did.
+    """
+
+    state: str
+    since_ms: int
+    cause: str
+    last_error: str
+    retry_after_ms: int
+
+
+class FlowControl:
+    """Limits for each service, so that a slow or failed one does not affect the others.
+
+    Each service has a bulkhead, which refuses new transactions while too many steps wait for it; a
+    timeout that follows its response times, because retries make a slow service slower; a retry
+    budget; and a circuit breaker. Steps that wait for an external call or a lock are counted
+    separately, by operation, and block only the sagas that need that operation. Steps that wait on
+    `NotYet` are not counted, and have a retry budget of their own.
+    """
+
+    def __init__(self, policy: FlowControlPolicy, log: Callable[[LogEvent], None]) -> None:
+        # Breakers that are open or half open
+        self.open_breakers = 0
+        # Steps whose service waits for an external call
+        self.awaiting_outside = 0
+        self._policy, self._log = policy, log
+        self._services: dict[str, ServiceLoad] = {}
+
+    @property
+    def services(self) -> Mapping[str, ServiceLoad]:
+        return self._services
+
+    def on_send(self, progress: StepProgress, policy: RetryPolicy, now_ms: int) -> int:
+        """A message of this step is sent; returns after how many ms it counts as lost.
+
+        That is the policy's time, or longer if the service is slow. Source: V. Jacobson,
+        "Congestion Avoidance and Control", 1988: a timer that does not follow the round trip time
+        drives a slow network into collapse.
+        """
+        load = progress.load or self._load_of(progress)
+        if progress.attempt == 1:
+            progress.first_sent_ms = now_ms
+            load.budget.firsts += 1
+        if progress.parked:
+            return policy.backoff_ms_max
+        if not (progress.awaits_service or progress.awaits_outside or progress.waits):
+            progress.awaits_service = True
+            load.waiting += 1
+        slow_ms = load.answer_ms * SLOW_FACTOR
+        if slow_ms <= policy.attempt_timeout_ms:
+            return policy.attempt_timeout_ms
+        return max(policy.attempt_timeout_ms, min(int(slow_ms), SLOW_MS_MAX))
+
+    def on_answer(self, progress: StepProgress, attempt: int, now_ms: int) -> None:
+        """The step has its final answer, to this attempt."""
+        load = progress.load or self._load_of(progress)
+        answers = load.prepared if progress.phase is _SENT else load.finished
+        histogram = answers.get(progress.step.label)
+        if histogram is None:
+            histogram = answers[progress.step.label] = Histogram()
+        took_ms = now_ms - progress.first_sent_ms
+        histogram.observe(took_ms)
+        # The time of an external call, or of a wait for a lock, says nothing about the service
+        if attempt == 1 and not progress.outside_calls and not progress.awaits_outside:
+            load.answer_ms += (took_ms - load.answer_ms) / 8
+        elif attempt == progress.attempt:
+            (load.poll_budget if progress.waits else load.budget).answered()
+        if load.breaker.has_failures:
+            self._report_to_breaker(load, progress, now_ms)
+        if progress.awaits_service:
+            progress.awaits_service = False
+            load.waiting -= 1
+        elif progress.awaits_outside:
+            self._stop_waiting_outside(load, progress)
+
+    def on_working(self, progress: StepProgress, now_ms: int) -> None:
+        """The service reports that it works on the step, perhaps with an external call."""
+        load = self._load_of(progress)
+        load.breaker.on_sign_of_life(now_ms)
+        if progress.outside_calls:
+            self._wait_outside(load, progress)
+
+    def on_lock_wait(self, progress: StepProgress, now_ms: int) -> None:
+        """The step waits for a lock, which counts like a wait for an external call."""
+        load = self._load_of(progress)
+        load.has_locks = True
+        self._report_to_breaker(load, progress, now_ms)
+        self._wait_outside(load, progress)
+
+    def on_transient(
+        self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
+    ) -> None:
+        """The attempt failed, but the service is up. A failed external call is still awaited."""
+        load = self._load_of(progress)
+        self._report_to_breaker(load, progress, now_ms)
+        if progress.waits:
+            self.stop_waiting(progress)
+        elif outside_call:
+            self._wait_outside(load, progress)
+
+    def on_not_serving(
+        self, transaction: str, progress: StepProgress, error: str, now_ms: int
+    ) -> None:
+        load = self._load_of(progress)
+        if _is_new_work(progress):
+            load.breaker.on_not_serving(transaction, error, now_ms)
+        else:
+            load.breaker.on_sign_of_life(now_ms)
+
+    def on_timeout(self, transaction: str, progress: StepProgress, now_ms: int) -> None:
+        self._load_of(progress).breaker.on_timeout(transaction, now_ms)
+
+    def stop_waiting(self, progress: StepProgress) -> None:
+        if progress.awaits_service:
+            progress.awaits_service = False
+            self._load_of(progress).waiting -= 1
+        elif progress.awaits_outside:
+            self._stop_waiting_outside(self._load_of(progress), progress)
+
+    def may_retry(self, progress: StepProgress, now_ms: int) -> bool:
+        """Whether the retry budget of the step's service allows a retry; if so, it is used up."""
+        load = self._load_of(progress)
+        return (load.poll_budget if progress.waits else load.budget).take(now_ms)
+
+    def breaker_wait_ms(self, transaction: str, progress: StepProgress, now_ms: int) -> int:
+        """How long the breaker of the step's service holds the message back; 0: send it now."""
+        if self._load_of(progress).breaker.may_send(now_ms, finishing=not _is_new_work(progress)):
+            return 0
+        return spread_ms(
+            self._policy.breaker.probe_ms, now_ms, f"{transaction}/{progress.step.name}"
+        )
+
+    def find_down(self, services: Iterable[str], now_ms: int) -> str:
+        """The first of these services whose breaker allows no new transaction; "" if none."""
+        for name in services:
+            found = self._services.get(name)
+            if found is not None and not found.breaker.may_begin(now_ms):
+                return name
+        return ""
+
+    def is_down(self, services: Iterable[str]) -> bool:
+        found = (self._services.get(name) for name in services)
+        return any(
+            one is not None and one.breaker.state is not BreakerState.CLOSED for one in found
+        )
+
+    @property
+    def retry_after_ms(self) -> int:
+        """When to try again at a service that is down."""
+        return self._policy.breaker.probe_ms
+
+    def breakers(self) -> dict[str, BreakerReport]:
+        return {name: self._report(load.breaker) for name, load in sorted(self._services.items())}
+
+    def find_overload(
+        self, operations: Iterable[tuple[str, str]], waiting_max: int, outside_max: int
+    ) -> Overload | None:
+        """The first of these (service, operation) pairs for which too many steps wait."""
+        for name, operation in operations:
+            found = self._services.get(name)
+            if found is None:
+                continue
+            if found.waiting >= waiting_max:
+                return Overload(name, f"too many transactions wait for {name}")
+            if (
+                found.awaiting_outside
+                and (count := found.awaiting_outside[operation]) >= outside_max
+            ):
+                what = (
+                    f"locks in {operation!r} of {name}"
+                    if found.has_locks
+                    else f"external calls that {operation!r} of {name} has made"
+                )
+                return Overload(name, f"{count} transactions wait for {what}")
+        return None
+
+    def may_find_overload(self, waiting_max: int, outside_max: int) -> bool:
+        """Whether `find_overload` can find anything, whatever the operations."""
+        return self.awaiting_outside >= outside_max or any(
+            one.waiting >= waiting_max for one in self._services.values()
+        )
+
+    def check(self, steps: Iterable[StepProgress]) -> None:
+        """Raise `InvariantViolation` unless the bulkheads count exactly the steps that wait."""
+        waiting: Counter[str] = Counter()
+        outside = 0
+        for progress in steps:
+            waiting[progress.step.service] += progress.awaits_service
+            outside += progress.awaits_outside
+        counted = Counter({name: load.waiting for name, load in self._services.items()})
+        if (counted, self.awaiting_outside) != (waiting, outside):
+            raise InvariantViolation(
+                f"the bulkheads count {dict(counted)} and {self.awaiting_outside} external calls, "
+                f"but the steps give {dict(waiting)} and {outside}"
+            )
+
+    def _load_of(self, progress: StepProgress) -> ServiceLoad:
+        if progress.load is not None:
+            return progress.load
+        name = progress.step.service
+        found = self._services.get(name)
+        if found is None:
+            policy = self._policy
+            found = self._services[name] = ServiceLoad(
+                RetryBudget(policy.repeats_per_s, policy.repeats_percent),
+                RetryBudget(policy.repeats_per_s),
+                Breaker(policy.breaker, lambda breaker, why: self._on_change(name, breaker, why)),
+            )
+        progress.load = found
+        return found
+
+    def _wait_outside(self, load: ServiceLoad, progress: StepProgress) -> None:
+        """Count the step among those that wait for an external call, not for the service."""
+        if progress.awaits_service:
+            progress.awaits_service, progress.awaits_outside = False, True
+            load.waiting -= 1
+            load.awaiting_outside[progress.step.operation] += 1
+            self.awaiting_outside += 1
+
+    def _stop_waiting_outside(self, load: ServiceLoad, progress: StepProgress) -> None:
+        progress.awaits_outside = False
+        load.awaiting_outside[progress.step.operation] -= 1
+        self.awaiting_outside -= 1
+
+    def _report_to_breaker(self, load: ServiceLoad, progress: StepProgress, now_ms: int) -> None:
+        if _is_new_work(progress):
+            load.breaker.on_good_answer(now_ms)
+        else:
+            load.breaker.on_sign_of_life(now_ms)
+
+    def _on_change(self, service: str, breaker: Breaker, why: str) -> None:
+        opened = breaker.state is not BreakerState.CLOSED
+        self.open_breakers += 1 if opened else -1
+        event, level = ("breaker_opened", "WARNING") if opened else ("breaker_closed", "INFO")
+        self._log(LogEvent(event, level, "", service=service, message=why))
+
+    def _report(self, breaker: Breaker) -> BreakerReport:
+        if breaker.state is BreakerState.CLOSED:
+            return BreakerReport(breaker.state, breaker.since_ms, "", "", 0)
+        return BreakerReport(
+            breaker.state, breaker.since_ms, breaker.cause, breaker.last_error, self.retry_after_ms
+        )
+
+
+def _is_new_work(progress: StepProgress) -> bool:
+    """Whether the step's message is a prepare or a perform, not a commit or a rollback."""
+    return progress.step.is_performed or progress.kind is Kind.PREPARE

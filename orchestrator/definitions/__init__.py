@@ -1,0 +1,1 @@
+"""What users write: sagas, flows with their `Tx`, and the settings of a deployment."""

@@ -1,0 +1,185 @@
+"""The definition of a flow: a saga whose steps are chosen by an `async def` function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Generic, Literal, Protocol
+
+from pydantic import BaseModel, PydanticUserError, ValidationError
+from typing_extensions import TypeVar
+
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.tx import Event, Target, Tx
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.annotations import resolved, signature_of
+from raytx.orchestrator.values.codec import Codec, codec_of
+from raytx.orchestrator.values.notes import decode_with_types
+from raytx.orchestrator.values.plain import encode_in_order
+from raytx.orchestrator.values.readers import describe
+
+InputT = TypeVar("InputT", bound=BaseModel, default=Any)
+ValueT = TypeVar("ValueT", default=Any)
+
+
+class FlowService(Protocol):
+    """What a flow needs to know of a service."""
+
+    name: str
+    is_serializable: bool
+
+    @property
+    def bound(self) -> Mapping[str, Any]: ...
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Flow(Saga, Generic[InputT, ValueT]):
+    """A saga written as a deterministic `async def` function, which can loop, branch and wait.
+
+    If the function returns, its successful steps commit. If it raises `Abort`, they roll back.
+    Commits and rollbacks never run the function. A flow also takes the `version`, `deadline_ms`,
+    `business_key`, `rollback_order` and `example` of a `Saga`; the deadline applies until its first
+    wait.
+
+    Args:
+        name: lower-case letters, digits and _.
+        input: pydantic model of the input.
+        run: `async def run(tx: Tx, input)`. Its return annotation is the type of `Outcome.value`.
+        services: the services that its steps may use.
+        events: the events that it may wait for.
+        steps: only steps with `after_abort=True`.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION, naming the flow and what to write.
+    """
+
+    is_flow: ClassVar[Literal[True]] = True  # type: ignore[assignment]
+    input: type[InputT]
+    run: Callable[[Tx, InputT], Awaitable[ValueT]]
+    services: Sequence[FlowService]
+    events: Sequence[Event[Any]] = ()
+    steps: Sequence[Step] = ()
+    # By "service.operation", and by "service.method"
+    targets: Mapping[str, Target] = field(init=False, repr=False)
+    by_event: Mapping[str, Event[Any]] = field(init=False, repr=False)
+    value_type: Any = field(init=False, repr=False)
+    # None without a return annotation: callers then get plain data
+    value_codec: Codec | None = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        Saga.__post_init__(self)
+        self._check_run()
+        self._set(targets=self._index_services(), by_event=self._index_events())
+        self._set(value_type=self._return_annotation())
+        self._set(value_codec=self._value_codec())
+
+    def event_named(self, name: str) -> Event[Any]:
+        """Return the flow's event of that name.
+
+        Raises:
+            DefiniteError: E_UNKNOWN_EVENT.
+        """
+        if name not in self.by_event:
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_EVENT,
+                f"event: {self.name} version {self.version} has no event {name[:80]!r}; it has "
+                f"{', '.join(self.by_event) or 'none'}",
+            )
+        return self.by_event[name]
+
+    def encode_value(self, value: Any) -> bytes:
+        """Encode what the function returned.
+
+        Raises:
+            ValueError: it cannot be stored, or does not fit the return annotation.
+        """
+        try:
+            if value is None:
+                self.read_value(b"")
+                return b""
+            return (self.value_codec.encode_returned if self.value_codec else encode_in_order)(
+                value
+            )
+        except ValidationError as error:
+            raise ValueError(f"it does not fit the return annotation: {describe(error)}") from None
+        except (TypeError, OverflowError) as error:
+            raise ValueError(f"it cannot be stored: {error}") from None
+
+    def read_value(self, payload: bytes) -> ValueT:
+        """Decode what the function returned; raises `ValidationError` if it no longer fits."""
+        value: ValueT = (self.value_codec.decode if self.value_codec else decode_with_types)(
+            payload
+        )
+        return value
+
+    def _check_steps(self) -> None:
+        for step in self.steps:
+            if not step.after_abort:
+                raise self._error(
+                    f"steps takes only steps with after_abort=True: run {step.name!r} with tx.step "
+                    "or tx.after_commit"
+                )
+
+    def _check_run(self) -> None:
+        if not inspect.iscoroutinefunction(self.run):
+            raise self._error("run must be an `async def` function of tx and the input")
+        try:
+            signature_of(self.run).bind(None, None)
+        except TypeError:
+            raise self._error(
+                f"run must take tx and the input; it takes {signature_of(self.run)}"
+            ) from None
+
+    def _index_services(self) -> dict[str, Target]:
+        if isinstance(self.services, str) or not isinstance(self.services, Collection):
+            raise self._error("services must be a list: services=[...]")
+        targets: dict[str, Target] = {}
+        for service in self.services:
+            if isinstance(service, type) or not hasattr(service, "bound"):
+                raise self._error(f"services must hold instances of services; got {service!r}")
+            for name, operation in service.bound.items():
+                part = "prepare" if operation.prepares else "perform"
+                part = "transact" if service.is_serializable else part
+                target = Target(
+                    service.name, name, part, operation.read_result, operation.request_codec
+                )
+                targets[f"{service.name}.{part}_{name}"] = target
+                targets[f"{service.name}.{name}"] = target
+        return targets
+
+    def _index_events(self) -> dict[str, Event[Any]]:
+        if not isinstance(self.events, Collection) or not all(
+            isinstance(event, Event) for event in self.events
+        ):
+            raise self._error('events must be a list: events=[Event("name", Model)]')
+        by_name = {event.name: event for event in self.events}
+        if len(by_name) < len(self.events):
+            raise self._error("two of its events share a name: rename one")
+        return by_name
+
+    def _return_annotation(self) -> Any:
+        """Only this annotation is resolved: the others may be imported for type checkers alone."""
+        annotation = signature_of(self.run).return_annotation
+        if annotation is inspect.Signature.empty:
+            return Any
+        function = inspect.unwrap(getattr(self.run, "func", self.run))
+        try:
+            return resolved(annotation, function.__globals__, include_extras=True)
+        except NameError as error:
+            raise self._error(
+                f"the return annotation of run cannot be resolved ({error}): define or import it "
+                "at the top level of the module, above the Flow"
+            ) from None
+
+    def _value_codec(self) -> Codec | None:
+        try:
+            return None if self.value_type is Any else codec_of(self.value_type)
+        except PydanticUserError:
+            raise self._error(
+                f"run must return a pydantic model, plain data or None; it is annotated with "
+                f"{self.value_type!r}"
+            ) from None
+
+    def _error(self, message: str) -> DefiniteError:
+        return DefiniteError(ErrorCode.SAGA_DEFINITION, f"flow {self.name!r}: {message}")

@@ -1,0 +1,598 @@
+"""The definition of a saga: steps, their order and data flow; checked when it is constructed."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import Enum
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal
+
+import msgspec
+from pydantic import BaseModel, ValidationError
+from typing_extensions import TypeVar
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.limits import (
+    BUSINESS_KEY_CHARS_MAX,
+    NESTING_MAX,
+    STEPS_MAX,
+    escape_control_characters,
+    is_deeper,
+    is_open_ended,
+)
+from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
+from raytx.orchestrator.user_code import (
+    ContextMaker,
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    location_of,
+    traceback_end,
+)
+from raytx.orchestrator.values.annotations import signature_of
+from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
+from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
+from raytx.orchestrator.values.readers import describe, input_reader
+from raytx.orchestrator.values.schemas import why_unreadable
+
+__all__ = [
+    "DEADLINE_MS_DEFAULT",
+    "DEADLINE_MS_MAX",
+    "INPUT_BYTES_MAX",
+    "AbortReason",
+    "BuilderError",
+    "Context",
+    "RequestBuilder",
+    "RollbackOrder",
+    "Saga",
+    "Step",
+    "decode_plain",
+    "describe",
+    "encode_plain",
+    "in_ms",
+    "steps_of",
+]
+
+DEADLINE_MS_DEFAULT = 30_000
+DEADLINE_MS_MAX = 24 * 3_600_000
+INPUT_BYTES_MAX = 4 * 1024 * 1024
+NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
+
+
+InputT = TypeVar("InputT", default=Any)
+
+if TYPE_CHECKING:
+
+    class _Duration:
+        """A field that takes milliseconds or a `timedelta`, and holds milliseconds."""
+
+        def __get__(self, instance: object, owner: type) -> int: ...
+        def __set__(self, instance: object, value: int | timedelta) -> None: ...
+
+
+class RollbackOrder(Enum):
+    """The order of rollbacks; parallel is right if a prepare only reserves something."""
+
+    PARALLEL = "parallel"
+    REVERSED = "reversed"
+
+
+class AbortReason(msgspec.Struct, frozen=True):
+    """Why a transaction was aborted, as in its outcome.
+
+    Attributes:
+        code: a service's refusal, or an `E_` code.
+        message: for people.
+        service: the service that caused the abort; empty if none did.
+        step: the step that caused it; empty if none did.
+    """
+
+    code: str
+    message: str
+    service: str = ""
+    step: str = ""
+
+
+class Context(msgspec.Struct, Generic[InputT], frozen=True):
+    """The argument of a request builder, which must be a pure function of it.
+
+    Write `Context[Order]` to give `input` its type.
+
+    Attributes:
+        transaction: the transaction id, 32 hexadecimal digits.
+        input: the validated input model.
+        results: the results of the steps in `after`, and of the steps before those, as plain data,
+            by step name, and sorted by it.
+        abort: the reason for the abort if the step is `after_abort`, and None otherwise.
+    """
+
+    transaction: str
+    input: InputT
+    results: Mapping[str, Any]
+    abort: AbortReason | None = None
+
+
+class BuilderError(Exception):
+    """A request builder failed; the message says how and in which line, without secrets."""
+
+    def __init__(self, did: str, traceback: str = "") -> None:
+        super().__init__(did)
+        self.traceback = traceback
+
+
+RequestBuilder = Callable[[Context], Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """One step of a saga.
+
+    Args:
+        name: unique in its saga.
+        service: the service that runs it.
+        operation: the service's operation; defaults to the step's name.
+        request: builds the request (plain data or a pydantic model) from a `Context`; pure.
+        after: names of the steps that must be prepared first; the request can use their results.
+        compensation: what the rollback of this step is called (release, refund, cancel). `App`
+            requires it for a step that prepares, except at a `SerializableService`.
+        after_commit: the step has no prepare and is never undone; it is performed once COMMIT is
+            durable.
+        after_abort: the step has no prepare; it is performed once the rollbacks of an abort are
+            acknowledged or parked. Its request is built from the input and `Context.abort`.
+        prepare_retry: how its prepare is retried.
+        finish_retry: how its commit, rollback or perform is retried.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION, naming the step.
+    """
+
+    name: str
+    service: str
+    request: RequestBuilder
+    operation: str = ""
+    after: Sequence[str] = ()
+    compensation: str | None = None
+    after_commit: bool = False
+    prepare_retry: RetryPolicy = PREPARE_RETRY
+    finish_retry: RetryPolicy = FINISH_RETRY
+    after_abort: bool = False
+    # It is after_commit or after_abort, so it has no prepare
+    is_performed: bool = field(init=False, repr=False)
+    # Its name in metrics
+    label: str = field(init=False, repr=False)
+    # The request models of its handler, which each `App` with this step adds
+    targets: set[Codec] = field(init=False, repr=False, compare=False, default_factory=set)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
+            raise _definition(
+                f"step {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
+                "begin with a letter"
+            )
+        if not self.operation:
+            object.__setattr__(self, "operation", self.name)
+        if isinstance(self.after, str):
+            raise _definition(
+                f"step {self.name!r}: after must be a list of names: write after=[{self.after!r}]"
+            )
+        _check_function(f"step {self.name!r}: request", self.request, "the Context")
+        object.__setattr__(self, "is_performed", bool(self.after_commit or self.after_abort))
+        object.__setattr__(self, "label", self.name)
+        if self.after_commit and self.after_abort:
+            raise _definition(
+                f"step {self.name!r} is both after_commit and after_abort: make two steps of it"
+            )
+        if self.is_performed and self.compensation:
+            raise _definition(
+                f"step {self.name!r} is {'after_commit' if self.after_commit else 'after_abort'} "
+                "and never undone: remove its compensation"
+            )
+        if self.after_abort and self.after:
+            raise _definition(
+                f"step {self.name!r} is after_abort, so it follows the rollbacks and reads no "
+                "results: remove its after"
+            )
+
+    def build(self, context: Context, new_context: ContextMaker = fresh_context) -> bytes:
+        """Call the request builder; returns the encoded request.
+
+        Raises:
+            BuilderError: it raised, or did not return plain data.
+        """
+        run = new_context().run
+        try:
+            built = run(self.request, context)
+        except BaseException as error:
+            if not is_app_error(error):
+                raise
+            raise BuilderError(f"raised {describe_failure(error)}", traceback_end(error)) from error
+        try:
+            return run(encode_request, built, self.targets)
+        except Exception as error:
+            raise BuilderError(
+                f"returned what cannot be sent: {describe_failure(error)}"
+                f"{location_of(self.request)}"
+            ) from error
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Saga:
+    """The definition of a saga; a transaction keeps the version that it began with.
+
+    Args:
+        name: lower-case letters, digits and _.
+        version: from 1; raise it when steps or requests change.
+        input: pydantic model of the input.
+        steps: in any order; each one's `after` says which steps come before it.
+        deadline_ms: default time up to the decision, 1 ms to 24 h; also as a `timedelta`.
+        business_key: takes a text from the input by which `raytx list --key` finds the transaction.
+        rollback_order: parallel, or the reverse of the order of the prepares.
+        example: makes the sample input number n (from 0), as plain data or the model. No two may be
+            equal, and what they need must be in the seed data of `App.opening`. `raytx test` and
+            `raytx load` submit them, and they show what an input looks like.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION, naming the saga and the step.
+    """
+
+    name: str
+    input: type[BaseModel]
+    steps: Sequence[Step]
+    # Lets type checkers tell a saga from a flow, whose input and value they check
+    is_flow: ClassVar[Literal[False]] = False
+    version: int = 1
+    if TYPE_CHECKING:
+        deadline_ms: _Duration = _Duration()
+    else:
+        deadline_ms: int = DEADLINE_MS_DEFAULT
+    business_key: Callable[[Any], str] | None = None
+    rollback_order: RollbackOrder = RollbackOrder.PARALLEL
+    example: Callable[[int], Any] | None = None
+    # Whether the model allows inputs that are nested to any depth
+    open_ended: bool = field(init=False)
+    by_name: Mapping[str, Step] = field(init=False)
+    # Names in topological order: the steps before a step are in earlier layers
+    layers: tuple[tuple[str, ...], ...] = field(init=False)
+    # All steps before a step, directly or not
+    ancestors: Mapping[str, frozenset[str]] = field(init=False)
+    # The same, sorted: the order of a set differs between processes, and a request must not
+    reads: Mapping[str, tuple[str, ...]] = field(init=False)
+    # The steps that prepare
+    prepares: tuple[Step, ...] = field(init=False)
+    # Those of them that come after no other
+    roots: tuple[Step, ...] = field(init=False)
+    # The steps that are performed after the commit
+    performs: tuple[Step, ...] = field(init=False)
+    # Those that are performed after an abort, and all others
+    abort_performs: tuple[Step, ...] = field(init=False)
+    commit_steps: tuple[Step, ...] = field(init=False)
+    # The preparing steps that name a step in `after`
+    dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
+    # The steps after the commit that do
+    followers: Mapping[str, tuple[Step, ...]] = field(init=False)
+    # The preparing steps with their services, stored with every commit: see `steps_of`
+    outline: str = field(init=False)
+
+    def __post_init__(self) -> None:
+        if not NAME.fullmatch(self.name):
+            raise _definition(
+                f"saga {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
+                "begin with a letter"
+            )
+        self._set(deadline_ms=in_ms(self.deadline_ms))
+        _check_numbers(self)
+        _check_parts(self)
+        by_name = _index(self.name, self.steps)
+        self._check_steps()
+        layers = _layers(self.name, by_name)
+        ancestors = _ancestors(by_name, layers)
+        prepares = tuple(step for step in self.steps if not step.is_performed)
+        performs = tuple(step for step in self.steps if step.after_commit)
+        self._set(
+            open_ended=is_open_ended(self.input),
+            by_name=by_name,
+            layers=layers,
+            ancestors=ancestors,
+            reads={name: tuple(sorted(found)) for name, found in ancestors.items()},
+            prepares=prepares,
+            roots=tuple(step for step in prepares if not step.after),
+            performs=performs,
+            abort_performs=tuple(step for step in self.steps if step.after_abort),
+            commit_steps=tuple(step for step in self.steps if not step.after_abort),
+            dependents=_after_each(by_name, prepares),
+            followers=_after_each(by_name, performs),
+            outline=" ".join(f"{step.name}@{step.service}" for step in prepares),
+        )
+
+    def _set(self, **fields: object) -> None:
+        for name, value in fields.items():
+            object.__setattr__(self, name, value)
+
+    def _check_steps(self) -> None:
+        if all(step.is_performed for step in self.steps):
+            raise _definition(
+                f"saga {self.name!r} has no step that prepares: add at least one that is neither "
+                "after_commit nor after_abort"
+            )
+
+    def validate_input(self, data: Any) -> BaseModel:
+        """Turn a caller's input into the model.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field.
+        """
+        try:
+            return fresh_context().run(input_reader(self.input), data)
+        except ValidationError as error:
+            raise self._misfit(error) from None
+
+    def sample(self, number: int) -> BaseModel:
+        """The sample input with this number, from 0.
+
+        Raises:
+            DefiniteError: E_SAGA_DEFINITION: the saga has no `example`, or its result is not a
+                valid input.
+        """
+        if self.example is None:
+            raise _definition(
+                f"saga {self.name!r} has no example: add example=..., a function that makes the "
+                "input number n"
+            )
+        try:
+            return input_reader(self.input)(self.example(number))
+        except ValidationError as error:
+            raise _definition(
+                f"saga {self.name!r}: its example {number} is not a valid input: {describe(error)}"
+            ) from None
+        except Exception as error:
+            raise _definition(
+                f"saga {self.name!r}: its example {number} raised {describe_failure(error)}"
+            ) from error
+
+    def encode_input(self, data: Any) -> bytes:
+        """Validate and encode the input as msgpack.
+
+        The business key's function is called too, as a shard will do: if it never returns, or ends
+        its process, that happens to the caller and not to the shard.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
+        """
+        try:
+            run = fresh_context().run
+            model = run(input_reader(self.input), data)
+            payload = run(codec_of(self.input).encode_validated, model, data)
+        except ValidationError as error:
+            raise self._misfit(error) from None
+        except RecursionError:
+            raise self._too_deep() from None
+        except ValueError as error:
+            if isinstance(error.__context__, RecursionError):
+                raise self._too_deep() from None
+            raise invalid_input(f"{self.name}: {error}") from None
+        except (TypeError, OverflowError) as error:
+            raise invalid_input(f"{self.name}: {type(error).__name__}: {error}") from None
+        if len(payload) > INPUT_BYTES_MAX:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"{self.name}: input of {len(payload)} bytes, at most {INPUT_BYTES_MAX}",
+            )
+        if self.open_ended:
+            self._check_depth(payload)
+        self.business_key_of(model)
+        return payload
+
+    def business_key_of(self, model: BaseModel) -> str:
+        """The text by which people find the transaction; empty if the saga has no business key.
+
+        It is cut to a limit, and control characters are escaped.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT.
+        """
+        if self.business_key is None:
+            return ""
+        try:
+            key = fresh_context().run(self.business_key, model)
+            return escape_control_characters(as_text(key))[:BUSINESS_KEY_CHARS_MAX]
+        except BaseException as error:
+            if not is_app_error(error):
+                raise
+            raise invalid_input(
+                f"{self.name}: its business_key function raised {describe_failure(error)}"
+            ) from None
+
+    def decode_input(self, payload: bytes) -> BaseModel:
+        """Decode an encoded input.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, also if the bytes are not msgpack; E_TOO_LARGE.
+        """
+        if len(payload) > INPUT_BYTES_MAX:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"{self.name}: input of {len(payload)} bytes, at most {INPUT_BYTES_MAX}",
+            )
+        try:
+            data = decode_plain(payload)
+        except RecursionError:
+            raise self._too_deep() from None
+        except (msgspec.DecodeError, ValueError) as error:
+            raise invalid_input(f"{self.name}: the input is not msgpack: {error}") from None
+        if self.open_ended and is_deeper(data):
+            raise self._too_deep()
+        try:
+            model: BaseModel = fresh_context().run(codec_of(self.input).decode_from, data, payload)
+        except ValidationError as error:
+            raise self._misfit(error) from None
+        return model
+
+    def encode_again(self, payload: bytes) -> bytes:
+        """Encode a stored input as today's model would; unchanged if it does not fit that model."""
+        try:
+            return fresh_context().run(codec_of(self.input).encode, self.decode_input(payload))[0]
+        except Exception:  # noqa: BLE001 - a user's validator may raise anything
+            return payload
+
+    def _misfit(self, error: ValidationError) -> DefiniteError:
+        return invalid_input(f"{self.name}: {describe(error)}")
+
+    def _check_depth(self, payload: bytes) -> None:
+        try:
+            deep = is_deeper(decode_plain(payload))
+        except RecursionError:
+            deep = True
+        if deep:
+            raise self._too_deep()
+
+    def _too_deep(self) -> DefiniteError:
+        return invalid_input(f"{self.name}: the input is nested deeper than {NESTING_MAX} levels")
+
+
+def in_ms(duration: int | timedelta) -> int:
+    """A duration in milliseconds, rounded up; anything but a `timedelta` is returned as it is."""
+    if isinstance(duration, timedelta):
+        return -(-duration // timedelta(milliseconds=1))
+    return duration
+
+
+def steps_of(outline: str) -> list[Step]:
+    """The steps of a `Saga.outline`: enough to retry their commits, but not to prepare them."""
+    return [
+        Step(name=name, service=service, request=lambda _: None)
+        for name, _, service in (item.partition("@") for item in outline.split())
+    ]
+
+
+def _definition(message: str) -> DefiniteError:
+    return DefiniteError(ErrorCode.SAGA_DEFINITION, message)
+
+
+def _check_numbers(saga: Saga) -> None:
+    if type(saga.version) is not int or saga.version < 1:
+        raise _definition(
+            f"saga {saga.name!r}: version must be a whole number, at least 1; got {saga.version!r}"
+        )
+    if type(saga.deadline_ms) is not int or not 1 <= saga.deadline_ms <= DEADLINE_MS_MAX:
+        raise _definition(
+            f"saga {saga.name!r}: deadline_ms must be a whole number from 1 to {DEADLINE_MS_MAX}, "
+            f"or a timedelta of at most a day; got {saga.deadline_ms!r}"
+        )
+
+
+def _check_parts(saga: Saga) -> None:
+    where = f"saga {saga.name!r}"
+    if not isinstance(saga.input, type) or not issubclass(saga.input, BaseModel):
+        got = getattr(saga.input, "__name__", repr(saga.input))
+        raise _definition(
+            f"{where}: input must be a pydantic model, `class ...(BaseModel)`; got {got}"
+        )
+    if problem := why_unreadable(saga.input):
+        raise _definition(f"{where}: its input cannot be stored and read back: {problem}")
+    for step in saga.steps:
+        if not isinstance(step, Step):
+            raise _definition(
+                f"{where}: steps contains a {type(step).__name__}: write Step(name=..., ...)"
+            )
+    if saga.business_key is not None:
+        _check_function(f"{where}: business_key", saga.business_key, "the input")
+    if saga.example is not None:
+        _check_function(f"{where}: example", saga.example, "a number")
+
+
+def _check_function(what: str, function: Any, argument: str) -> None:
+    """Refuse anything but a plain function of one argument."""
+    if not callable(function):
+        raise _definition(
+            f"{what} must be a function of {argument}; got a {type(function).__name__}"
+        )
+    called = (
+        function
+        if inspect.isroutine(function) or isinstance(function, partial)
+        else type(function).__call__
+    )
+    if inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called):
+        raise _definition(
+            f"{what} is `async def`, but is called without await: write `def`; what must be "
+            "awaited belongs in a service"
+        )
+    if inspect.isgeneratorfunction(called):
+        raise _definition(
+            f"{what} is a generator, but its result is used as it is: write return instead of yield"
+        )
+    try:
+        signature_of(function).bind(None)
+    except TypeError:
+        raise _definition(
+            f"{what} must be a function of {argument} alone; it takes {signature_of(function)}"
+        ) from None
+    except ValueError:
+        # A function written in C may have no signature
+        return
+
+
+def _index(saga: str, steps: Sequence[Step]) -> dict[str, Step]:
+    by_name: dict[str, Step] = {}
+    if len(steps) > STEPS_MAX:
+        raise _definition(
+            f"saga {saga!r} has {len(steps)} steps, at most {STEPS_MAX}: make several sagas"
+        )
+    for step in steps:
+        if step.name in by_name:
+            raise _definition(f"saga {saga!r}: two steps are named {step.name!r}: rename one")
+        by_name[step.name] = step
+    for step in steps:
+        _check_after(saga, step, by_name)
+    return by_name
+
+
+def _check_after(saga: str, step: Step, by_name: Mapping[str, Step]) -> None:
+    for name in step.after:
+        if name not in by_name:
+            raise _definition(
+                f"saga {saga!r}: step {step.name!r} comes after {name!r}, but there is no such step"
+            )
+        if by_name[name].after_abort:
+            raise _definition(
+                f"saga {saga!r}: step {step.name!r} cannot come after {name!r}, which is "
+                "after_abort"
+            )
+        if by_name[name].after_commit and not step.after_commit:
+            raise _definition(
+                f"saga {saga!r}: step {step.name!r} prepares and cannot come after {name!r}, which "
+                "is after_commit"
+            )
+
+
+def _layers(saga: str, by_name: Mapping[str, Step]) -> tuple[tuple[str, ...], ...]:
+    placed: set[str] = set()
+    layers: list[tuple[str, ...]] = []
+    while len(placed) < len(by_name):
+        layer = tuple(
+            n for n, s in by_name.items() if n not in placed and all(a in placed for a in s.after)
+        )
+        if not layer:
+            stuck = ", ".join(repr(name) for name in by_name if name not in placed)
+            raise _definition(f"saga {saga!r}: steps {stuck} come after each other in a cycle")
+        placed.update(layer)
+        layers.append(layer)
+    return tuple(layers)
+
+
+def _after_each(names: Iterable[str], steps: Sequence[Step]) -> dict[str, tuple[Step, ...]]:
+    return {name: tuple(step for step in steps if name in step.after) for name in names}
+
+
+def _ancestors(
+    by_name: Mapping[str, Step], layers: tuple[tuple[str, ...], ...]
+) -> dict[str, frozenset[str]]:
+    found: dict[str, frozenset[str]] = {}
+    for layer in layers:
+        for name in layer:
+            direct = by_name[name].after
+            found[name] = frozenset(direct).union(*(found[other] for other in direct))
+    return found

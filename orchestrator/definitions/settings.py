@@ -1,0 +1,220 @@
+"""The settings of a deployment; every actor gets them as msgpack."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from functools import lru_cache
+from typing import Annotated, Any
+
+import msgspec
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from raytx.orchestrator.definitions.saga import decode_plain, describe
+from raytx.orchestrator.errors import config_error
+
+# How long an outcome waits for its commits or rollbacks by default
+APPLY_WAIT_MS = 1_000
+PROTOCOL_VERSION = 1
+Probability = Annotated[float, Field(ge=0, le=1)]
+
+
+class LogLevel(StrEnum):
+    """The levels of the event log, those of loguru."""
+
+    DEBUG = "DEBUG"
+    INFO = "INFO"
+    WARNING = "WARNING"
+    ERROR = "ERROR"
+    # Write no lines and no files
+    OFF = "OFF"
+
+
+class Transport(StrEnum):
+    """How the processes of a deployment call each other."""
+
+    # Connections of their own
+    DIRECT = "direct"
+    # Ray actor calls
+    RAY = "ray"
+
+
+class _Strict(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class FaultSettings(_Strict):
+    """Simulated failures of one service; all are off by default, all choices follow the seed."""
+
+    decline: Probability = Field(
+        default=0.0, description="a prepare is refused with `SIMULATED_DECLINE`"
+    )
+    transient: Probability = Field(
+        default=0.0, description="the service replies with a transient error and does nothing"
+    )
+    latency_ms: int = Field(
+        default=0, ge=0, le=600_000, description="every prepare or perform waits this long first"
+    )
+    tail_ms: int = Field(
+        default=0, ge=0, le=600_000, description="extra delay for some prepares and performs"
+    )
+    tail_probability: Probability = Field(
+        default=0.0, description="share of them that get the extra delay"
+    )
+    hang: Probability = Field(
+        default=0.0, description="the attempt does nothing and is never answered"
+    )
+    lose_reply: Probability = Field(
+        default=0.0, description="the operation is done and durable, but its reply is lost"
+    )
+    crash_before: Probability = Field(
+        default=0.0, description="the process dies before the operation"
+    )
+    crash_after: Probability = Field(
+        default=0.0,
+        description="the process dies after the operation is durable and before it is answered",
+    )
+    seed: int = Field(
+        default=1, description="seed of this service's random choices; `raytx load --seed` sets it"
+    )
+
+
+class Settings(_Strict):
+    """The settings of a deployment; times in milliseconds."""
+
+    shards: int = Field(
+        default=1, ge=1, le=64, description="number of shards; can change at every start"
+    )
+    open_transactions_max: int = Field(
+        default=4_096,
+        ge=1,
+        le=1_000_000,
+        description="open transactions per shard; beyond that, submits get `E_OVERLOADED`",
+    )
+    in_doubt_after_ms: int = Field(
+        default=5_000,
+        ge=100,
+        description="how long a service waits before it asks for a prepared step's decision",
+    )
+    apply_wait_ms: int = Field(
+        default=APPLY_WAIT_MS,
+        ge=0,
+        le=600_000,
+        description=(
+            "how long an outcome waits until the services have applied it; 0 reports it as soon "
+            "as it is decided"
+        ),
+    )
+    retention_ms: int = Field(
+        default=7 * 24 * 3_600_000,
+        ge=1_000,
+        description="how long transactions, ledger rows and keys are kept (7 days)",
+    )
+    quarantine_after: int = Field(
+        default=5,
+        ge=1,
+        description="after this many shard crashes without progress, a transaction is tried alone",
+    )
+    repeats_per_s: int = Field(
+        default=100,
+        ge=1,
+        le=100_000,
+        description="retries per second that a shard can always send to one service",
+    )
+    repeats_percent: int = Field(
+        default=10,
+        ge=0,
+        le=100,
+        description="additional retries, as a percentage of first attempts",
+    )
+    breaker_failures: int = Field(
+        default=10,
+        ge=0,
+        le=100_000,
+        description=(
+            "failed transactions needed to open a service's circuit breaker; 0 disables it"
+        ),
+    )
+    breaker_silent_ms: int = Field(
+        default=4_000,
+        ge=0,
+        le=600_000,
+        description="how long the service must also have been silent since the first timeout",
+    )
+    breaker_probe_ms: int = Field(
+        default=1_000,
+        ge=10,
+        le=60_000,
+        description="interval at which an open breaker sends 3 probes",
+    )
+    outside_calls_max: int = Field(
+        default=256,
+        ge=1,
+        le=100_000,
+        description=(
+            "concurrent external calls per service; async handlers reserve a quarter for commits "
+            "and rollbacks"
+        ),
+    )
+    stuck_after_ms: int = Field(
+        default=60_000,
+        ge=1_000,
+        description=(
+            "an actor restarts after this long without progress; keep it far above the slowest "
+            "disk commit"
+        ),
+    )
+    transport: Transport = Field(
+        default=Transport.DIRECT,
+        description="`direct` connections between processes, or `ray` actor calls",
+    )
+    log_level: LogLevel = Field(
+        default=LogLevel.INFO, description="DEBUG, INFO, WARNING, ERROR or OFF"
+    )
+    metrics_ms: int = Field(
+        default=5_000,
+        ge=0,
+        le=3_600_000,
+        description="interval at which actors publish metrics; 0 disables publishing",
+    )
+    store_resource: str | None = Field(
+        default=None,
+        description=(
+            "with `--address`, the Ray resource that places the log and services; if the "
+            "directory is on a network file system, only one machine may have it"
+        ),
+    )
+    shard_resource: str | None = Field(
+        default=None, description="with `--address`, the Ray resource that places the shards"
+    )
+    tracing: str | None = Field(
+        default=None,
+        description=(
+            "`module:callable` that gives every actor its OpenTelemetry provider; see "
+            "[tracing](../how-to/tracing.md)"
+        ),
+    )
+    faults: dict[str, FaultSettings] = Field(
+        default={}, description="simulated failures, by service name"
+    )
+
+    def pack(self) -> bytes:
+        """Encode the settings, for an actor's constructor."""
+        return msgspec.msgpack.encode(self.model_dump(mode="json"))
+
+
+@lru_cache(maxsize=16)
+def unpack_settings(payload: bytes) -> Settings:
+    """Decode the result of `Settings.pack`."""
+    return Settings.model_validate(decode_plain(payload))
+
+
+def make_settings(**values: Any) -> Settings:
+    """Make settings from keyword arguments.
+
+    Raises:
+        DefiniteError: E_CONFIG; the message names the setting.
+    """
+    try:
+        return Settings.model_validate(values)
+    except ValidationError as error:
+        raise config_error(describe(error)) from None

@@ -1,0 +1,484 @@
+"""The records of the transaction log, and the messages between the log and the shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+
+import msgspec
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.messages import ActKind, FlowWait, Wire
+
+RECORD_SCHEMA = 1
+# Each wake gives a flow a new deadline, this long after `Woken.at_ms`
+WAKE_DEADLINE_MS = 24 * 3_600_000
+# The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived
+WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
+# The step of a Parked record that concerns the whole transaction
+WHOLE_TRANSACTION = ""
+# The code in the answer to a step that its flow stopped waiting for, because its gather had failed
+UNANSWERED = ErrorCode.ABANDONED.value
+
+
+class Decision(IntEnum):
+    COMMIT = 0
+    ABORT = 1
+
+
+class State(IntEnum):
+    """The state of a transaction; retry counts, reasons and 'parked' are fields, not states."""
+
+    PREPARING = 0
+    COMMITTING = 1
+    COMMITTED = 2
+    ABORTING = 3
+    ABORTED = 4
+
+
+class LoggedStep(Wire, frozen=True):
+    """A step of a flow: enough to finish it, and to check a replay, without the flow's function."""
+
+    name: str
+    service: str
+    operation: str
+    # Of operation and request; empty where `request` is given
+    fingerprint: bytes = b""
+    # None: the default
+    finish_retry: RetryPolicy | None = None
+    # Only for a step after the commit, msgpack
+    request: bytes = b""
+
+
+class Begun(Wire, frozen=True, tag="begun"):
+    """Binds a key to a transaction; durable before the first prepare leaves."""
+
+    transaction: str
+    key: str
+    # Of saga and input, 16 bytes; b"" (a cancel that came before its submit) fits any
+    fingerprint: bytes
+    saga: str
+    version: int
+    input: bytes
+    # Wall clock, Unix ms
+    began_ms: int
+    # Wall clock, Unix ms
+    deadline_ms: int
+    duration_ms: int
+    business_key: str = ""
+    # The submitter's position in a trace, also for a shard that recovers the transaction
+    traceparent: str = ""
+    # Its steps are in its own records, not in the app's definition
+    is_flow: bool = False
+    # A flow's steps after an abort, so that they are parked and not lost if its version is missing
+    after_abort: tuple[LoggedStep, ...] = ()
+
+
+class StepAnswer(Wire, frozen=True):
+    """How a step of a flow ended: with its result, or with the code of its failure."""
+
+    step: str
+    # Msgpack
+    result: bytes = b""
+    code: str = ""
+    message: str = ""
+
+
+class Staged(Wire, frozen=True, tag="stage"):
+    """A stage of a flow: compensating steps, one wait, or neither if it only abandons steps.
+
+    It is durable before any of its steps is sent, and before any step that it abandons is rolled
+    back.
+    """
+
+    transaction: str
+    # From 0
+    number: int
+    at_ms: int
+    # To the steps of the previous stage, in their order; empty after a wait
+    answers: list[StepAnswer]
+    steps: list[LoggedStep]
+    wait: FlowWait | None = None
+    # Only in stage 0, so that a flow can be cancelled when its version is missing
+    reversed_rollback: bool = False
+    # Steps of earlier stages that can no longer commit, and are rolled back before the decision
+    abandoned: list[str] = []  # noqa: RUF012
+    # Abandoned steps whose rollback has been acknowledged since the previous stage
+    released: list[str] = []  # noqa: RUF012
+    # False in data formats 4 and 5, in which the branches of a gather shared one context
+    has_branch_contexts: bool = False
+
+    @property
+    def only_abandons(self) -> bool:
+        return not self.steps and self.wait is None
+
+
+class Woken(Wire, frozen=True, tag="woken"):
+    """Ends the wait of a stage. The log sets `by_event` when it stores the record."""
+
+    transaction: str
+    stage: int
+    at_ms: int
+    by_event: bool = False
+    # Never stored. If set, the shard has kept the flow's records, with this many events, and the
+    # answer has only the later ones
+    known_events: int | None = None
+
+
+class Signalled(Wire, frozen=True, tag="signalled"):
+    """An event for a flow; the first of a name and item wins."""
+
+    transaction: str
+    event: str
+    item: str
+    # Msgpack
+    body: bytes
+    sender: str
+    at_ms: int
+
+
+class FlowEnd(Wire, frozen=True):
+    """The part of a flow that is logged with its decision."""
+
+    # To the steps of the last stage, and to the locking steps
+    answers: list[StepAnswer] = []  # noqa: RUF012
+    # Those of the last execution
+    locking: list[LoggedStep] = []  # noqa: RUF012
+    # The steps after the commit, with their requests
+    performs: list[LoggedStep] = []  # noqa: RUF012
+    # What the function returned, msgpack
+    value: bytes = b""
+
+
+class Decided(Wire, frozen=True, tag="decided"):
+    """The decision; durable before any caller or participant learns of it."""
+
+    transaction: str
+    decision: Decision
+    at_ms: int
+    code: str = ""
+    message: str = ""
+    service: str = ""
+    step: str = ""
+    attempts: int = 0
+    # Of a commit: `Saga.outline`, which says where the results are whatever is deployed later.
+    # Empty in data formats 1 to 3 as they were first released
+    outline: str = ""
+    # The execution whose lock rows commit; 0 without locking steps
+    execution: int = 0
+    # Of a flow: the steps that commit, locking ones included. All others are rolled back
+    commits: list[str] | None = None
+    flow: FlowEnd | None = None
+
+
+class Ended(Wire, frozen=True, tag="ended"):
+    """Every participant has acknowledged; no one waits for this record."""
+
+    transaction: str
+    at_ms: int
+
+
+class Parked(Wire, frozen=True, tag="parked"):
+    """Says that a step is parked or waits on `NotYet`, or that this is over.
+
+    Use the four constructors. An empty code ends a parking, and an empty message ends a wait. The
+    code of a wait is empty too, so releases that do not know waits read it as not parked.
+    """
+
+    transaction: str
+    # Or WHOLE_TRANSACTION
+    step: str
+    code: str
+    message: str
+    at_ms: int
+    service: str = ""
+    is_wait: bool = False
+
+    @classmethod
+    def park(
+        cls, transaction: str, step: str, at_ms: int, *, code: str, message: str, service: str = ""
+    ) -> Parked:
+        """The step needs an operator, and is retried slowly if at all."""
+        return cls(transaction, step, str(code), message, at_ms, service)
+
+    @classmethod
+    def unpark(cls, transaction: str, step: str, at_ms: int) -> Parked:
+        return cls(transaction, step, "", "", at_ms)
+
+    @classmethod
+    def wait(
+        cls, transaction: str, step: str, since_ms: int, *, reason: str, service: str
+    ) -> Parked:
+        """The step's service has answered `NotYet` since then."""
+        return cls(transaction, step, "", reason, since_ms, service, is_wait=True)
+
+    @classmethod
+    def end_wait(cls, transaction: str, step: str, at_ms: int) -> Parked:
+        return cls(transaction, step, "", "", at_ms, is_wait=True)
+
+    @property
+    def event(self) -> str:
+        """What has happened to the step, for people."""
+        if self.is_wait:
+            return "waiting" if self.message else "wait over"
+        return "parked" if self.code else "unparked"
+
+
+class CancelledKey(Wire, frozen=True, tag="cancelled_key"):
+    """A cancel by key: a key that is not bound is bound to a transaction that was aborted."""
+
+    transaction: str
+    key: str
+    at_ms: int
+
+
+class Resolved(Wire, frozen=True, tag="resolved"):
+    """An operator states that a parked step is done: it counts as acknowledged."""
+
+    transaction: str
+    step: str
+    # What the step has come to; the log stores the record only if its own decision is the same
+    decision: Decision
+    who: str
+    reason: str
+    at_ms: int
+    # Whether the step's ledger is still to agree. False for a perform, which holds nothing
+    awaited: bool = True
+
+
+class Act(Wire, frozen=True, tag="act"):
+    """What an operator did, when and why; durable before it is done."""
+
+    # Empty if a saga or a service was paused or resumed
+    transaction: str
+    kind: ActKind
+    who: str
+    reason: str
+    at_ms: int
+    step: str = ""
+    saga: str = ""
+    service: str = ""
+
+
+Record = (
+    Begun | Decided | Ended | Parked | CancelledKey | Resolved | Act | Staged | Woken | Signalled
+)
+
+
+class FlowRecords(Wire, frozen=True):
+    """The records of a flow between its Begun and its decision, each kind in the log's order."""
+
+    stages: list[Staged] = []  # noqa: RUF012
+    wakes: list[Woken] = []  # noqa: RUF012
+    events: list[Signalled] = []  # noqa: RUF012
+    # When the sleeper is due, Unix ms; None while the flow is awake
+    wake_ms: int | None = None
+
+    @property
+    def wait(self) -> FlowWait | None:
+        """What the sleeper waits for; None while the flow is awake."""
+        return None if self.wake_ms is None else self.stages[-1].wait
+
+    def event(self, name: str, item: str) -> Signalled | None:
+        # Mostly it is one of the latest
+        for one in reversed(self.events):
+            if one.item == item and one.event == name:
+                return one
+        return None
+
+    def abandoned(self) -> dict[str, bool]:
+        """The steps that stages have abandoned, and whether each is known to be rolled back."""
+        found: dict[str, bool] = {}
+        for stage in self.stages:
+            if stage.abandoned or stage.released:
+                found |= dict.fromkeys(stage.abandoned, False) | dict.fromkeys(stage.released, True)
+        return found
+
+    def extended(self, records: Iterable[Staged | Woken | Signalled]) -> FlowRecords:
+        """A copy with later records added."""
+        found = FlowRecords([*self.stages], [*self.wakes], [*self.events], self.wake_ms)
+        for record in records:
+            if isinstance(record, Staged):
+                found.stages.append(record)
+            elif isinstance(record, Woken):
+                found.wakes.append(record)
+            else:
+                found.events.append(record)
+        return found
+
+
+class StoredTransaction(Wire, frozen=True):
+    """A transaction as the log has it."""
+
+    begun: Begun
+    state: State
+    decided: Decided | None = None
+    ended_ms: int = 0
+    parked: list[Parked] = []  # noqa: RUF012
+    # Crashes of its shard since its last record; stops and deploys do not count
+    recoveries: int = 0
+    # Only those whose ledger does not agree yet
+    resolved: list[Resolved] = []  # noqa: RUF012
+    # The latest record of each step that waits
+    waits: list[Parked] = []  # noqa: RUF012
+    # In the answer to a take or a `Woken`: a failover or restore may have lost its decision
+    predates_loss: bool = False
+    # Set if and only if `begun.is_flow`
+    flow: FlowRecords | None = None
+    # Only in the answer to a `LoadRequest`: the log's sequence at the time, see `Position`. A
+    # fenced shard can learn its successor's decisions this way
+    stamp: int = 0
+    # Only in the answer to a `Woken`: an operator has retried it after an E_FAILOVER
+    retried_after_loss: bool = False
+
+
+class AppendStatus(IntEnum):
+    # The record is durable now, or was before. The answer to a Decided has the stored decision,
+    # which may be another one
+    STORED = 0
+    # The key is bound to the transaction in `stored`, which has the same fingerprint
+    BOUND = 1
+    # The key is bound to a transaction with another fingerprint, or the event has another body
+    CONFLICT = 2
+    # The epoch is stale; nothing was stored
+    FENCED = 3
+    # The transaction was never begun; nothing was stored
+    UNKNOWN = 4
+    # The disk is full and the record would begin something new; nothing was stored
+    FULL = 5
+    # The log's state does not allow this operator action, stage, wake or event; nothing was stored
+    REFUSED = 6
+    # The event would take its flow beyond the limits on events; nothing was stored
+    TOO_LARGE = 7
+    # The event's wait has timed out, but the flow may wait for it again; nothing was stored
+    BETWEEN_WAITS = 8
+
+
+class AppendResult(Wire, frozen=True):
+    status: AppendStatus
+    decided: Decided | None = None
+    stored: StoredTransaction | None = None
+
+
+class EpochRecord(Wire, frozen=True):
+    epoch: int
+    record: Record
+
+
+class AppendRequest(Wire, frozen=True):
+    """A batch of records to store.
+
+    The log drops the whole batch if it has processed this sequence, or a higher one, of the same
+    incarnation.
+    """
+
+    schema: int
+    shard: int
+    incarnation: str
+    sequence: int
+    records: list[EpochRecord]
+
+
+class Pause(Wire, frozen=True):
+    # Empty if a service is paused, as `service` is if a saga is
+    saga: str
+    service: str
+    who: str
+    reason: str
+    at_ms: int
+
+
+class Pauses(Wire, frozen=True):
+    """Everything that is paused; the version rises with every change."""
+
+    version: int = 0
+    paused: list[Pause] = []  # noqa: RUF012
+
+
+NOTHING_PAUSED = Pauses()
+
+
+class AppendReply(Wire, frozen=True):
+    """The results of an append, in order; records beyond the last result were not processed."""
+
+    schema: int
+    results: list[AppendResult]
+    watermark_ms: int = 0
+    exempt: list[str] = []  # noqa: RUF012
+    # The sequence was stale, and the records were not processed
+    dropped: bool = False
+    # The version of `Pauses`
+    pauses: int = 0
+    # The log's sequence after this append: see `Position`
+    stamp: int = 0
+
+
+class DueRequest(Wire, frozen=True):
+    """A shard asks which sleepers of its partitions are due."""
+
+    partitions: list[int]
+    # Wall clock, Unix ms
+    now_ms: int
+    # At most so many undecided ones of each saga, the earliest first. Decided ones do not count
+    limit: int
+    # The sagas that have another limit
+    limits: dict[str, int] = {}  # noqa: RUF012
+
+
+class DueSleeper(Wire, frozen=True):
+    transaction: str
+    stage: int
+    # Empty for one that was cancelled, which no limit applies to
+    saga: str = ""
+
+
+class LoadRequest(Wire, frozen=True):
+    """Transactions that a shard asks for, by key or by id; the answer has those that exist."""
+
+    keys: list[str]
+    transactions: list[str]
+    # For an undecided sleeper, the answer has only its id. After a start, services ask about the
+    # holds of all sleepers, and reading their records would slow down new transactions
+    sleepers_by_id: bool = False
+    # The answer leaves out the stages, wakes and events of flows, which may be many
+    is_brief: bool = False
+
+
+class TakeRequest(Wire, frozen=True):
+    """A shard's incarnation takes its partitions: their epochs rise, and it gets what is open."""
+
+    schema: int
+    shard: int
+    incarnation: str
+    partitions: list[int]
+    pid: int
+    # Changes at every `up`; restarts are counted within one run
+    deployment_run: str
+    # Continues a reply that `has_more`: the id of its last transaction
+    after: str = ""
+
+
+class TakeReply(Wire, frozen=True):
+    schema: int
+    # In the order of the requested partitions. None: the shard belongs to another run than the log,
+    # and has taken nothing
+    epochs: list[int]
+    open: list[StoredTransaction]
+    watermark_ms: int
+    # Of this shard
+    restarts: int
+    exempt: list[str] = []  # noqa: RUF012
+    pauses: Pauses = NOTHING_PAUSED
+    # The log's sequence and history: see `Position`
+    stamp: int = 0
+    history: str = ""
+    # More transactions are open than one reply can carry
+    has_more: bool = False
+
+
+def encode(value: Wire) -> bytes:
+    return _ENCODER.encode(value)
+
+
+_ENCODER = msgspec.msgpack.Encoder()

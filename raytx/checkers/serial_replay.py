@@ -1,0 +1,574 @@
+"""Check serializability by running the committed transactions one at a time, in the log's order.
+
+Each transaction is run from its input, with the app's own request builders or flow function and
+its services' handlers. The run must reproduce what really happened:
+
+- every step's request and result, and a flow's return value;
+- every snapshot, at its position;
+- every refusal, at some position between the start and the decision of its transaction;
+- the final state of each service.
+
+Steps at the services that are not replayed return their recorded results.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.actors.runtime.state import BatchState, Items, OperationState, QueryState, decode_value
+from raytx.actors.service import NotYet, Refused, Service
+from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
+from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.user_code import describe_failure, fresh_context
+from raytx.orchestrator.values.codec import encode_data
+from raytx.orchestrator.values.plain import to_plain
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    FlowEnd,
+    FlowRecords,
+    Signalled,
+    Staged,
+    StepAnswer,
+    Woken,
+)
+
+# Orders of a transaction's parallel steps at one service that are tried
+ORDERS_MAX: Final = 200
+# Transactions whose ledger rows are read together: each read may be a round trip
+_ROWS_AHEAD: Final = 256
+# Aborts that no handler and no flow has decided
+_NOT_REFUSALS: Final = frozenset({*ErrorCode, SIMULATED_DECLINE})
+
+
+class QueryAnswer(NamedTuple):
+    """One query of a snapshot, as plain data; a refusal has its `code` and no answer."""
+
+    service: str
+    query: str
+    request: Any
+    answer: Any
+    code: str = ""
+
+
+class TakenSnapshot(NamedTuple):
+    """A snapshot that includes the decisions up to the log's record `sequence`."""
+
+    sequence: int
+    answers: Sequence[QueryAnswer]
+
+
+class Difference(NamedTuple):
+    """`kind` is result, refusal, snapshot or state; `about` is a transaction, position or key."""
+
+    kind: str
+    about: str
+    text: str
+
+
+@dataclass(slots=True)
+class Replayed:
+    """The result of a replay; if it could not go on, `stopped` says why."""
+
+    differences: list[Difference] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    stopped: str = ""
+
+
+def replay_serially(
+    app: App,
+    records: Callable[[], Iterable[StoredRecord]],
+    rows_of: Callable[[Sequence[str]], Iterable[LedgerRow]],
+    *,
+    states: Mapping[str, Mapping[str, Any]] | None = None,
+    snapshots: Iterable[TakenSnapshot] = (),
+    services: Collection[str] | None = None,
+    refusing: Collection[str] | None = None,
+) -> Replayed:
+    """Replay a log from empty states. The first wrong result ends it: later ones would follow.
+
+    Args:
+        app: has the sagas and services.
+        records: yields the whole log in order; it is called twice.
+        rows_of: returns the rows of some transactions from all ledgers.
+        states: the final states to compare; leave them out while a commit may be unapplied.
+        snapshots: those with a query at a service that is not replayed are checked without it.
+        services: those to replay, by default the serializable ones. A compensating service
+            commits each step right after its prepare.
+        refusing: those of them whose refusals must be explained; by default all.
+    """
+    if services is None:
+        services = [service.name for service in app.services if service.is_serializable]
+    replay = _Replay(app, services, services if refusing is None else refusing, snapshots)
+    try:
+        replay.run(records, rows_of)
+    except _StopError as stop:
+        replay.found.stopped = str(stop)
+    else:
+        for name, state in (states or {}).items():
+            if name in services:
+                replay.compare_state(name, state)
+    return replay.found
+
+
+class _StopError(Exception):
+    """The state after this point is unknown."""
+
+
+@dataclass(slots=True)
+class _Logged:
+    begun: Begun
+    flow_records: list[Staged | Woken | Signalled] = field(default_factory=list)
+    decided: Decided | None = None
+    # The record after which its locking steps may have run: its Begun, or its last Woken
+    since: int = 0
+    rows: Mapping[str, LedgerRow] = field(default_factory=dict)
+    # Of a refusal that is not reproduced yet: the last attempt, which holds until its reads change
+    attempt: _Attempt | None = None
+
+
+# A service, and a key or, for the set of its keys, None
+_Key = tuple[str, str | None]
+
+
+class _Call(NamedTuple):
+    step: str
+    service: str
+    operation: str
+    request: bytes
+
+
+class _Replay:
+    def __init__(
+        self,
+        app: App,
+        services: Collection[str],
+        refusing: Collection[str],
+        snapshots: Iterable[TakenSnapshot],
+    ) -> None:
+        self.found = Replayed()
+        self._app, self._explained = app, refusing
+        self._states = {name: BatchState(lambda _: None, tuple) for name in services}
+        self._queries = {name: _service(app, name).bound_queries for name in services}
+        self._snapshots = sorted(snapshots, key=lambda one: one.sequence, reverse=True)
+        # Refused transactions that are open at the current position
+        self._refusing: dict[str, _Logged] = {}
+
+    def run(
+        self,
+        records: Callable[[], Iterable[StoredRecord]],
+        rows_of: Callable[[Sequence[str]], Iterable[LedgerRow]],
+    ) -> None:
+        refused = [one for _, one in _decisions(records()) if self._is_refusal(one)]
+        refused.sort(key=lambda one: one.since)
+        upcoming = _with_rows(((one.since, one) for one in refused), rows_of)
+        following = next(upcoming, None)
+        for sequence, logged in _with_rows(_decisions(records()), rows_of):
+            self._check_snapshots(sequence)
+            while following is not None and following[0] < sequence:
+                self._refusing[following[1].begun.transaction] = following[1]
+                following = next(upcoming, None)
+            self._try_refusals()
+            self._decide(logged)
+        self._check_snapshots(None)
+
+    def compare_state(self, service: str, actual: Mapping[str, Any]) -> None:
+        expected = {key: value for key, value in self._states[service].writes.items() if value}
+        for key, value in actual.items():
+            due = expected.pop(key, None)
+            self.found.counts["keys"] += 1
+            if due is None or not _same(decode_value(due), value):
+                shown = "no such key" if due is None else decode_value(due)
+                self._differs("state", f"{service} {key}", f"it is {value}", shown)
+        for key, due in expected.items():
+            self._differs("state", f"{service} {key}", "it is missing", decode_value(due))
+
+    def _is_refusal(self, logged: _Logged) -> bool:
+        decided = logged.decided
+        assert decided is not None
+        if decided.decision is Decision.COMMIT or decided.code in _NOT_REFUSALS:
+            return False
+        if decided.service:
+            return decided.service in self._explained
+        # A flow's own `Abort` rests on what its locking steps have read
+        locking = decided.flow.locking if decided.flow else []
+        return any(step.service in self._explained for step in locking)
+
+    def _try_refusals(self) -> None:
+        for transaction, logged in list(self._refusing.items()):
+            if logged.attempt is not None:
+                continue
+            attempts = list(self._attempts(logged))
+            if any(attempt.matches for attempt in attempts):
+                self.found.counts["refusals"] += 1
+                del self._refusing[transaction]
+            elif len(attempts) == ORDERS_MAX or any(one.lacks_rows for one in attempts):
+                self.found.counts["refusals_left_out"] += 1
+                del self._refusing[transaction]
+            else:
+                logged.attempt = attempts[0]
+                logged.attempt.reads.update(*(attempt.reads for attempt in attempts))
+
+    def _decide(self, logged: _Logged) -> None:
+        decided, transaction = logged.decided, logged.begun.transaction
+        assert decided is not None
+        if decided.decision is Decision.COMMIT:
+            self._commit(logged)
+        elif unexplained := self._refusing.pop(transaction, None):
+            assert unexplained.attempt is not None
+            text = (
+                f"it was refused with {decided.code} ({decided.message}), which a serial run "
+                f"gives at no position during the transaction: {unexplained.attempt.problem}"
+            )
+            self.found.differences.append(Difference("refusal", transaction, clipped(text)))
+
+    def _commit(self, logged: _Logged) -> None:
+        transaction, attempts = logged.begun.transaction, list(self._attempts(logged))
+        matching = [attempt for attempt in attempts if attempt.matches]
+        if any(attempt.lacks_rows for attempt in attempts):
+            raise _StopError(f"a result of {transaction} is no longer in its ledger")
+        if not matching and len(attempts) < ORDERS_MAX:
+            self.found.differences.append(Difference("result", transaction, attempts[0].problem))
+            raise _StopError(f"the replay differs from {transaction} on")
+        if not matching or any(one.writes() != matching[0].writes() for one in matching[1:]):
+            raise _StopError(f"the order of the parallel steps of {transaction} is unknown")
+        self.found.counts["transactions"] += 1
+        writes = matching[0].writes()
+        for (service, key), value in writes.items():
+            self._states[service].writes[key] = value
+        changed: set[_Key] = {*writes, *((service, None) for service, _ in writes)}
+        for waiting in self._refusing.values():
+            if waiting.attempt is not None and not changed.isdisjoint(waiting.attempt.reads):
+                waiting.attempt = None
+
+    def _attempts(self, logged: _Logged) -> Iterator[_Attempt]:
+        """Run a transaction in each order of its parallel steps that can make a difference."""
+        begun = logged.begun
+        try:
+            saga = self._app.saga(begun.saga, begun.version)
+        except DefiniteError:
+            raise _StopError(f"the app has no {begun.saga} version {begun.version}") from None
+        choices: list[int] = []
+        for _ in range(ORDERS_MAX):
+            attempt = _Attempt(self._app, self._states, logged, choices)
+            attempt.run(saga)
+            yield attempt
+            if attempt.matches and not attempt.has_conflict:
+                return
+            # Depth-first: take the next option of the last choice that has one
+            made = attempt.choices
+            while made and made[-1][0] + 1 == made[-1][1]:
+                made.pop()
+            if not made:
+                return
+            choices = [*(index for index, _ in made[:-1]), made[-1][0] + 1]
+
+    def _check_snapshots(self, before: int | None) -> None:
+        while self._snapshots and (before is None or self._snapshots[-1].sequence < before):
+            snapshot = self._snapshots.pop()
+            self.found.counts["snapshots"] += 1
+            for one in snapshot.answers:
+                if one.service in self._states and (due := self._answer(one)) != one:
+                    actual = f"{one.service}.{one.query}({one.request}) answered"
+                    self._differs(
+                        "snapshot",
+                        f"position {snapshot.sequence}",
+                        f"{actual} {one.code or one.answer}",
+                        due.code or due.answer,
+                    )
+
+    def _answer(self, asked: QueryAnswer) -> QueryAnswer:
+        stored = self._states[asked.service]
+        query = self._queries[asked.service][asked.query]
+        state = QueryState(stored.value, stored.keys, stored.scan)
+        try:
+            answer = decode_plain(query.reply(state, encode_data(asked.request)))
+        except DefiniteError as error:
+            return asked._replace(answer=None, code=error.code)
+        return asked._replace(answer=answer, code="")
+
+    def _differs(self, kind: str, about: str, actual: str, due: object) -> None:
+        text = f"{clipped(actual, 400)}, but a serial run gives {clipped(str(due), 400)}"
+        self.found.differences.append(Difference(kind, about, text))
+
+
+class _Attempt:
+    """One run of a transaction on top of the current states, which it does not change.
+
+    Unless it `matches` the real outcome, `problem` says why. It `lacks_rows` if it needed a result
+    that is neither replayed nor in a ledger. `choices` has the index taken and the number of
+    options wherever several steps could be next, and `has_conflict` says if their order may matter.
+    """
+
+    def __init__(
+        self, app: App, states: Mapping[str, BatchState], logged: _Logged, choices: Sequence[int]
+    ) -> None:
+        assert logged.decided is not None
+        self._app, self._logged, self._decided = app, logged, logged.decided
+        self._commits = logged.decided.decision is Decision.COMMIT
+        self._states = {name: state.layered({}, []) for name, state in states.items()}
+        self._planned = iter(choices)
+        self._flow_records = FlowRecords().extended(logged.flow_records)
+        answers = [answer for stage in self._flow_records.stages for answer in stage.answers]
+        answers += (logged.decided.flow or FlowEnd()).answers
+        self._recorded = {answer.step: answer for answer in answers}
+        self.matches = self.lacks_rows = self.has_conflict = False
+        self.problem = ""
+        self.choices: list[tuple[int, int]] = []
+        self.reads: set[_Key] = set()
+        self._written: set[_Key] = set()
+
+    def run(self, saga: Saga) -> None:
+        try:
+            data = saga.decode_input(self._logged.begun.input)
+            if isinstance(saga, Flow):
+                self._run_flow(saga, data)
+            else:
+                self._run_saga(saga, data)
+        except _EndError as end:
+            self.problem = clipped(str(end))
+        except Exception as error:  # noqa: BLE001 - the app's code may raise anything in this state
+            self.problem = f"a serial run raises {describe_failure(error)}"
+        self.matches = not self.problem
+
+    def writes(self) -> dict[tuple[str, str], bytes | None]:
+        return {
+            (service, key): value
+            for service, state in self._states.items()
+            for key, value in state.writes.items()
+        }
+
+    def _run_saga(self, saga: Saga, data: Any) -> None:
+        results: dict[str, Any] = {}
+        waiting = list(saga.prepares)
+        while ready := [step for step in waiting if results.keys() >= set(step.after)]:
+            # A step needs no choice if nothing else can run before it at its service
+            alone = [
+                step
+                for step in ready
+                if step.service not in self._states
+                or all(
+                    other is step or step.name in saga.ancestors[other.name]
+                    for other in waiting
+                    if other.service == step.service
+                )
+            ]
+            step = alone[0] if alone else ready[self._choose(len(ready))]
+            waiting.remove(step)
+            if step.service in self._states:
+                seen = {name: results[name] for name in saga.reads[step.name]}
+                request = step.build(Context(self._logged.begun.transaction, data, seen))
+                answer = self._call(_Call(step.name, step.service, step.operation, request))
+                if not answer.code:
+                    results[step.name] = decode_plain(answer.result)
+            elif (row := self._logged.rows.get(step.name)) and row.result is not None:
+                results[step.name] = to_plain(row.result)
+        blocked = [step for step in waiting if step.service in self._states]
+        if not self._commits:
+            blocked = [step for step in blocked if step.name == self._decided.step]
+        for step in blocked:
+            missing = saga.ancestors[step.name] - results.keys() - {one.name for one in waiting}
+            self.lacks_rows |= any(saga.by_name[n].service not in self._states for n in missing)
+        if blocked or not self._commits:
+            raise _EndError(
+                f"step {self._decided.step} is {'not reached' if blocked else 'accepted'}"
+            )
+
+    def _run_flow(self, flow: Flow, data: Any) -> None:
+        following = self._drive(flow, data)
+        decided = self._decided
+        if self._commits and isinstance(following, Commit):
+            actual = set(decided.commits or ()), _plain((decided.flow or FlowEnd()).value)
+            due = set(following.commits), _plain(following.end.value)
+            if not _same(actual, due):
+                raise _EndError(f"its steps and value are {actual}, but a serial run gives {due}")
+        elif not isinstance(following, Fail):
+            did = (
+                "commits" if isinstance(following, Commit) else "begins a stage that is not logged"
+            )
+            raise _EndError(f"in a serial run the flow {did}")
+        elif self._commits or (following.code, following.step) != (decided.code, decided.step):
+            raise _EndError(f"a serial run aborts with {following.code}: {following.message}")
+
+    def _drive(self, flow: Flow, data: Any) -> Next:
+        """Run a flow until it ends, or proposes a stage that differs from the logged one."""
+        begun, logged = self._logged.begun, self._flow_records
+        stages: list[Staged] = []
+        while True:
+            # Only its own stages are replayed after a wait, so every step passes through `_call`
+            run = FlowRun(flow, begun, data, FlowRecords(stages, logged.wakes, logged.events))
+            try:
+                following = run.start(0)
+                while isinstance(following, Send) and self._is_logged(following.record):
+                    following = run.answer(self._call_all(following.steps), 0)
+            finally:
+                run.close()
+            is_new_wait = isinstance(following, Sleep) and len(run.stages) > len(stages)
+            if not (is_new_wait and self._is_logged(run.stages[-1])):
+                return following
+            # The function may have modified its input
+            stages, data = run.stages, None
+
+    def _is_logged(self, stage: Staged | None) -> bool:
+        stages = self._flow_records.stages
+        return stage is None or (
+            stage.number < len(stages) and _identity(stage) == _identity(stages[stage.number])
+        )
+
+    def _call_all(self, steps: Sequence[FlowStep]) -> list[StepAnswer]:
+        answers = {}
+        replayed: defaultdict[str, list[FlowStep]] = defaultdict(list)
+        for step in steps:
+            is_abandoned = self._commits and step.name not in (self._decided.commits or ())
+            if step.service in self._states and (step.locking or not is_abandoned):
+                replayed[step.service].append(step)
+            else:
+                self.lacks_rows |= step.name not in self._recorded
+                unanswered = StepAnswer(step.name, code=ErrorCode.TIMEOUT)
+                answers[step.name] = self._recorded.get(step.name, unanswered)
+        for waiting in replayed.values():
+            while waiting:
+                step = waiting.pop(self._choose(len(waiting)))
+                call = _Call(step.name, step.service, step.operation, step.request)
+                answers[step.name] = self._call(call)
+        return [answers[step.name] for step in steps]
+
+    def _choose(self, options: int) -> int:
+        if options == 1:
+            return 0
+        self.choices.append((next(self._planned, 0), options))
+        return self.choices[-1][0]
+
+    def _call(self, call: _Call) -> StepAnswer:
+        answer, decided = self._run_handlers(call), self._decided
+        if not self._commits:
+            if call.step == decided.step and answer.code:
+                is_same = (answer.code, answer.message) == (decided.code, decided.message)
+                raise _EndError("" if is_same else f"it gives {answer.code} ({answer.message})")
+            return answer
+        if answer.code:
+            raise _EndError(f"a serial run refuses step {call.step}: {answer.message}")
+        recorded, row = self._recorded.get(call.step), self._logged.rows.get(call.step)
+        pairs = [("result", decode_plain(recorded.result), answer.result)] if recorded else []
+        if row is not None and row.request is not None:
+            # A row may show a result with its types
+            result = to_plain(row.result)
+            pairs += [("request", row.request, call.request), ("result", result, answer.result)]
+        for what, actual, due in pairs:
+            if not _same(actual, decode_plain(due)):
+                raise _EndError(
+                    f"the {what} of step {call.step} is {clipped(str(actual), 400)}, but a serial "
+                    f"run gives {decode_plain(due)}"
+                )
+        return answer
+
+    def _run_handlers(self, call: _Call) -> StepAnswer:
+        service, below = call.service, self._states[call.service]
+        operation = _service(self._app, service).bound[call.operation]
+        reads: set[_Key] = set()
+
+        def read(key: str) -> bytes | None:
+            reads.add((service, key))
+            return below.value(key)
+
+        def keys() -> Iterator[str]:
+            reads.add((service, None))
+            return below.keys()
+
+        def scan(prefix: str, after: str | None, limit: int) -> Items:
+            reads.add((service, None))
+            return below.scan(prefix, after, limit)
+
+        layer = BatchState(read, keys, stored_scan=scan)
+        state, context = OperationState(layer), fresh_context()
+        request = context.run(operation.read_stored_request, call.request)
+        try:
+            result = context.run(operation.run, state, request)
+            if isinstance(result, Refused):
+                return StepAnswer(call.step, code=result.code, message=result.message)
+            if isinstance(result, NotYet):
+                raise _EndError(f"in a serial run step {call.step} waits: {result.reason}")
+            # Encoding may read the state too
+            encoded, decoded = context.run(operation.encode_result, result)
+            if operation.commit is not None:
+                context.run(operation.commit, state, request, decoded)
+            state.merge()
+        finally:
+            self._note(reads, {(service, key) for key in layer.writes})
+        below.writes.update(layer.writes)
+        return StepAnswer(call.step, encoded)
+
+    def _note(self, reads: set[_Key], writes: set[_Key]) -> None:
+        key_sets: set[_Key] = {(service, None) for service, _ in writes}
+        self.has_conflict |= bool(
+            (reads | writes) & self._written or (writes | key_sets) & self.reads
+        )
+        self.reads |= reads
+        self._written |= writes | key_sets
+
+
+class _EndError(Exception):
+    """Ends an attempt; the message is its problem, and empty if it matches."""
+
+
+def _decisions(records: Iterable[StoredRecord]) -> Iterator[tuple[int, _Logged]]:
+    undecided: dict[str, _Logged] = {}
+    for number, stored in enumerate(records):
+        record = stored.record
+        logged = undecided.get(record.transaction)
+        if isinstance(record, Begun) and (number or stored.sequence == 1):
+            undecided[record.transaction] = _Logged(record, since=stored.sequence)
+        elif not number and stored.sequence != 1:
+            raise _StopError("the oldest transactions were purged from the log")
+        elif logged is not None and isinstance(record, Staged | Woken | Signalled):
+            logged.flow_records.append(record)
+            logged.since = stored.sequence if isinstance(record, Woken) else logged.since
+        elif logged is not None and isinstance(record, Decided):
+            logged.decided = record
+            yield stored.sequence, undecided.pop(record.transaction)
+
+
+def _with_rows(
+    transactions: Iterator[tuple[int, _Logged]],
+    rows_of: Callable[[Sequence[str]], Iterable[LedgerRow]],
+) -> Iterator[tuple[int, _Logged]]:
+    while chunk := list(islice(transactions, _ROWS_AHEAD)):
+        rows: defaultdict[str, dict[str, LedgerRow]] = defaultdict(dict)
+        for row in rows_of([logged.begun.transaction for _, logged in chunk]):
+            rows[row.transaction][row.step] = row
+        for sequence, logged in chunk:
+            logged.rows = rows[logged.begun.transaction]
+            yield sequence, logged
+
+
+def _service(app: App, name: str) -> Service:
+    service = app.by_service[name]
+    assert isinstance(service, Service)
+    return service
+
+
+def _identity(stage: Staged) -> object:
+    wait = stage.wait and (stage.wait.event, stage.wait.item)
+    return wait, [(step.name, step.service, step.fingerprint) for step in stage.steps]
+
+
+def _plain(payload: bytes) -> Any:
+    return decode_plain(payload) if payload else None
+
+
+def _same(one: Any, other: Any) -> bool:
+    # NaN is not equal to itself
+    return bool(one == other) or repr(one) == repr(other)

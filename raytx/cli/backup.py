@@ -1,0 +1,144 @@
+"""`raytx backup` and `raytx copy`: copy the data of a deployment to another location."""
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raytx.cli import output
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, parse_data
+from raytx.cli.output import Typed, print_note, print_result
+from raytx.orchestrator.admin.audit import AuditReport
+from raytx.orchestrator.admin.backup import (
+    Backup,
+    back_up,
+    copy_deployment,
+    own_tables_of,
+    unfinished_backups,
+)
+from raytx.orchestrator.admin.deployed import existing, import_app
+from raytx.orchestrator.admin.number_text import plural, size
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import iso
+
+
+def backup(
+    to: Annotated[Path, typer.Argument(metavar="TO", help="The backup: a new or empty directory.")],
+    *,
+    data: Data = DATA_DEFAULT,
+    as_json: Json = False,
+) -> None:
+    """Write a consistent copy of a running or stopped deployment to a directory.
+
+    Transactions are not paused. `raytx up --data TO` starts a deployment on the copy.
+    The tables of a SqlService are not copied.
+
+    Example: raytx backup /backups/orders-monday --data orders
+    """
+    place = existing(data)
+    to = to.expanduser().resolve()
+    for path in unfinished_backups(to.parent):
+        print_note(f"{path} was left behind by an interrupted backup: delete it")
+    left_out = _left_out(place)
+    with interrupted_by_sigterm(), output.progress_bar() as progress:
+
+        def report(name: str, done: int, total: int) -> None:
+            progress(f"{name}, MiB", done >> 20, total >> 20)
+
+        made = back_up(place, to, report, left_out)
+    print_result({"backup": str(to), **msgspec.to_builtins(made)}, _text(made, to), as_json=as_json)
+
+
+def _left_out(place: Place) -> list[str]:
+
+    try:
+        return (
+            own_tables_of(import_app(place, app_path(place, None, ""))) if place.is_shared else []
+        )
+    except DefiniteError:
+        # A backup must work on a machine without the app's packages
+        return ["the tables of any SqlService (the app cannot be imported)"]
+
+
+def _text(made: Backup, to: Path) -> Text:
+    still_open = f", {made.open:,} of them open" if made.open else ""
+    return Text(
+        f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
+        f"{plural(made.transactions, 'transaction')}{still_open}; "
+        f"{size(made.bytes)} in {made.seconds} s"
+        + "".join(
+            f"\nleft out: {one}; to restore them with their ledger, back up the whole database"
+            for one in made.left_out
+        )
+    )
+
+
+@contextmanager
+def interrupted_by_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, so that partial output is cleaned up."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def copy(
+    source: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FROM", parser=parse_data, help="Data directory or postgresql:// URL."
+        ),
+    ],
+    target: Annotated[
+        Path,
+        typer.Argument(
+            metavar="TO", parser=parse_data, help="A new directory, or the URL of a new schema."
+        ),
+    ],
+    *,
+    app: AppPath = None,
+    tables_match: Annotated[
+        bool,
+        typer.Option(
+            "--tables-match",
+            help="Confirm that TO's database has the SqlService tables as of FROM's last commit.",
+        ),
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Copy a stopped deployment from a directory into PostgreSQL, or back.
+
+    Both are audited and compared row by row. Open transactions continue when the copy starts.
+    The tables of a SqlService are not copied.
+
+    Example: raytx copy orders postgresql://shop@db/orders
+    """
+    with interrupted_by_sigterm():
+        place = existing(source)
+        Typed.data = place.data
+        if app is None and place.record() is None:
+            raise config_error(f"--app: {place.data} does not name an app; the audit needs one")
+        deployed = import_app(place, app_path(place, app, ""))
+        made = copy_deployment(
+            place, place_at(target), deployed, print_note, tables_match=tables_match
+        )
+        text = (
+            f"from {made.source}: {_audited(made.before)}\n"
+            f"to {made.target}: {_audited(made.after)}\n"
+            + "".join(f"left out: {one}\n" for one in made.left_out)
+            + "every row is the same; start only one of the two from now on"
+        )
+        print_result(msgspec.to_builtins(made), Text(text), as_json=as_json)
+
+
+def _audited(report: AuditReport) -> str:
+    count = sum(one.committed + one.aborted + one.open for one in report.by_saga.values())
+    return f"audit ok, {plural(count, 'transaction')}, {report.open:,} open"

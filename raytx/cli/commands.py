@@ -1,0 +1,102 @@
+"""The `raytx` command: registers the commands that every deployment has."""
+
+import sys
+from collections.abc import Callable
+from importlib.metadata import version
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raytx.cli.backup import backup, copy
+from raytx.cli.doctor import doctor
+from raytx.cli.lifecycle import down, parse_settings, reload, up
+from raytx.cli.operate import acts, cancel, pause, resolve, resume, retry
+from raytx.cli.options import as_command
+from raytx.cli.query import query
+from raytx.cli.show import show
+from raytx.cli.signal import signal
+from raytx.cli.status import metrics, status
+from raytx.cli.submit import submit
+from raytx.cli.testing import prove
+from raytx.cli.top import top
+from raytx.cli.transactions import audit, list_transactions, watch
+from raytx.cli.web import console, serve
+from raytx.orchestrator.telemetry.event_log import redact_user_lines
+
+__all__ = ["build_cli", "parse_settings"]
+
+
+def build_cli(default_app: str) -> typer.Typer:
+    """Build the command line; `default_app` applies if no option or earlier run names an app."""
+    cli = typer.Typer(
+        name="raytx",
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+        help="Transactions across services on Ray: all steps of an order commit, or none does.",
+    )
+
+    @cli.callback()
+    def start(
+        context: typer.Context,
+        *,
+        _version: Annotated[
+            bool,
+            typer.Option(
+                "--version", callback=_print_version, is_eager=True, help="Print the version."
+            ),
+        ] = False,
+    ) -> None:
+        context.obj = default_app
+        redact_user_lines()
+        # Apps are usually in the working directory, where an installed script does not search.
+        if str(Path.cwd()) not in sys.path:
+            sys.path.append(str(Path.cwd()))
+
+    for panel, commands in _PANELS.items():
+        for name, command in commands.items():
+            cli.command(name, rich_help_panel=panel)(as_command(command))
+    return cli
+
+
+def _print_version(given: bool) -> None:  # noqa: FBT001 - typer calls it
+    if given:
+        typer.echo(f"raytx {version('raytx')}")
+        raise typer.Exit
+
+
+# `raytx --help` lists the commands under these headings.
+_PANELS: dict[str, dict[str, Callable[..., None]]] = {
+    "Run": {
+        "up": up,
+        "reload": reload,
+        "down": down,
+        "backup": backup,
+        "copy": copy,
+        "doctor": doctor,
+        "submit": submit,
+        "serve": serve,
+    },
+    "Inspect": {
+        "status": status,
+        "top": top,
+        "list": list_transactions,
+        "show": show,
+        "watch": watch,
+        "acts": acts,
+        "query": query,
+        "audit": audit,
+        "metrics": metrics,
+        "console": console,
+    },
+    "Operate": {
+        "signal": signal,
+        "retry": retry,
+        "cancel": cancel,
+        "resolve": resolve,
+        "pause": pause,
+        "resume": resume,
+    },
+    "Test": {"test": prove},
+}

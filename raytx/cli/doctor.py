@@ -1,0 +1,65 @@
+"""`raytx doctor`: whether this machine can run a deployment, and what to do where it cannot."""
+
+from typing import Annotated
+
+import typer
+from rich.text import Text
+
+from raytx.cli.options import DATA_DEFAULT, Data, Json
+from raytx.cli.output import EXIT_BAD, make_table, print_result
+from raytx.doctor import Health
+from raytx.doctor.database import examine_database
+from raytx.doctor.machine import Machine, examine
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+
+_STYLES = {Health.OK: "green", Health.WARN: "yellow", Health.BAD: "bold red"}
+
+
+def doctor(
+    *,
+    data: Data = DATA_DEFAULT,
+    ray: Annotated[
+        bool, typer.Option("--ray/--no-ray", help="Also start a Ray head, and stop it again.")
+    ] = True,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            help="Check the Ray cluster at host:port, or auto; default: the deployment's."
+        ),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Check installation, disk, clock, limits, ports and Ray; exit 1 if a check fails.
+
+    Changes nothing.
+
+    Example: raytx doctor --data orders --no-ray
+    """
+    place = place_at(data)
+    address = address or (_cluster_of(place) if ray else "")
+    findings = list(
+        examine(Machine(data), with_ray=ray and not address, with_files=not place.is_shared)
+    )
+    findings += examine_database(data)
+    if address:
+        from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
+
+        findings += examine_cluster(place, address)
+    failed = any(finding.health is Health.BAD for finding in findings)
+    result = {"ok": not failed, "checks": [one._asdict() for one in findings]}
+    rows = [
+        (one.check, Text(one.health, _STYLES[one.health]), one.found, one.do) for one in findings
+    ]
+    print_result(result, make_table("check", "", "found", "what to do", rows=rows), as_json=as_json)
+    raise typer.Exit(EXIT_BAD if failed else 0)
+
+
+def _cluster_of(place: Place) -> str:
+    try:
+        record = place.running()
+    except RaytxError:
+        # Another check reports that
+        return ""
+    return record.address if record is not None and record.on_cluster else ""

@@ -1,0 +1,245 @@
+"""`raytx up`, `reload` and `down`: start, restart and stop a deployment."""
+
+import json
+import time
+from collections.abc import Callable
+from typing import Annotated, Any
+
+import typer
+
+from raytx.cli import output
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    SECONDS_MAX,
+    AppPath,
+    Data,
+    Json,
+    WorkingDir,
+    app_path,
+    cluster_folder,
+)
+from raytx.cli.output import EXIT_BAD, print_note, print_result
+from raytx.orchestrator.definitions.settings import LogLevel, Settings, make_settings
+from raytx.orchestrator.deploy import start_stop
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.deploy.code_copy import add_deployed_code
+from raytx.orchestrator.deploy.drain import DrainReport
+from raytx.orchestrator.deploy.drain import drain as drain_deployment
+from raytx.orchestrator.deploy.reload import reload_code
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.names import did_you_mean
+from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
+
+Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of shards.")]
+Address = Annotated[
+    str | None,
+    typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),
+]
+Dashboard = Annotated[bool, typer.Option(help="Start Ray's dashboard with the Ray head.")]
+Foreground = Annotated[
+    bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
+]
+Level = Annotated[
+    LogLevel | None, typer.Option(case_sensitive=False, help="Lowest level in the log files.")
+]
+Assignments = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="NAME=VALUE", help="Any other setting; repeatable."),
+]
+DRAIN_S_DEFAULT = 60.0
+_LISTED_MAX = 20
+_LEFT_FIELDS = ("transaction", "saga", "version", "state")
+
+
+def up(
+    context: typer.Context,
+    *,
+    data: Data = DATA_DEFAULT,
+    app: AppPath = None,
+    shards: Shards = None,
+    address: Address = None,
+    working_dir: WorkingDir = None,
+    dashboard: Dashboard = True,
+    foreground: Foreground = False,
+    log_level: Level = None,
+    setting: Assignments = None,
+    as_json: Json = False,
+) -> None:
+    """Start a deployment on a data directory, and return once it is ready.
+
+    Open transactions of an earlier run on this directory continue.
+
+    Example: raytx up --data orders --app shop.orders:app --shards 2
+    """
+    place = place_at(data)
+    folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
+    app_was_chosen = app is not None or place.record() is not None
+    settings = parse_settings(setting or [], place.settings(), shards=shards, log_level=log_level)
+    path = app_path(place, app, str(context.obj))
+    code = "" if app or folder else add_deployed_code(place, path)
+    if code:
+        print_note(f"{path} is not found here: running the copy in {place.path}/code")
+    began_s = time.monotonic()
+    with output.progress_messages() as progress:
+        record, supervisor = start_stop.bring_up(
+            place,
+            path,
+            settings,
+            code=code,
+            working_dir=folder,
+            address=address,
+            dashboard=dashboard,
+            foreground=foreground,
+            progress=progress,
+        )
+    result = output.deployment_json(record, place.data) | {
+        "seconds": round(time.monotonic() - began_s, 2)
+    }
+    print_result(result, output.deployment_text(record, place.data), as_json=as_json)
+    if not app_was_chosen:
+        print_note(
+            f"this is the example shop, {context.obj}; to deploy your own app, "
+            "give --app MODULE:ATTRIBUTE and another --data directory"
+        )
+    if foreground:
+        raise typer.Exit(start_stop.forward_signals(supervisor))
+
+
+def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) -> Settings:
+    """Combine the `last` run's settings, `chosen` options (None = not given) and `--set` values.
+
+    An assignment is `NAME=VALUE` with JSON or text. Errors are E_CONFIG and name the setting.
+    """
+    values = last | {name: value for name, value in chosen.items() if value is not None}
+    for assignment in assignments:
+        name, equals, text = assignment.partition("=")
+        if not equals:
+            raise config_error(f"--set: {assignment!r} is not NAME=VALUE")
+        name = name.strip()
+        if name not in Settings.model_fields:
+            raise config_error(
+                f"--set: there is no setting {name!r}{did_you_mean(name, Settings.model_fields)}"
+            )
+        try:
+            values[name] = json.loads(text)
+        except json.JSONDecodeError as error:
+            if text.lstrip()[:1] in {"{", "["}:
+                raise config_error(
+                    f"--set: {name}: not JSON: {error.msg}, column {error.colno}"
+                ) from None
+            values[name] = text
+    return make_settings(**values)
+
+
+def reload(
+    *, data: Data = DATA_DEFAULT, working_dir: WorkingDir = None, as_json: Json = False
+) -> None:
+    """Restart the deployment with the app's code as it is now.
+
+    Open transactions continue, and clients wait. Code that cannot be imported, or that would change
+    an open transaction, is refused; the old code then keeps running.
+
+    Example: raytx reload --data orders
+    """
+    place = place_at(data)
+    running = place.running()
+    folder = cluster_folder(working_dir, on_cluster=running is None or running.on_cluster)
+    with output.progress_messages() as progress:
+        record = reload_code(place, progress, folder)
+    result = {"data": place.data, "reloaded": record is not None}
+    text = (
+        f"the deployment on {place.data} runs the new code"
+        if record
+        else f"the code has not changed; the deployment on {place.data} was not restarted"
+    )
+    print_result(result, text, as_json=as_json)
+
+
+def down(
+    *,
+    data: Data = DATA_DEFAULT,
+    drain: Annotated[
+        bool,
+        typer.Option(
+            "--drain",
+            help="First refuse new transactions, and wait until the open ones have ended.",
+        ),
+    ] = False,
+    timeout: Annotated[
+        float,
+        typer.Option(
+            min=0.0,
+            max=SECONDS_MAX,
+            metavar="S",
+            help="With --drain: wait at most this many seconds.",
+        ),
+    ] = DRAIN_S_DEFAULT,
+    as_json: Json = False,
+) -> None:
+    """Stop the deployment on a data directory; the data stays.
+
+    Open transactions continue at the next start. With --drain, exit 1 if some that are neither
+    parked nor sleeping are still open after the timeout. A deployment that programs have started
+    for themselves ends with the last of them, and is not stopped: the error names their pids.
+
+    Example: raytx down --drain --timeout 60
+    """
+    place = place_at(data)
+    with output.progress_messages() as progress:
+        report = _drain(place, timeout, progress) if drain else None
+        stopped = start_stop.bring_down(place, progress)
+    text = f"stopped the deployment on {place.data}" if stopped else f"nothing runs on {place.data}"
+    result: dict[str, Any] = {"data": place.data, "stopped": stopped}
+    if report is not None:
+        result["drain"] = _report_json(report)
+        text = "\n".join([text, *_report_lines(report)])
+    print_result(result, text, as_json=as_json)
+    raise typer.Exit(EXIT_BAD if report is not None and not report.complete else 0)
+
+
+def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> DrainReport | None:
+    """Drain the deployment; None where nothing runs."""
+    record = place.running()
+    if record is None:
+        return None
+    start_stop.refuse_embedded(place, record)
+
+    deployment = attach(place.path)
+    try:
+        return drain_deployment(deployment, timeout_s, progress)
+    finally:
+        deployment.stop()
+
+
+def _report_json(report: DrainReport) -> dict[str, Any]:
+    return {
+        "complete": report.complete,
+        "seconds": report.seconds,
+        "left": [{name: getattr(one, name) for name in _LEFT_FIELDS} for one in report.left],
+        "parked": [one.transaction for one in report.parked],
+        "sleeping": report.sleeping,
+    }
+
+
+def _report_lines(report: DrainReport) -> list[str]:
+    if report.complete:
+        which = "running" if report.sleeping else "open"
+        lines = [f"all {which} transactions ended within {report.seconds} s"]
+    else:
+        left = how_many(report.left, LEFT_MAX)
+        still_open = f"{left} transactions were still open after {report.seconds} s"
+        lines = [f"{still_open}; they continue at the next start"]
+    lines += [
+        f"  {one.transaction}  {one.state}  {one.saga} v{one.version}"
+        for one in report.left[:_LISTED_MAX]
+    ]
+    if len(report.left) > _LISTED_MAX:
+        lines.append(f"  and {len(report.left) - _LISTED_MAX} more (`raytx list --state open`)")
+    if report.parked:
+        need = f"{len(report.parked)} parked transactions need an operator"
+        lines.append(f"{need} (`raytx list --parked`)")
+    if report.sleeping:
+        lines.append(f"sleeping flows: {report.sleeping:,}; they can wake after the next start")
+    return [output.complete_commands(line) for line in lines]

@@ -1,0 +1,93 @@
+"""The `raytx` command: the orchestrator's commands for the shop, plus load, chaos and demo."""
+
+import sys
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+from typer.core import TyperGroup
+
+from raytx.cli.commands import build_cli
+from raytx.cli.options import Json
+from raytx.cli.output import report_errors
+from raytx.loadgen.chaos.options import ChaosOptions, KeptData, Serializable
+from raytx.loadgen.load_command import load_cli, quiet_stdout, show
+from raytx.loadgen.workloads.apps import SHOP_APP, example_app
+from raytx.loadgen.workloads.retail import parse_lines
+
+
+class PlainFlags(TyperGroup):
+    """A root command whose flags show no type: `<bool>` would suggest that they take a value."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
+
+
+def _hide_flag_types(command: Any, context: Any) -> None:
+    for parameter in command.get_params(context):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for inner in getattr(command, "commands", {}).values():
+        _hide_flag_types(inner, context)
+
+
+DEFAULT_APP = SHOP_APP
+# The heading of `raytx --help` that also lists `raytx test`
+TEST_PANEL = "Test"
+
+cli = build_cli(DEFAULT_APP)
+cli.info.cls = PlainFlags
+cli.add_typer(load_cli, name="load", rich_help_panel=TEST_PANEL)
+
+
+# Typer reads the options from the fields, and runs the command by calling the class
+@cli.command("chaos", rich_help_panel=TEST_PANEL)
+@dataclass(frozen=True, kw_only=True)
+class ChaosCommand(ChaosOptions):
+    """Inject faults into a deployment under load, recover, check everything; exit 0 if all is ok.
+
+    Example: raytx chaos --minutes 5 --seed 7 --faults kill,stop
+    """
+
+    as_json: Json = False
+
+    def __post_init__(self) -> None:
+        with report_errors(as_json=self.as_json), quiet_stdout():
+            parse_lines(self.lines)
+            # Ray takes a second to import: only where it is needed, so that --help stays fast
+            from raytx.loadgen.chaos.campaign import run_campaign  # noqa: PLC0415
+            from raytx.loadgen.chaos.faults import choose_fault  # noqa: PLC0415
+
+            report = run_campaign(choose_fault(self), Console(emoji=False, stderr=True))
+        show(report, as_json=self.as_json)
+        raise typer.Exit(0 if report.ok else 1)
+
+
+@cli.command(rich_help_panel=TEST_PANEL)
+def demo(
+    data: KeptData = None,
+    seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
+    serializable: Serializable = False,  # noqa: FBT002
+) -> None:
+    """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all is ok.
+
+    Example: raytx demo --seed 7
+    """
+    out = Console(emoji=False, file=sys.stdout)
+    with report_errors(as_json=False), quiet_stdout():
+        from raytx.loadgen.demo import run_demo  # noqa: PLC0415 - as above
+
+        summary = run_demo(
+            example_app("retail", serializable=serializable), out, data=data, seed=seed
+        )
+    raise typer.Exit(0 if summary.ok else 1)
+
+
+def main() -> None:
+    cli()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,305 @@
+"""Operator actions `retry`, `cancel`, `resolve`, `pause` and `resume`, and `acts` to list them."""
+
+import getpass
+import os
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Annotated, Any, NoReturn
+
+import msgspec
+import typer
+from msgspec.structs import replace
+from rich.text import Text
+
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    AnswerTimeout,
+    Data,
+    Filters,
+    Json,
+    TransactionId,
+    open_client,
+    option,
+)
+from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, make_table, print_note, print_result
+from raytx.orchestrator.admin.deployed import existing, open_log
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.admin.operator import (
+    TIMEOUT_S,
+    ActionResult,
+    Operator,
+    Selection,
+    with_defaults,
+)
+from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import StoredAct
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.names import (
+    correct_names,
+    deployed_names,
+    unknown_code_hint,
+)
+from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
+from raytx.orchestrator.values.redaction import redact
+
+Reason = Annotated[str, option("TEXT", "Reason, stored with the action.")]
+
+
+Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
+PausedSaga = Annotated[str | None, option("NAME", "Name of a saga.")]
+PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Acting:
+    """The options of every operator action."""
+
+    data: Data = DATA_DEFAULT
+    who: Who = None
+    timeout: AnswerTimeout = TIMEOUT_S
+
+    @property
+    def name(self) -> str:
+        return self.who or default_operator()
+
+    @contextmanager
+    def operator(self) -> Iterator[Operator]:
+        with open_client(self.data) as client:
+            yield Operator(client, self.timeout)
+
+
+def _bulk_command(name: str, about: str) -> Callable[..., None]:
+    def command(
+        ids: Annotated[
+            list[str] | None,
+            typer.Argument(
+                metavar="[ID]...",
+                help="Transaction ids, id prefixes or keys. Omit them to use filters.",
+            ),
+        ] = None,
+        *,
+        filters: Filters,
+        limit: Annotated[
+            int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")
+        ] = LIMIT_MAX,
+        dry_run: Annotated[
+            bool, typer.Option("--dry-run", help="List the transactions without changing them.")
+        ] = False,
+        yes: Annotated[
+            bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")
+        ] = False,
+        reason: Reason = "",
+        acting: Acting,
+        as_json: Json = False,
+    ) -> None:
+        selection = _selection(ids, filters, limit)
+        with acting.operator() as operator:
+            if isinstance(selection, TransactionQuery) and selection.code:
+                _note_unknown_code(place_at(acting.data), selection)
+            if name == "cancel":
+                _note_omitted_sleepers(operator, selection)
+            act = partial(getattr(operator, name), who=acting.name, reason=reason)
+            if not (dry_run or yes or ids):
+                selection = _confirmed(name, act(selection, dry_run=True))
+            results = act(selection, dry_run=dry_run)
+        _exit_with(results, as_json=as_json)
+
+    command.__doc__ = about
+    return command
+
+
+retry = _bulk_command(
+    "retry",
+    """Retry waiting and parked steps now instead of at their next attempt.
+
+    Without --state, filters select open transactions.
+
+    Example: raytx retry --parked --service payment --reason "payment is fixed"
+    """,
+)
+cancel = _bulk_command(
+    "cancel",
+    """Abort undecided transactions; exit 1 if one has already committed.
+
+    Without --state, filters select undecided transactions. Flows that wait for an event or a timer
+    are selected only by id, by --key or with --sleeping.
+
+    Example: raytx cancel --saga place_order --older-than 10s --dry-run
+    """,
+)
+
+
+def resolve(
+    transaction: TransactionId,
+    step: Annotated[str, typer.Argument(metavar="STEP", help="The parked step.")],
+    *,
+    reason: Annotated[str, option("TEXT", "What you did manually; stored with the action.")],
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
+    """Mark a parked step as done after you have committed it or rolled it back by hand.
+
+    Only a step of a decided transaction can be resolved; exit 1 if it is refused.
+
+    Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
+    """
+    with acting.operator() as operator:
+        result = operator.resolve(transaction, step, who=acting.name, reason=reason)
+    _exit_with([result], as_json=as_json)
+
+
+def pause(
+    *,
+    reason: Annotated[str, option("TEXT", "Reason, shown to rejected callers.")],
+    saga: PausedSaga = None,
+    service: PausedService = None,
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
+    """Reject new transactions of a saga, or those that need a service, until `raytx resume`.
+
+    Open transactions continue, but nothing new is prepared or performed at a paused service.
+
+    Example: raytx pause --service payment --reason "the bank is being migrated"
+    """
+    _set_paused(acting, saga, service, reason, paused=True, as_json=as_json)
+
+
+def resume(
+    *,
+    saga: PausedSaga = None,
+    service: PausedService = None,
+    reason: Reason = "",
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
+    """Resume a paused saga or service.
+
+    Example: raytx resume --service payment
+    """
+    _set_paused(acting, saga, service, reason, paused=False, as_json=as_json)
+
+
+def acts(
+    transaction: Annotated[
+        str | None, typer.Argument(metavar="ID", help="Only actions on this transaction.")
+    ] = None,
+    *,
+    data: Data = DATA_DEFAULT,
+    limit: Annotated[
+        int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number of actions.")
+    ] = 100,
+    as_json: Json = False,
+) -> None:
+    """List operator actions, newest first. The deployment need not be running.
+
+    Example: raytx acts --limit 20
+    """
+    with open_log(existing(data)) as log:
+        found = log.acts(transaction and log.identify(transaction, "ID"), limit)
+    plain = [_action_json(one) for one in found]
+    table = make_table("time", "who", "action", "on", "step", "reason")
+    for one in plain:
+        on = one["transaction"] or _target(one["saga"], one["service"])
+        cells = (iso(one["stored_ms"]), one["who"], one["act"], on, one["step"], one["reason"])
+        table.add_row(*map(Text, cells))
+    print_result(
+        {"acts": plain}, table if found else "no operator actions are stored", as_json=as_json
+    )
+
+
+def default_operator() -> str:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):
+        # The user of a container may have no name.
+        user = f"uid{os.getuid()}"
+    return f"{user}@{socket.gethostname()}"
+
+
+def exit_code(results: list[Any]) -> int:
+    """Return the exit code of the worst result: unknown, then refused, then done."""
+    done = {str(one.done) for one in results}
+    return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
+
+
+def _set_paused(
+    acting: Acting,
+    saga: str | None,
+    service: str | None,
+    reason: str,
+    *,
+    paused: bool,
+    as_json: bool,
+) -> None:
+    with acting.operator() as operator:
+        change = operator.pause if paused else operator.resume
+        changed = change(saga=saga, service=service, who=acting.name, reason=reason)
+    result = {"saga": saga, "service": service, "paused": paused, "changed": changed}
+    new, old = ("is paused", "was already paused") if paused else ("is resumed", "was not paused")
+    print_result(result, f"{_target(saga, service)} {new if changed else old}", as_json=as_json)
+
+
+def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection:
+    if ids and filters.given:
+        raise invalid_input(f"{filters.given[0]}: give either ids or filters")
+    if not ids and not filters.given:
+        raise invalid_input("give transaction ids, or a filter such as --parked or --state open")
+    return ids or filters.query(limit=limit)
+
+
+def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
+    """Ask for confirmation and return the ids, so that later matches are not affected."""
+    if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
+        raise invalid_input("not confirmed, nothing was changed (--dry-run lists the transactions)")
+    return [one.transaction for one in found]
+
+
+def _target(saga: str | None, service: str | None) -> str:
+    return f"saga {saga}" if saga else f"service {service}"
+
+
+def _action_json(stored: StoredAct) -> dict[str, Any]:
+    act = stored.act
+    return {
+        "number": stored.number,
+        "stored_ms": stored.stored_ms,
+        "act": act.kind.name.lower(),
+        "who": redact(act.who),
+        "reason": redact(act.reason),
+        **{
+            name: getattr(act, name) for name in ("at_ms", "transaction", "step", "saga", "service")
+        },
+    }
+
+
+def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
+    with open_log(place) as log:
+        query = correct_names(query, log, lambda: deployed_names(place))
+        print_note(unknown_code_hint(query.code, log))
+
+
+def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
+    if not isinstance(selection, TransactionQuery) or selection.sleeping is not None:
+        return
+    query = with_defaults(selection, "preparing")
+    assert isinstance(query, TransactionQuery)
+    if query.sleeping is False and operator.select(replace(query, sleeping=True, limit=1)):
+        print_note("sleeping flows also match, but are not selected: use --sleeping to cancel them")
+
+
+def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
+    table = make_table("transaction", "saga", "state before", "result", "code", "message")
+    for one in results:
+        done, message = one.done.replace("_", " "), redact(one.message)
+        table.add_row(*map(Text, (one.transaction, one.saga, one.state, done, one.code, message)))
+    plain = [redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in results]
+    result = {"counts": Counter(one.done for one in results), "transactions": plain}
+    print_result(result, table if results else "no matching transactions", as_json=as_json)
+    raise typer.Exit(exit_code(results))

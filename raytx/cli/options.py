@@ -1,0 +1,211 @@
+"""Options that several commands share, and their interpretation."""
+
+import functools
+import inspect
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, fields, is_dataclass
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from raytx.cli.output import Typed, print_note, report_errors
+from raytx.orchestrator.admin.typed_times import parse_age, parse_time, utc_remark
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
+from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
+
+DATA_DEFAULT = Path("raytx-data")
+SECONDS_MAX = 86_400.0
+
+
+def parse_data(text: str | Path) -> Path:
+    """Parse `--data`; a URL is mapped to the local directory that stands for it."""
+    if not is_url(text):
+        return Path(text)
+    url = str(text)
+    with report_errors(as_json="--json" in sys.argv):
+        is_typed = url != os.environ.get("RAYTX_DATA") or any(url in word for word in sys.argv)
+        if is_typed and has_password(url):
+            raise invalid_input(
+                "URL: other users can read a password on a command line: put the URL into "
+                "RAYTX_DATA, or the password into PGPASSWORD or ~/.pgpass"
+            )
+        return place_at(url).path
+
+
+def _note_data(context: typer.Context, data: Path) -> Path:
+    source, url = context.get_parameter_source("data"), find_url(data)
+    is_typed = source is not None and source.name == "COMMANDLINE"
+    Typed.data = (url.text if url else data) if is_typed else None
+    return data
+
+
+Data = Annotated[
+    Path,
+    typer.Option(
+        "--data",
+        metavar="DIR",
+        envvar="RAYTX_DATA",
+        help="Data directory of the deployment, or its postgresql:// URL.",
+        callback=_note_data,
+        parser=parse_data,
+    ),
+]
+AppPath = Annotated[
+    str | None,
+    typer.Option(
+        "--app",
+        metavar="MODULE:ATTRIBUTE",
+        help="Import path of the app. Defaults to the app that was last deployed.",
+    ),
+]
+WorkingDir = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="DIR",
+        exists=True,
+        file_okay=False,
+        resolve_path=True,
+        help="Folder with the app's code, for a cluster whose nodes lack it (PostgreSQL only).",
+    ),
+]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON on stdout instead of text.")]
+AnswerTimeout = Annotated[
+    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for the answer.")
+]
+ActorTimeout = Annotated[
+    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
+]
+TransactionId = Annotated[
+    str, typer.Argument(metavar="ID", help="Transaction id, id prefix or key.")
+]
+
+
+def option(metavar: str, about: str) -> Any:
+    """Declare an option whose value the help calls `metavar`."""
+    return typer.Option(metavar=metavar, help=about)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Filters:
+    """The options that select transactions in `list`, `watch`, `retry` and `cancel`."""
+
+    state: Annotated[str | None, option("STATE", f"{', '.join(STATES)}, or open (not ended).")] = (
+        None
+    )
+    saga: Annotated[str | None, option("NAME", "Name of the saga.")] = None
+    code: Annotated[str | None, option("CODE", "Code of the abort or of a parked step.")] = None
+    service: Annotated[
+        str | None, option("NAME", "Service that caused the abort or has a parked step.")
+    ] = None
+    parked: Annotated[
+        bool | None, typer.Option(help="With or without a step that needs an operator.")
+    ] = None
+    sleeping: Annotated[
+        bool | None, typer.Option(help="Only, or without, flows that wait for an event or a timer.")
+    ] = None
+    key: Annotated[
+        str | None, option("KEY", "Business key (such as an order id) or idempotency key.")
+    ] = None
+    since: Annotated[
+        str | None,
+        option(
+            "TIME",
+            "Started at or after this time or date (UTC unless it has an offset), "
+            "or within this period: 90s, 15m, 2h, 1d.",
+        ),
+    ] = None
+    until: Annotated[
+        str | None, option("TIME", "Started at or before this time, or by the end of this date.")
+    ] = None
+    older_than: Annotated[
+        str | None, option("AGE", "Started more than this long ago: 90s, 15m, 2h, 1d.")
+    ] = None
+
+    @property
+    def given(self) -> list[str]:
+        names = (name for name, value in vars(self).items() if value is not None)
+        return [f"--{name.replace('_', '-')}" for name in names]
+
+    def query(self, **more: Any) -> TransactionQuery:
+        """Build the query; prints a note if a time read as UTC may have been meant as local."""
+        if self.until is not None and self.older_than is not None:
+            raise invalid_input(
+                "--until and --older-than both set the latest start time: use only one of them"
+            )
+        until_ms = parse_time("--until", self.until, last=True)
+        if self.older_than is not None:
+            until_ms = time.time_ns() // 1_000_000 - parse_age("--older-than", self.older_than)
+        state = self.state.lower() if self.state else None
+        if state not in {*STATES, "open", None}:
+            raise invalid_input(
+                f"--state must be one of {', '.join(STATES)}, open; got {self.state!r}"
+            )
+        print_note(utc_remark("--since", self.since) or utc_remark("--until", self.until))
+        since_ms = parse_time("--since", self.since)
+        names = ("saga", "code", "service", "parked", "sleeping", "key")
+        same = {name: getattr(self, name) for name in names}
+        return TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
+
+
+def as_command(function: Callable[..., None]) -> Callable[..., None]:
+    """Prepare a function for Typer: report its errors, and spread its groups of options.
+
+    A parameter whose type is a dataclass, such as `Filters`, becomes one option per field.
+    """
+    signature = inspect.signature(function, eval_str=True)
+    groups, parameters = {}, list[inspect.Parameter]()
+    for name, parameter in signature.parameters.items():
+        kind: Any = parameter.annotation
+        if isinstance(kind, type) and is_dataclass(kind):
+            groups[name] = kind
+            parameters += inspect.signature(kind, eval_str=True).parameters.values()
+        else:
+            parameters.append(parameter)
+
+    @functools.wraps(function)
+    def command(**arguments: Any) -> None:
+        for name, kind in groups.items():
+            arguments[name] = kind(**{one.name: arguments.pop(one.name) for one in fields(kind)})
+        with report_errors(as_json=arguments.get("as_json", False)):
+            function(**arguments)
+
+    command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    return command
+
+
+def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
+    """Return `--working-dir` (or ""), rejecting it if the deployment cannot use it."""
+    if working_dir and not on_cluster:
+        raise invalid_input(
+            "--working-dir: only a deployment with --address and a postgresql:// URL uses it; "
+            "omit it, and start the deployment in that folder"
+        )
+    return str(working_dir or "")
+
+
+def app_path(place: Place, chosen: str | None, default: str) -> str:
+    """Return the app's import path: the chosen one, the last deployed, or the default."""
+    record = None if chosen or not place.path.is_dir() else place.record()
+    return chosen or (record.app if record else default)
+
+
+def open_client(data: Path) -> Client:
+    """Connect to the running deployment; unlike `connect`, this never starts one."""
+    return Client(attach(data))
+
+
+def actor_statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
+    deployment = attach(data)
+    try:
+        return deployment.statuses(timeout_s)
+    finally:
+        deployment.stop()

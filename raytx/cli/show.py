@@ -1,0 +1,334 @@
+"""`raytx show`: prints one transaction as a heading, a bar for each step, and its events."""
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import typer
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.table import Table
+from rich.text import Text
+
+from raytx.cli import output
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    Data,
+    Json,
+    TransactionId,
+    actor_statuses,
+    app_path,
+)
+from raytx.cli.output import ReasonLines, print_result
+from raytx.orchestrator.admin.deployed import existing, import_app
+from raytx.orchestrator.admin.number_text import age, format_duration
+from raytx.orchestrator.admin.timeline import (
+    FlowView,
+    Lane,
+    Phase,
+    Scale,
+    StageView,
+    StepView,
+    Timeline,
+    TimelineEvent,
+    lanes,
+    timeline,
+    times_of,
+    tracebacks_of,
+    with_lock_waits,
+)
+from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import Traceback, iso
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import FlowWait
+
+_STATUS_S = 2.0
+_VALUE_CHARS_MAX = 1_000
+BAR_MIN, BAR_MAX = 16, 64
+# Width of the columns beside names and bar.
+_OTHER_COLUMNS = 44
+# The glyph of each phase, its replacement for terminals without Unicode, and its style.
+_GLYPHS = {
+    Phase.WAIT: ("·", ".", "dim"),
+    Phase.PREPARE: ("░", "-", "cyan"),
+    Phase.HELD: ("▒", "=", "blue"),
+    Phase.COMMIT: ("█", "#", "green"),
+    Phase.ROLLBACK: ("◄", "<", "red"),
+    Phase.PERFORM: ("■", "*", "magenta"),
+    Phase.SLEEP: ("┄", "z", "yellow"),
+}
+_PARKED = ("!", "bold yellow")
+
+
+def show(
+    context: typer.Context,
+    transaction: TransactionId,
+    *,
+    data: Data = DATA_DEFAULT,
+    app: AppPath = None,
+    as_json: Json = False,
+) -> None:
+    """Show the timeline of one transaction, and the traceback if a service's code raised.
+
+    For a flow, it also shows the waits, the events received and the returned value. The deployment
+    need not be running, except to show who waits for which lock.
+
+    Example: raytx show 01a20528b877ed0000000100000003e2
+    """
+    place = existing(data)
+    deployed = import_app(place, app_path(place, app, str(context.obj)))
+    found = timeline(place.path, deployed, transaction)
+    if deployed.serializable and not found.ended_ms and not found.wait:
+        found = with_lock_waits(found, _statuses(place))
+    failed = tracebacks_of(found, place.path / "logs")
+    plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
+    texts = [Text(f"\n{_raised_by(one)}:\n{one.text}") for one in failed]
+    print_result(plain, Group(render(found), *texts), as_json=as_json)
+
+
+def render(view: Timeline) -> RenderableType:
+    now_ms = time.time_ns() // 1_000_000
+    bars: list[RenderableType] = (
+        [Text(), Waterfall(view, now_ms)] if view.steps or (view.flow and view.flow.stages) else []
+    )
+    return Group(
+        _heading(view, now_ms),
+        *bars,
+        *_lock_lines(view),
+        *(_flow_lines(view.flow, view.decision) if view.flow else ()),
+        Text(),
+        event_lines(view.events, view.began_ms),
+        *map(Text, view.notes),
+    )
+
+
+def _heading(view: Timeline, now_ms: int) -> Text:
+    state = "SLEEPING" if view.wait else view.state
+    heading = Text.assemble(
+        (view.transaction, "bold"),
+        "  ",
+        (state, output.STATE_STYLES.get(state.lower(), "yellow")),
+        f"  {view.saga} version {view.version}",
+        f"\nkey {view.key}",
+        f"  business key {view.business_key}" if view.business_key else "",
+        f"\nbegan {iso(view.began_ms)}  {_took(view, now_ms)}",
+    )
+    if view.trace_id:
+        heading.append(f"\ntrace {view.trace_id}{'' if view.sampled else '  (not sampled)'}")
+    if view.code:
+        where = f" at {view.service}, step {view.step}" if view.service else ""
+        heading.append(f"\n{view.decision} {view.code}{where}: {view.message}", style="red")
+    for one in view.parked:
+        where = f"step {one.step} " if one.step else ""
+        heading.append(f"\nparked: {where}{one.code}: {redact(one.message)}", style="bold yellow")
+    for one in view.waiting:
+        waited = format_duration(max(now_ms - one.at_ms, 0))
+        heading.append(
+            f"\nwaiting: step {one.step} since {iso(one.at_ms)} ({waited}): {redact(one.message)}",
+            style="cyan",
+        )
+    if view.flow and view.wait:
+        heading.append(
+            _sleep_text(view.wait, view.transaction, now_ms, is_due=view.flow.is_due), "cyan"
+        )
+    for waiter in view.lock_waits:
+        label = "blocked" if waiter.transaction == view.transaction else "blocking"
+        heading.append(f"\n{label}: {waiter.describe(now_ms)}", style="cyan")
+    return heading
+
+
+def _took(view: Timeline, now_ms: int) -> str:
+    if not view.decided_ms:
+        undecided = format_duration(max(now_ms - view.began_ms, 0))
+        has_deadline = not view.wait and not (view.flow and view.parked)
+        deadline = f", deadline {iso(view.deadline_ms)}" if has_deadline else ""
+        return f"undecided for {undecided}{deadline}"
+    decided = f"decided after {format_duration(max(view.decided_ms - view.began_ms, 0))}"
+    ended = (
+        f"ended after {format_duration(max(view.ended_ms - view.began_ms, 0))}"
+        if view.ended_ms
+        else "not ended yet"
+    )
+    recovered = f", {view.recoveries} shard crashes without progress" if view.recoveries > 1 else ""
+    return f"{decided}, {ended}{recovered}"
+
+
+def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) -> str:
+    text = (
+        f"\nsleeping: waiting for {awaited(wait)} since {iso(wait.since_ms)} "
+        f"({age(wait.since_ms, now_ms)}), until {iso(wait.until_ms)} ({age(wait.until_ms, now_ms)})"
+    )
+    if is_due:
+        return f"{text}\nthe event has arrived, and the flow is about to continue"
+    if not wait.event:
+        return text
+    item = " --item ITEM" if wait.item else ""
+    command = output.complete_commands(f"`raytx signal {transaction} {wait.event} BODY{item}`")
+    return f"{text}\nsend the event with {command}"
+
+
+def _lock_lines(view: Timeline) -> Iterator[Text]:
+    for step in view.steps:
+        if step.locks:
+            held = [f"{describe_lock(one.key)} ({one.mode})" for one in step.locks]
+            more = step.lock_count - len(held)
+            rest = f" and {more:,} more" if more else ""
+            yield Text(f"step {step.step} has locked at {step.service}: {', '.join(held)}{rest}")
+
+
+def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
+    for one in flow.events:
+        yield Text(f"event {event_name(one.event, one.item)}: {_one_line(one.body)}")
+    if decision == "COMMIT":
+        yield Text(f"value: {_one_line(flow.value)}")
+
+
+def _one_line(value: object) -> str:
+    """Shorten long values, which `--json` has in full."""
+    return clipped(json.dumps(value, ensure_ascii=False), _VALUE_CHARS_MAX)
+
+
+def _raised_by(one: Traceback) -> str:
+    return f"step {one.step}, attempt {one.attempt}" if one.step else "the flow's function"
+
+
+def _statuses(place: Place) -> list[dict[str, Any]]:
+
+    try:
+        return actor_statuses(place.path, _STATUS_S) if place.running() else []
+    except RaytxError as error:
+        output.print_note(f"lock waits are unknown: {error.message}")
+        return []
+
+
+def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
+    """List events one per line, omitting messages that an earlier event already showed."""
+    rows, reasons, shown = [], [], set[str]()
+    for one in events:
+        after = f"{'+' if one.at_ms >= began_ms else ''}{format_duration(one.at_ms - began_ms)}"
+        tries = str(one.attempts or "")
+        rows.append((_clock(one.at_ms, began_ms), after, one.source, one.step, tries, one.what))
+        reasons.append(f"{one.code}  {'' if one.message in shown else one.message}".strip())
+        shown.add(one.message)
+    return ReasonLines(
+        ("time", "after", "source", "step", "tries", "what", "code  message"),
+        rows,
+        reasons,
+        right=1,
+    )
+
+
+def _clock(at_ms: int, began_ms: int) -> str:
+    day, _, clock = iso(at_ms).partition("T")
+    return clock if day == iso(began_ms).partition("T")[0] else iso(at_ms)
+
+
+class Waterfall:
+    """A rich renderable with one bar per step, scaled to the width of the console."""
+
+    def __init__(self, view: Timeline, now_ms: int) -> None:
+        self._view, self._lanes = view, lanes(view, now_ms)
+        self._times = times_of(view, self._lanes)
+
+    def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
+        plain = not options.encoding.lower().startswith("utf")
+        names = max((len(one.step) for one in self._lanes), default=0)
+        names += max((len(one.service) for one in self._lanes), default=0)
+        room = options.max_width - _OTHER_COLUMNS - names
+        yield self._bars(min(max(room, BAR_MIN), BAR_MAX), plain=plain)
+
+    def _bars(self, width: int, *, plain: bool) -> RenderableType:
+        # Every phase gets a column, however short it was; the last ones need room for that.
+        scale = Scale(self._times, width - 4)
+        end = format_duration(max(self._times) - self._view.began_ms)
+        table = Table(box=None, pad_edge=False, header_style="bold")
+        table.add_column("step", no_wrap=True)
+        table.add_column("service", no_wrap=True)
+        table.add_column(f"0{end:>{width - 1}}", no_wrap=True, width=width)
+        for header in ("voted", "done", "tries"):
+            table.add_column(header, no_wrap=True, justify="right")
+        table.add_column("state", overflow="fold")
+        table.add_row("", "", self._marks(scale, width), "", "", "", "")
+        steps = iter(self._view.steps)
+        for lane in self._lanes:
+            details = self._wait_details(lane.wait) if lane.wait else self._details(next(steps))
+            bar = _bar(lane, scale, width, plain=plain)
+            table.add_row(Text(lane.step), Text(lane.service), bar, *map(Text, details))
+        return Group(table, self._legend(compressed=scale.compressed, plain=plain))
+
+    def _marks(self, scale: Scale, width: int) -> Text:
+        """Mark the decision and the end; if they are close, the first label moves to the left."""
+        decision = self._view.decision
+        decided, ended = (
+            scale.column(at_ms) if at_ms else None
+            for at_ms in (self._view.decided_ms, self._view.ended_ms)
+        )
+        if decided is None:
+            return Text()
+        if ended is None:
+            return Text(" " * min(decided, width - len(f"|{decision}")) + f"|{decision}", "dim")
+        ended = min(ended, width - len("|ended"))
+        if decided + len(decision) < ended:
+            marks = " " * decided + f"|{decision}"
+        else:
+            decided = max(min(decided, ended), len(decision))
+            ended = max(decided, ended)
+            marks = f"{decision:>{decided}}" + "|" * (decided < ended)
+        return Text(f"{marks:<{ended}}|ended", "dim")
+
+    def _details(self, step: StepView) -> list[str]:
+        has_no_vote = step.state == "ASKED" or step.is_performed or step.is_tombstone
+        voted_ms = 0 if has_no_vote else step.prepared_ms
+        done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
+        is_parked = any(one.step == step.step for one in self._view.parked)
+        waits = any(one.step == step.step for one in self._view.waiting)
+        waits = waits or any(
+            (one.transaction, one.step) == (self._view.transaction, step.step)
+            for one in self._view.lock_waits
+        )
+        mark = "parked" if is_parked else "waiting" if waits else "abandoned" * step.abandoned
+        state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
+        return [self._after(voted_ms), self._after(done_ms), str(step.attempts or ""), state]
+
+    def _wait_details(self, stage: StageView) -> list[str]:
+        state = f"woken by {stage.woken_by}" if stage.woken_by else "sleeping"
+        return ["", self._after(stage.woken_ms), "", state]
+
+    def _after(self, at_ms: int) -> str:
+        return f"+{format_duration(at_ms - self._view.began_ms)}" if at_ms else ""
+
+    def _legend(self, *, compressed: bool, plain: bool) -> Text:
+        present = {span.phase for lane in self._lanes for span in lane.spans}
+        legend = Text()
+        for phase in Phase:
+            if phase in present:
+                legend.append(*_glyph(phase, plain=plain))
+                legend.append(f" {phase.value}  ")
+        if any(lane.parked_ms for lane in self._lanes):
+            legend.append(*_PARKED)
+            legend.append(" parked  ")
+        if compressed:
+            legend.append("(not to scale: long gaps are shortened)", "dim")
+        return legend
+
+
+def _bar(lane: Lane, scale: Scale, width: int, *, plain: bool) -> Text:
+    cells: list[tuple[str, str]] = [(" ", "")] * width
+    cursor = 0
+    for span in lane.spans:
+        first = max(scale.column(span.from_ms), cursor)
+        last = max(scale.column(span.to_ms), first + (span.phase is not Phase.WAIT))
+        cursor = min(last, width)
+        cells[first:cursor] = [_glyph(span.phase, plain=plain)] * (cursor - first)
+    for at_ms in lane.parked_ms:
+        cells[min(scale.column(at_ms), width - 1)] = _PARKED
+    return Text.assemble(*cells[:width])
+
+
+def _glyph(phase: Phase, *, plain: bool) -> tuple[str, str]:
+    glyph, replacement, style = _GLYPHS[phase]
+    return replacement if plain else glyph, style

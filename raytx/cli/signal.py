@@ -1,0 +1,74 @@
+"""`raytx signal`: send an event to a flow."""
+
+from typing import Annotated
+
+import typer
+
+from raytx.cli.operate import Who, default_operator
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    SECONDS_MAX,
+    AnswerTimeout,
+    Data,
+    Json,
+    TransactionId,
+    open_client,
+)
+from raytx.cli.output import print_result
+from raytx.cli.query import parse_json
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.client.json_forms import event_models, exact_event
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.wire.records import StoredTransaction
+
+
+def signal(
+    transaction: TransactionId,
+    event: Annotated[str, typer.Argument(metavar="EVENT", help="Name of the event.")],
+    body: Annotated[str, typer.Argument(metavar="BODY", help="The event, a JSON object.")] = "{}",
+    *,
+    data: Data = DATA_DEFAULT,
+    item: Annotated[str, typer.Option(help="Distinguishes several events of one name.")] = "",
+    wait: Annotated[
+        float,
+        typer.Option(min=0, max=SECONDS_MAX, help="Seconds to wait for a key to be submitted."),
+    ] = 0,
+    timeout: AnswerTimeout = 10.0,
+    who: Who = None,
+    as_json: Json = False,
+) -> None:
+    """Send an event to a flow, such as an approval.
+
+    The first event of a name and item wins, and sending the same one again succeeds. The command
+    returns once the event is durable; `raytx watch ID` shows what the flow does with it.
+
+    Example: raytx signal order-17 approval '{"approved": true}'
+    """
+    document = parse_json(body, "BODY")
+
+    with open_client(data) as client:
+        stored = _find(client.deployment.place, transaction)
+        identity = stored.begun.transaction if stored else None
+        models = event_models(client.deployment.app, event, stored)
+        accepted = client.signal(
+            event,
+            exact_event(event, models, document),
+            key=None if identity else transaction,
+            transaction=identity,
+            item=item,
+            wait_ms=round(wait * 1000),
+            sender=who or default_operator(),
+            timeout_s=timeout,
+        ).answer()
+    which = f"{event} for item {item!r}" if item else event
+    print_result(
+        {"transaction": accepted, "event": event, "item": item},
+        f"transaction {accepted} has accepted the event {which}",
+        as_json=as_json,
+    )
+
+
+def _find(place: Place, text: str) -> StoredTransaction | None:
+    """Return the transaction that a text names; None for a key that may still be submitted."""
+    with open_log(place) as log:
+        return log.stored(log.identify(text, "ID")) if log.named(text) else None

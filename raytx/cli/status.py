@@ -1,0 +1,176 @@
+"""`raytx status` and `raytx metrics`: the state, problems and metrics of a running deployment."""
+
+from collections.abc import Iterator, Sequence
+from importlib.resources import files
+from typing import Annotated, Any
+
+import typer
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from raytx.cli import output
+from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json, actor_statuses
+from raytx.cli.output import complete_commands, print_result
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
+from raytx.orchestrator.admin.number_text import number, plural
+from raytx.orchestrator.admin.waits import lock_wait_lines, lock_waiters
+from raytx.orchestrator.deploy.attachment import Deployment, attach
+from raytx.orchestrator.deploy.code_copy import read_code
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.metric_names import METRICS
+from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
+from raytx.orchestrator.values.redaction import redact
+
+_STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
+FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
+GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
+
+
+def status(
+    *, data: Data = DATA_DEFAULT, timeout: ActorTimeout = 5.0, as_json: Json = False
+) -> None:
+    """Show the state of every actor and any problems; exit 3 if nothing is running.
+
+    Example: raytx status --data orders
+    """
+    actors, place = actor_statuses(data, timeout), place_at(data)
+    record = place.record()
+    assert record is not None
+    observed = observe(place, record, actors)
+    code = read_code(place.path, record.code) if record.code else None
+    changed = code.changed() if code is not None else []
+    advice = [*advise(observed), *code_advice(changed)]
+    result: dict[str, Any] = {
+        "deployment": output.deployment_json(record, place.data),
+        "healthy": is_healthy(observed, advice),
+        "open": None if observed.unreadable else observed.backlog.open,
+        "waiting": [one._asdict() for one in observed.backlog.waiting],
+        "paused": _pauses_json(place) if observed.paused else [],
+        "losses": [one._asdict() for one in observed.losses],
+        "code": {"digest": record.code, "changed": changed},
+        "advice": [one._asdict() for one in advice],
+        "actors": [_without_keys(one) for one in actors],
+        "sleeping": [
+            {"saga": saga, "version": version, "transactions": count}
+            for (saga, version), count in sorted(observed.backlog.sleepers.items())
+        ],
+        "lock_waits": [one._asdict() for one in lock_waiters(actors)],
+    }
+    text = Group(
+        output.deployment_text(record, place.data),
+        "",
+        output.actors_table(actors),
+        "",
+        *map(Text, backlog_lines(observed)),
+        advice_text(advice),
+    )
+    print_result(result, text, as_json=as_json)
+
+
+def code_advice(changed: Sequence[str]) -> list[Advice]:
+    if not changed:
+        return []
+    more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
+    what = f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running"
+    return [Advice(Severity.WARN, what, "`raytx reload` deploys the new code")]
+
+
+def advice_text(advice: Sequence[Advice]) -> RenderableType:
+    if not advice:
+        return Text("no problems found", "green")
+    table = Table(box=None, pad_edge=False, show_header=False)
+    for one in advice:
+        severity = Text(one.severity, _STYLES[one.severity])
+        table.add_row(severity, Text(one.what), Text(complete_commands(one.do)))
+    return table
+
+
+def backlog_lines(observed: Observed) -> Iterator[str]:
+    backlog = observed.backlog
+    known = plural(backlog.open, "open transaction")
+    yield "open transactions: unknown" if observed.unreadable else known
+    for one in backlog.waiting:
+        yield (
+            f"{one.transactions} waiting at {one.service}, step {one.step}; the oldest since "
+            f"{iso(one.since_ms)}: {one.reason}"
+        )
+    for (saga, version), count in sorted(backlog.sleepers.items()):
+        yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
+    yield from lock_wait_lines(observed.actors, observed.now_ms)
+
+
+def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
+    """Drop a status's lock waits, whose keys are not redacted yet."""
+    return {name: value for name, value in actor.items() if name != "lock_waits"}
+
+
+def _pauses_json(place: Place) -> list[dict[str, Any]]:
+    with open_log(place) as log:
+        return [
+            {"saga": one.saga, "service": one.service, "at_ms": one.at_ms}
+            | {"who": redact(one.who), "reason": redact(one.reason)}
+            for one in log.pauses().paused
+        ]
+
+
+def metrics(
+    *,
+    data: Data = DATA_DEFAULT,
+    prometheus: Annotated[
+        bool, typer.Option("--prometheus", help="Use Prometheus's text format.")
+    ] = False,
+    grafana: Annotated[
+        bool, typer.Option("--grafana", help="Print the Grafana dashboard (JSON) instead.")
+    ] = False,
+    alerts: Annotated[
+        bool, typer.Option("--alerts", help="Print the Prometheus alert rules (YAML) instead.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Print every actor's metrics since it started; exit 3 if nothing is running.
+
+    Example: raytx metrics --grafana > raytx-grafana.json
+    """
+    if grafana or alerts:
+        typer.echo(shipped(GRAFANA if grafana else ALERTS), nl=False)
+        return
+
+    deployment = attach(data)
+    if prometheus:
+        typer.echo(_prometheus_text(deployment), nl=False)
+        return
+    metrics_of = {status["name"]: status.get("figures") for status in deployment.statuses()}
+    print_result({"actors": metrics_of}, tables(metrics_of), as_json=as_json)
+
+
+def shipped(name: str) -> str:
+    return files("raytx.orchestrator.telemetry").joinpath(name).read_text(encoding="utf-8")
+
+
+def tables(metrics_of: dict[str, Any]) -> RenderableType:
+    keys, shares = ("metric", "actor", "labels"), ("p50", "p90", "p99", "max")
+    values = output.make_table(*keys, "value", numbers=["value"])
+    histograms = output.make_table(*keys, "count", *shares, numbers=["count", *shares])
+    for name, metric in METRICS.items():
+        for actor, found in metrics_of.items():
+            for series in ((found or {}).get("metrics") or {}).get(name, []):
+                labels = " ".join(series[label] for label in metric.labels if series[label])
+                if "value" in series:
+                    values.add_row(name, actor, labels, number(series["value"]))
+                elif series["count"]:
+                    quantiles = (number(series[share]) for share in shares)
+                    histograms.add_row(name, actor, labels, f"{series['count']:,}", *quantiles)
+    silent = [actor for actor, found in metrics_of.items() if not found]
+    lines = [Text(f"no answer from {', '.join(silent)}")] if silent else []
+    return Group(values, "", histograms, *lines)
+
+
+def _prometheus_text(deployment: Deployment) -> str:
+    scraped = of_deployment(deployment.scrape(), deployment.namespace)
+    if has_samples(scraped):
+        return scraped
+    return f"{FALLBACK}\n{scraped}{to_text(deployment.statuses(), deployment.namespace)}"

@@ -1,0 +1,500 @@
+"""`raytx submit`: check the transactions of a JSON file, submit them, and print their outcomes."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import json
+import lzma
+import shutil
+import sys
+import tempfile
+import time
+import unicodedata
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from itertools import islice
+from pathlib import Path
+from typing import IO, Annotated, Any, NamedTuple, Self
+
+import typer
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from raytx.cli import output
+from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
+from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.client import spelling
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
+from raytx.orchestrator.client.json_forms import json_outcome, needs_log
+from raytx.orchestrator.core.admission import check_key
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga, describe
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    invalid_input,
+)
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.user_code import describe_failure, fresh_context
+from raytx.orchestrator.values.codec import field_name, input_reader
+from raytx.orchestrator.values.json_documents import (
+    compression_of,
+    exact_input,
+    read_documents,
+    with_shortest_numbers,
+)
+from raytx.orchestrator.values.redaction import redact
+
+# A quarter of what one shard admits. Only these transactions of a long file are in memory.
+IN_FLIGHT_MAX = 1_024
+# How long a submit waits for room while other clients fill the deployment.
+WAIT_MS = 24 * 3_600_000
+_PROGRESS_EVERY = 100
+_DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
+    "gzip": gzip.open,
+    "bzip2": bz2.open,
+    "xz": lzma.open,
+}
+
+Progress = Callable[[str, int, int], None]
+# Of more outcomes than these, only transactions that did not commit are listed.
+ROWS_MAX = 50
+_EXIT_CODES = {
+    "committed": 0,
+    "aborted": EXIT_BAD,
+    "rejected": EXIT_WRONG_USE,
+    "unknown": EXIT_UNREACHABLE,
+    "waiting": EXIT_UNREACHABLE,
+}
+# Without --timeout, the command waits for a flow's timer only if it is due this soon
+TIMER_S_MAX = 10
+_TIMER_S_MIN = 0.05
+_RECHECK_S = 1.0
+
+
+def submit(
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FILE", help="JSON: one object, several, or lists of them; - reads stdin."
+        ),
+    ],
+    *,
+    data: Data = DATA_DEFAULT,
+    saga: Annotated[
+        str | None,
+        typer.Option(help="Saga for inputs that name none; defaults to the app's first saga."),
+    ] = None,
+    timeout: Annotated[
+        float | None,
+        typer.Option(
+            min=0.1,
+            max=SECONDS_MAX,
+            help="Seconds to wait for each outcome, also of flows that sleep.",
+        ),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Submit the transactions of a file and print their outcomes; exit 1 if any aborted.
+
+    An object is either {saga, input, key?, deadline_ms?} or the input alone. The whole file is
+    checked first: if anything in it is wrong, nothing is submitted.
+
+    A flow that waits for an event or a distant timer is reported as sleeping (exit 3), and goes
+    on without this command.
+
+    Example: raytx submit orders.json --saga place_order
+    """
+    with (
+        _open_twice(file) as stream,
+        open_client(data) as client,
+        Outcomes(keep_all=as_json) as outcomes,
+    ):
+        with output.progress_bar() as progress:
+            count = _check(stream, file, client, saga, progress)
+            stream.seek(0)
+            checked = read_submissions(stream, client.deployment.app, saga, is_known=lambda _: True)
+            found = submit_all(client, islice(checked, count), timeout)
+            missing, why = _collect(found, count, outcomes, progress)
+        outcomes.print_all()
+    if missing:
+        raise IndefiniteError(
+            ErrorCode.PENDING,
+            f"{why}, {missing} outcomes are unknown: submit the file again; "
+            "a transaction with a key runs only once",
+        )
+    raise typer.Exit(outcomes.exit_code)
+
+
+def submit_all(
+    client: Client, submissions: Iterable[Submission], timeout_s: float | None
+) -> Iterator[dict[str, Any]]:
+    """Submit transactions, a limited number at a time, and yield their outcomes in order."""
+    in_flight: deque[tuple[Submission, Handle | RaytxError]] = deque()
+    for one in submissions:
+        if len(in_flight) == IN_FLIGHT_MAX:
+            yield _outcome(client, *in_flight.popleft(), timeout_s)
+        in_flight.append((one, _submit(client, one)))
+    while in_flight:
+        yield _outcome(client, *in_flight.popleft(), timeout_s)
+
+
+def _submit(client: Client, one: Submission) -> Handle | RaytxError:
+    try:
+        return client.submit(
+            one.saga, one.input, key=one.key, deadline_ms=one.deadline_ms, wait_ms=WAIT_MS
+        )
+    except RaytxError as error:
+        return error
+
+
+def _outcome(
+    client: Client, submission: Submission, handle: Handle | RaytxError, timeout_s: float | None
+) -> dict[str, Any]:
+    result: dict[str, Any] = {
+        "line": submission.line,
+        "key": submission.key,
+        "transaction": "",
+        "results": {},
+        "results_missing": False,
+        "service": "",
+        "step": "",
+        "applied": False,
+        "value": None,
+        "waiting": None,
+    }
+    try:
+        if isinstance(handle, RaytxError):
+            raise handle
+        result["key"] = handle.key
+        found = _progress(client, submission.saga, handle, timeout_s)
+    except RaytxError as error:
+        is_conflict = error.code == ErrorCode.KEY_CONFLICT
+        if is_conflict and (short := with_shortest_numbers(submission.input)):
+            submission = submission._replace(input=short)
+            return _outcome(client, submission, _submit(client, submission), timeout_s)
+        status = "UNKNOWN" if isinstance(error, IndefiniteError) else "REJECTED"
+        message = redact(error.message)
+        return result | {"status": status, "code": str(error.code), "message": message}
+    return result | _described(client, submission.saga, found)
+
+
+def _progress(
+    client: Client, saga: str, handle: Handle, timeout_s: float | None
+) -> Outcome | Waiting:
+    """Wait for the outcome, or for a sleep that is not worth waiting for."""
+    is_flow = any(one.name == saga and isinstance(one, Flow) for one in client.deployment.app.sagas)
+    if is_flow and timeout_s is None:
+        while (wait := handle.waiting().answer()) is not None:
+            left_s = wait.until.timestamp() - time.time()
+            if wait.event or left_s > TIMER_S_MAX:
+                return wait
+            time.sleep(max(left_s, _TIMER_S_MIN))
+    try:
+        return handle.outcome(timeout_s)
+    except IndefiniteError as error:
+        if error.code != ErrorCode.PENDING or handle.last_wait is None:
+            raise
+    # The last poll may be seconds old
+    return handle.waiting().answer(_RECHECK_S) or handle.outcome(0)
+
+
+def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str, Any]:
+    app, stored = client.deployment.app, None
+    if needs_log(app, saga, found):
+        with open_log(client.deployment.place) as log:
+            stored = log.stored(found.transaction)
+    fields = json_outcome(app, saga, found, stored, redacted=True)
+    if isinstance(found, Outcome):
+        return fields | {"message": redact(found.message)}
+    event = f"the event {found.event}" + (f" of item {found.item!r}" if found.item else "")
+    message = f"waits for {event if found.event else 'a timer'} until {fields['waiting']['until']}"
+    return fields | {"status": "WAITING", "code": "", "message": message}
+
+
+def _collect(
+    found: Iterator[dict[str, Any]], count: int, outcomes: Outcomes, progress: Progress
+) -> tuple[int, str]:
+    """Add the outcomes up to Ctrl-C or an error; return how many are missing, and why."""
+    done, why = 0, "the file has become shorter"
+    try:
+        for outcome in found:
+            outcomes.add(outcome)
+            done += 1
+            if done % _PROGRESS_EVERY == 0:
+                progress("submitting", done, count)
+    except KeyboardInterrupt:
+        why = "interrupted"
+    except Exception as error:  # noqa: BLE001 - submits were sent, so no error is definite
+        why = f"stopped by an error ({describe_failure(error)})"
+    return count - done, why
+
+
+def _check(
+    stream: IO[bytes], file: Path, client: Client, saga: str | None, progress: Progress
+) -> int:
+    """Check the whole file and return its number of transactions; errors name file and line."""
+    count = 0
+    with _known_keys(client) as is_known:
+        try:
+            for count, _ in enumerate(
+                read_submissions(stream, client.deployment.app, saga, is_known), start=1
+            ):
+                if count % _PROGRESS_EVERY == 0:
+                    progress("checking", count, 0)
+        except DefiniteError as error:
+            raise DefiniteError(
+                error.code, f"{file}: {error.message}; nothing was submitted"
+            ) from None
+        except (OSError, EOFError, lzma.LZMAError) as error:
+            raise _unreadable(file, error) from None
+    if not count:
+        raise invalid_input(f"{file}: the file has no transaction")
+    return count
+
+
+@contextmanager
+def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
+    """Return whether the log has a transaction with a key; opens the log when first asked."""
+    with ExitStack() as stack:
+        log = cache(lambda: stack.enter_context(open_log(place_at(client.deployment.data_dir))))
+        yield lambda key: log().by_key(key) is not None
+
+
+@contextmanager
+def _open_twice(file: Path) -> Iterator[IO[bytes]]:
+    """Open a file so that it can be read twice; a pipe is copied, and an archive decompressed."""
+    with ExitStack() as stack:
+        try:
+            source = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
+            if not source.seekable() or str(file) == "-":
+                copy = stack.enter_context(tempfile.TemporaryFile())
+                shutil.copyfileobj(source, copy)
+                copy.seek(0)
+                source = copy
+            unpack = _DECOMPRESSORS.get(compression_of(source.read(8)))
+            source.seek(0)
+            stream = source if unpack is None else stack.enter_context(unpack(source))
+        except OSError as error:
+            raise _unreadable(file, error) from None
+        yield stream
+
+
+def _unreadable(file: Path, error: Exception) -> DefiniteError:
+    return invalid_input(f"{file} cannot be read: {error}")
+
+
+class Submission(NamedTuple):
+    line: int
+    saga: str
+    input: dict[str, Any]
+    key: str | None = None
+    deadline_ms: int | None = None
+
+
+class _Envelope(BaseModel):
+    """An object that has the input as a member, beside saga, key or deadline."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    saga: str
+    input: dict[str, Any]
+    key: str | None = None
+    deadline_ms: int | None = Field(default=None, ge=1, le=DEADLINE_MS_MAX)
+
+
+MEMBERS = tuple(_Envelope.model_fields)
+_EXPECTED_FORM = 'write {"saga": ..., "key": ..., "input": {...}}'
+
+
+def read_submissions(
+    stream: IO[bytes],
+    app: App,
+    saga: str | None = None,
+    is_known: Callable[[str], bool] = lambda _: False,
+) -> Iterator[Submission]:
+    """Yield the checked transactions of a file; errors name the line.
+
+    An object is either `{saga, input, key?, deadline_ms?}` or the input alone, which is for `saga`
+    or else the app's first saga. A key that looks like another one is refused unless it `is_known`.
+    """
+    default = saga or app.sagas[0].name
+    for line, value in read_documents(stream):
+        try:
+            submission = _submission(line, value, app, default)
+            _check_key(submission.key, is_known)
+        except DefiniteError as error:
+            raise DefiniteError(error.code, f"line {line}: {error.message}") from None
+        yield submission
+
+
+def _submission(line: int, value: Any, app: App, default: str) -> Submission:
+    if not isinstance(value, dict):
+        raise invalid_input(f"expected an object, not {_kind(value)}")
+    if "input" not in value or not value.keys() <= set(MEMBERS):
+        saga = app.saga(default)
+        _check_bare_input(value, saga.input)
+        found = Submission(line, default, value)
+    else:
+        try:
+            found = Submission(line, **dict(_Envelope.model_validate({"saga": default} | value)))
+        except ValidationError as error:
+            raise invalid_input(describe(error)) from None
+        saga = app.saga(found.saga)
+    spelling.check_names(saga.name, saga.input, found.input)
+    try:
+        found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
+        _check_input(saga, found.input)
+    except ValidationError as error:
+        raise invalid_input(
+            f"{saga.name}: {spelling.hint(error, found.input) or describe(error)}"
+        ) from None
+    except TypeError as error:
+        # Of one of the app's validators; `Saga.encode_input` treats it the same way
+        raise invalid_input(f"{saga.name}: TypeError: {error}") from None
+    return found
+
+
+def _check_input(saga: Saga, data: dict[str, Any]) -> None:
+    """Check an input as a shard would; pydantic's own error is raised if there is one."""
+    try:
+        saga.encode_input(data)
+    except DefiniteError:
+        with suppress(RecursionError):
+            fresh_context().run(input_reader(saga.input), data)
+        raise
+
+
+def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
+    """Refuse saga, key or deadline among the members of an input, which might ignore them."""
+    if model.model_config.get("extra") == "allow":
+        return
+    meant = dict(spelling.near_misses(model, value, MEMBERS))
+    for name, near in meant.items():
+        if name != near:
+            raise invalid_input(spelling.correction([], name, near))
+    if meant:
+        other = next((name for name in value if name not in MEMBERS), "")
+        problem = (
+            f'"{field_name([other])}" cannot be beside "{next(iter(meant))}"'
+            if other
+            else 'the member "input" is missing'
+        )
+        raise invalid_input(f"{problem}: {_EXPECTED_FORM}")
+
+
+def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:
+    if key is None:
+        return
+    if problem := check_key(key):
+        raise DefiniteError(ErrorCode.INVALID_KEY, problem)
+    if (problem := _ambiguity(key)) and not is_known(key):
+        raise DefiniteError(
+            ErrorCode.INVALID_KEY, f"key: {problem}; another key would look the same"
+        )
+
+
+def _ambiguity(key: str) -> str:
+    """Say what to change in a key that looks like another one; "" for most keys."""
+    if any(one.isspace() or unicodedata.category(one) == "Cf" for one in (key[0], key[-1])):
+        return f"remove the spaces or invisible characters at the ends of {key!r}"
+    if not unicodedata.is_normalized("NFC", key):
+        normalized = unicodedata.normalize("NFC", key)
+        return f"{key!a} is not in Unicode's normal form NFC: write {normalized!r}"
+    return ""
+
+
+def _kind(value: Any) -> str:
+    kinds = {list: "a list", str: "a string", bool: "true or false", type(None): "null"}
+    return kinds.get(type(value), "a number")
+
+
+def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:
+    notes = [outcome["message"]]
+    if outcome.get("value") is not None:
+        notes.append(f"value {clipped(json.dumps(outcome['value'], ensure_ascii=False))}")
+    if outcome["status"] in ("COMMITTED", "ABORTED") and outcome.get("applied") is False:
+        notes.append("(not yet applied by every service)")
+    return outcome | {"message": "  ".join(filter(None, notes))}
+
+
+class Outcomes:
+    """Counts and prints outcomes in bounded memory; `keep_all` spools them for `--json`."""
+
+    def __init__(self, *, keep_all: bool) -> None:
+        self._stack = ExitStack()
+        self._kept: IO[str] | None = None
+        if keep_all:
+            self._kept = self._stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8"))  # noqa: SIM115
+        self.counts = dict.fromkeys(_EXIT_CODES, 0)
+        self._codes: dict[str, Counter[str]] = {}
+        self._first: list[dict[str, Any]] = []
+        self._failed: list[dict[str, Any]] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    @property
+    def exit_code(self) -> int:
+        return max(code for name, code in _EXIT_CODES.items() if self.counts[name])
+
+    def add(self, outcome: dict[str, Any]) -> None:
+        if self._kept is not None:
+            self._kept.write(f"{', ' if any(self.counts.values()) else ''}{json.dumps(outcome)}")
+        status = outcome["status"].lower()
+        self.counts[status] += 1
+        if len(self._first) <= ROWS_MAX:
+            self._first.append(outcome)
+        if status != "committed":
+            if outcome["code"]:
+                self._codes.setdefault(status, Counter())[outcome["code"]] += 1
+            if len(self._failed) < ROWS_MAX:
+                self._failed.append(outcome)
+
+    def print_all(self) -> None:
+        if self._kept is None:
+            output.console().print(self._text(), markup=False)
+            return
+        sys.stdout.write(json.dumps(self.counts)[:-1] + ', "outcomes": [')
+        self._kept.seek(0)
+        shutil.copyfileobj(self._kept, sys.stdout)
+        sys.stdout.write("]}\n")
+
+    def _text(self) -> RenderableType:
+        total = sum(self.counts.values())
+        failed = total - self.counts["committed"]
+        shown = self._first if total <= ROWS_MAX else self._failed
+        parts: list[RenderableType] = []
+        if shown:
+            parts.append(output.outcome_lines([*map(_with_notes, shown)]))
+        if total > ROWS_MAX and (more := failed - len(shown)):
+            parts.append(Text(f"and {more:,} more that did not commit (--json lists all)"))
+        return Group(*parts, Text(self._summary(total)))
+
+    def _summary(self, total: int) -> str:
+        counts = ", ".join(
+            f"{count:,} {output.state_name(name)}{self._reasons(name)}"
+            for name, count in self.counts.items()
+            if count
+        )
+        return f"{plural(total, 'transaction')}{': ' if counts else ''}{counts}"
+
+    def _reasons(self, status: str) -> str:
+        codes = self._codes.get(status)
+        if not codes:
+            return ""
+        return f" ({', '.join(f'{code} {count:,}' for code, count in codes.most_common())})"

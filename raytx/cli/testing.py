@@ -1,0 +1,181 @@
+"""`raytx test`: check a saga and its services under simulated failures, without Ray."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+import warnings
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.console import Console
+
+from raytx.cli.backup import interrupted_by_sigterm
+from raytx.cli.options import Json, option
+from raytx.cli.output import EXIT_BAD
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
+
+if TYPE_CHECKING:
+    from raytx.testing.run_all import Plan, Results
+
+PARTS = ("contract", "sweep", "simulator")
+# How often the progress is printed where stderr is no terminal, in seconds.
+PROGRESS_S = 60.0
+
+Target = Annotated[
+    str,
+    typer.Argument(
+        metavar="MODULE:SAGA", help="A saga or flow; or MODULE:APP for all that have an example."
+    ),
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Effort:
+    """The options that say how much is tested."""
+
+    seeds: Annotated[int, typer.Option(min=1, help="Number of random schedules for each saga.")] = (
+        2_000
+    )
+    minutes: Annotated[
+        float, typer.Option(min=0.0, help="Run for so many minutes instead of so many schedules.")
+    ] = 0.0
+    first_seed: Annotated[
+        int, typer.Option(min=0, help="First seed; a seed always gives the same schedule.")
+    ] = 0
+    pairs: Annotated[
+        str, typer.Option(help="Pairs of crashes to try for each outcome: a number, or all.")
+    ] = "200"
+    only: Annotated[str, option("PART,...", "Run only these: contract, sweep, simulator.")] = (
+        ",".join(PARTS)
+    )
+    workers: Annotated[
+        int, typer.Option(min=1, max=64, help="Processes that run schedules in parallel.")
+    ] = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The options that say which app and storage are tested, and what the contract tolerates."""
+
+    app: Annotated[str, option("MODULE:APP", "App of the saga, if it is in another module.")] = ""
+    disk: Annotated[
+        bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
+    ] = False
+    postgres: Annotated[
+        str | None, option("URL", "Run sweep and schedules in a scratch schema of this database.")
+    ] = None
+    schema: Annotated[
+        Path | None,
+        option(
+            "FILE",
+            "SQL that creates and fills the tables of a SqlService; runs in a scratch database "
+            "on the --postgres server.",
+        ),
+    ] = None
+    ignore_key: Annotated[
+        list[str] | None,
+        option(
+            "PREFIX", "Contract: state keys, TABLE or TABLE.COLUMN that may differ; repeatable."
+        ),
+    ] = None
+    ignore_attribute: Annotated[
+        list[str] | None,
+        option("NAME", "Contract: attribute of a service that may change; repeatable."),
+    ] = None
+
+
+def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False) -> None:
+    """Test a saga under crashes and lost, repeated and late messages; exit 0 if no check fails.
+
+    Example: raytx test shop.orders:place_order --seeds 5000
+    """
+    from raytx.testing.run_all import Plan, render, to_json  # noqa: PLC0415
+
+    plan = Plan(
+        target,
+        setup.app,
+        effort.seeds,
+        effort.first_seed,
+        effort.minutes,
+        _pairs(effort.pairs),
+        _parts(effort.only),
+        effort.workers,
+        setup.disk,
+        _database(setup.postgres, on_disk=setup.disk),
+        setup.ignore_key or (),
+        setup.ignore_attribute or (),
+        setup.schema,
+    )
+    with interrupted_by_sigterm():
+        results = _run(plan)
+    if as_json:
+        typer.echo(json.dumps(to_json(plan, results)))
+    else:
+        Console(emoji=False, file=sys.stdout, soft_wrap=True).print(render(plan, results))
+    raise typer.Exit(0 if results.ok else EXIT_BAD)
+
+
+def _run(plan: Plan) -> Results:
+    from raytx.testing.run_all import run_all  # noqa: PLC0415
+
+    err = Console(emoji=False, stderr=True)
+    seeds = f"seeds {plan.first_seed} to {plan.first_seed + plan.seeds - 1}"
+    budget = f"{plan.minutes:g} minutes" if plan.minutes else seeds
+    heading = f"{plan.target}: {', '.join(plan.parts)}"
+    if "simulator" in plan.parts:
+        heading += f"; {budget}; each seed also chooses the kinds of failures"
+    err.print(heading, soft_wrap=True)
+    began_s, printed_s = time.monotonic(), dict[str, float]()
+    with err.status("") as status:
+
+        def progress(saga: str, line: str) -> None:
+            now_s = time.monotonic()
+            status.update(line)
+            if not err.is_terminal and now_s - printed_s.get(saga, began_s) >= PROGRESS_S:
+                printed_s[saga] = now_s
+                err.print(line, soft_wrap=True)
+
+        try:
+            return run_all(plan, progress)
+        except KeyboardInterrupt:
+            # The simulated processes are abandoned in mid-step, and Python would warn on exit
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+            raise
+
+
+def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:
+    if text is None:
+        return None
+    if on_disk:
+        problem = "--disk runs on SQLite: give only one of the two"
+    elif not is_url(text):
+        problem = "it is not a URL: write postgresql://USER@HOST:PORT/DATABASE"
+    elif has_password(text):
+        problem = "other users can read a password on a command line: use PGPASSWORD or ~/.pgpass"
+    elif find_spec("psycopg") is None:
+        problem = "it needs psycopg: install raytx with its extra `postgres`"
+    else:
+        return find_url(text)
+    raise config_error(f"--postgres: {problem}")
+
+
+def _pairs(text: str) -> int | None:
+    if text == "all":
+        return None
+    if not text.isdecimal():
+        raise config_error(f"--pairs: {text!r} is neither a number nor all")
+    return int(text)
+
+
+def _parts(text: str) -> tuple[str, ...]:
+    parts = tuple(text.split(","))
+    for part in parts:
+        if part not in PARTS:
+            raise config_error(f"--only: there is no part {part!r}; choose from {', '.join(PARTS)}")
+    return parts

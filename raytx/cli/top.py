@@ -1,0 +1,355 @@
+"""`raytx top`: a live view of a deployment's rates, latencies and states."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from raytx.cli import output
+from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
+from raytx.cli.output import styled_state
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.health import breakers_of, describe_pause
+from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
+from raytx.orchestrator.admin.waits import describe_lock, lock_waiters
+from raytx.orchestrator.deploy.attachment import attach
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.metrics import MetricsWindow, Status
+from raytx.orchestrator.values.redaction import redact
+
+LOG, ORCHESTRATOR = "log", "orchestrator"
+_BREAKER_STYLES = {"open": "bold red", "half_open": "yellow"}
+_CODES_MAX = 4
+# The columns of each table: header and field of the frame.
+_SERVICE_COLUMNS = {
+    "service": "service",
+    "state": "state",
+    "breaker": "breaker",
+    "answers/s": "answers_per_s",
+    "p50 ms": "p50_ms",
+    "p99 ms": "p99_ms",
+    "fsync p99": "commit_p99_ms",
+    "waiting": "waiting",
+    "prepared": "held",
+    "undecided": "in_doubt",
+    "restarts": "restarts",
+}
+_SHARD_COLUMNS = {
+    "shard": "name",
+    "state": "state",
+    "epoch": "epoch",
+    "partitions": "partitions",
+    "open": "open",
+    "decided/s": "decided_per_s",
+    "p50 ms": "decide_p50_ms",
+    "p99 ms": "decide_p99_ms",
+    "append p99": "append_p99_ms",
+    "restarts": "restarts",
+}
+_LOG_COLUMNS = {
+    "log": "name",
+    "state": "state",
+    "epoch": "epoch",
+    "records/s": "records_per_s",
+    "appends/s": "appends_per_s",
+    "fsync p50": "commit_p50_ms",
+    "fsync p99": "commit_p99_ms",
+    "queue": "queue",
+    "size": "database_bytes",
+    "disk free": "disk_free_bytes",
+}
+_SAGA_COLUMNS = {
+    "saga": "saga",
+    "committed/s": "committed_per_s",
+    "aborted/s": "aborted_per_s",
+    "p50 ms": "decide_p50_ms",
+    "p99 ms": "decide_p99_ms",
+    "aborts so far": "codes",
+}
+_LOCK_COLUMNS = {
+    "lock waiter": "transaction",
+    "step": "step",
+    "service": "service",
+    "waiting for": "lock",
+    "held by": "holder",
+    "for": "waited",
+}
+_LOCK_ROWS_MAX = 5
+# Narrower terminals omit the following columns.
+_WIDE = 100
+_WIDE_ONLY = {
+    "step",
+    "fsync p50",
+    "fsync p99",
+    "prepared",
+    "restarts",
+    "partitions",
+    "append p99",
+    "appends/s",
+}
+
+
+def top(
+    *,
+    data: Data = DATA_DEFAULT,
+    every: Annotated[
+        float, typer.Option(min=0.1, max=3_600, help="Seconds between updates.")
+    ] = 2.0,
+    once: Annotated[bool, typer.Option("--once", help="Print one update, then exit.")] = False,
+    timeout: ActorTimeout = 5.0,
+    as_json: Json = False,
+) -> None:
+    """Show live rates, latencies and states until Ctrl-C; exit 3 if nothing is running.
+
+    Prints a single update if the output is not a terminal.
+
+    Example: raytx top --every 5
+    """
+    console = output.console()
+    with closing(StatusReader(data, timeout)) as reader:
+        heading, frames = f"raytx top  {reader.place.data}", reader.frames(every)
+        if as_json or once or not console.is_terminal:
+            found, remarks = next(frames)
+            text = view(found, heading, remarks, console.width)
+            output.print_result(found | {"remarks": remarks}, text, as_json=as_json)
+            return
+        live = Live(console=console, screen=True, auto_refresh=False)
+        with suppress(KeyboardInterrupt), live:
+            for found, remarks in frames:
+                live.update(view(found, heading, remarks, console.width), refresh=True)
+
+
+class StatusReader:
+    """Reads a deployment's statuses repeatedly, following it across restarts."""
+
+    def __init__(self, data: Path, timeout_s: float) -> None:
+        self.place, self._timeout_s = place_at(data), timeout_s
+        self._deployment = attach(self.place.path)
+
+    def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
+        """Yield a frame and its remarks (pauses and errors) at every interval, forever."""
+        before, _, _ = self._read()
+        while True:
+            # Rates are measured between two readings, so the time has to pass
+            time.sleep(every_s)
+            after, sleeping, remarks = self._read()
+            yield frame(before, after, sleeping), remarks
+            before = after
+
+    def close(self) -> None:
+        self._deployment.stop()
+
+    def _read(self) -> tuple[Sequence[Status], int | None, list[str]]:
+        """Return the statuses, the number of sleeping flows, and remarks."""
+        try:
+            record = self.place.record()
+            if record is not None and record.run != self._deployment.run:
+                self._deployment.stop()
+                self._deployment = attach(self.place.path)
+            statuses = self._deployment.statuses(self._timeout_s)
+            with open_log(self.place) as log:
+                paused = [f"paused: {describe_pause(one)}" for one in log.pauses().paused]
+                return statuses, sum(log.sleeper_counts().values()), paused
+        except RaytxError as error:
+            return [], None, [f"{error.code}: {error.message}"]
+
+
+def frame(
+    before: Sequence[Status], after: Sequence[Status], sleeping: int | None = None
+) -> dict[str, Any]:
+    """Compute the output of `top --json`; rates are per second, and unknown values are None."""
+    window = MetricsWindow.between(before, after)
+    shards, breakers = window.shards, breakers_of(after)
+    sagas = shards.by("saga", sorted(shards.totals("transactions", "saga")))
+    return {
+        "at_ms": window.at_ms,
+        "seconds": window.seconds,
+        "totals": _totals(window) | {"sleeping": sleeping},
+        "lock_waits": [one._asdict() for one in lock_waiters(after)],
+        "sagas": [_saga(name, own) for name, own in sagas.items()],
+        "services": [
+            _service(one, window) | {"breaker": breakers.get(one["role"])}
+            for one in after
+            if one["role"] not in (LOG, ORCHESTRATOR)
+        ],
+        "shards": [_shard(one, window) for one in after if one["role"] == ORCHESTRATOR],
+        "log": next((_log(one, window.of(LOG)) for one in after if one["role"] == LOG), None),
+    }
+
+
+def _totals(window: MetricsWindow) -> dict[str, Any]:
+    shards = window.shards
+    return {
+        **_outcome_rates(shards),
+        **{f"{name}_per_s": shards.rate(name) for name in ("rejected", "retries", "timeouts")},
+        **_quantiles(shards, "decide", "decide_ms", outcome="committed"),
+        **_quantiles(shards, "end", "end_ms", outcome="committed"),
+        "open": shards.total("open"),
+        "parked": window.of(LOG).total("parked"),
+        "in_doubt": window.services.total("in_doubt"),
+        "fenced": shards.total("fenced"),
+        "lock_waiters": window.services.total("lock_waiters"),
+    }
+
+
+def _saga(name: str, own: MetricsWindow) -> dict[str, Any]:
+    codes = sorted(own.totals("transactions", "code").items(), key=lambda one: (-one[1], one[0]))
+    return {
+        "saga": name,
+        **_outcome_rates(own),
+        **_quantiles(own, "decide", "decide_ms"),
+        "codes": {code: count for code, count in codes if code},
+    }
+
+
+def _service(status: Status, window: MetricsWindow) -> dict[str, Any]:
+    name, own, shards = status["role"], window.of(status["name"]), window.shards
+    return {
+        **_process(status),
+        "service": name,
+        "answers_per_s": own.rate("answers"),
+        **_quantiles(shards, "prepare", "step_ms", service=name, phase="prepare"),
+        **_quantiles(shards, "finish", "step_ms", service=name, phase="finish"),
+        **_quantiles(own, "commit", "commit_ms"),
+        "retries_per_s": shards.rate("retries", service=name),
+        "timeouts_per_s": shards.rate("timeouts", service=name),
+        "waiting": shards.total("waiting", service=name),
+        **{
+            gauge: own.total(gauge) for gauge in ("held", "in_doubt", "lock_waiters", "locked_keys")
+        },
+        **_quantiles(own, "lock_wait", "lock_wait_ms"),
+    }
+
+
+def _shard(status: Status, window: MetricsWindow) -> dict[str, Any]:
+    own = window.of(status["name"])
+    return {
+        **_process(status),
+        **{name: own.total(name) for name in ("partitions", "open", "append_queue", "fenced")},
+        "decided_per_s": own.rate("transactions"),
+        **_quantiles(own, "decide", "decide_ms", outcome="committed"),
+        **_quantiles(own, "append", "append_ms"),
+    }
+
+
+def _log(status: Status, own: MetricsWindow) -> dict[str, Any]:
+    return {
+        **_process(status),
+        "records_per_s": own.rate("log_records"),
+        "appends_per_s": own.rate("log_appends"),
+        **_quantiles(own, "commit", "commit_ms"),
+        "queue": own.total("log_queue"),
+        "open": own.total("log_open"),
+        **{name: own.total(name) for name in ("parked", "database_bytes", "disk_free_bytes")},
+    }
+
+
+def _process(status: Status) -> dict[str, Any]:
+    return {name: status.get(name) for name in ("name", "state", "pid", "epoch", "restarts")}
+
+
+def _outcome_rates(window: MetricsWindow) -> dict[str, float | None]:
+    outcomes = ("committed", "aborted")
+    return {f"{one}_per_s": window.rate("transactions", outcome=one) for one in outcomes}
+
+
+def _quantiles(window: MetricsWindow, prefix: str, metric: str, **labels: str) -> dict[str, Any]:
+    return {f"{prefix}_p{n}_ms": window.quantile(metric, n / 100, **labels) for n in (50, 99)}
+
+
+def view(found: Mapping[str, Any], heading: str, remarks: list[str], width: int) -> RenderableType:
+    at = iso(found["at_ms"]) if found["at_ms"] else UNKNOWN
+    over = f" over {found['seconds']:.1f} s" if found["seconds"] else ""
+    no_log = Text("no answer from the log", "bold red")
+    sections = [
+        _totals_text(found["totals"]),
+        _table(_SERVICE_COLUMNS, [one | _latency(one) for one in found["services"]], width),
+        _table(_LOCK_COLUMNS, _lock_rows(found), width),
+        _table(_SHARD_COLUMNS, found["shards"], width),
+        _table(_LOG_COLUMNS, [found["log"]], width) if found["log"] else no_log,
+        _table(_SAGA_COLUMNS, found["sagas"], width),
+    ]
+    return Group(
+        Text(heading, "bold"),
+        Text(f"{at}{over}"),
+        *(Text(remark, "bold yellow") for remark in remarks),
+        *(Group("", section) for section in sections if section is not None),
+    )
+
+
+def _totals_text(totals: Mapping[str, Any]) -> RenderableType:
+    rates = (
+        f"{name.replace('rejected', 'refused')} {number(totals[f'{name}_per_s'], '/s')}"
+        for name in ("committed", "aborted", "rejected", "retries", "timeouts")
+    )
+    latencies = (
+        f"{label} p50 {number(totals[f'{name}_p50_ms'], ' ms')} "
+        f"p99 {number(totals[f'{name}_p99_ms'], ' ms')}"
+        for label, name in (("submit to decision", "decide"), ("decision to end", "end"))
+    )
+    now = Text(f"open {number(totals['open'])}")
+    for name in ("parked", "in_doubt", "fenced"):
+        label = "prepared but undecided" if name == "in_doubt" else name
+        now.append(f"   {label} {number(totals[name])}", "bold yellow" if totals[name] else "")
+    for name, label in (("sleeping", "sleeping"), ("lock_waiters", "waiting for locks")):
+        now.append(f"   {label} {number(totals[name])}" if totals[name] else "")
+    return Group(Text("   ".join(rates)), Text("   ".join(latencies)), now)
+
+
+def _latency(service: Mapping[str, Any]) -> dict[str, Any]:
+    phase = "finish" if service["prepare_p50_ms"] is None else "prepare"
+    return {name: service[f"{phase}_{name}"] for name in ("p50_ms", "p99_ms")}
+
+
+def _lock_rows(found: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [
+        one
+        | {name: one[name][: output.ID_CHARS] for name in ("transaction", "holder")}
+        | {"lock": describe_lock(one["key"])}
+        | {"waited": format_duration(max((found["at_ms"] or 0) - one["since_ms"], 0))}
+        for one in found["lock_waits"][:_LOCK_ROWS_MAX]
+    ]
+
+
+def _table(columns: Mapping[str, str], rows: list[dict[str, Any]], width: int) -> Table | None:
+    if not rows:
+        return None
+    headers = [header for header in columns if width >= _WIDE or header not in _WIDE_ONLY]
+    cells = [[_cell(columns[header], row[columns[header]]) for header in headers] for row in rows]
+    numbers = [name for name, cell in zip(headers, cells[0], strict=True) if isinstance(cell, str)]
+    return output.make_table(*headers, numbers=numbers, rows=cells)
+
+
+def _cell(field: str, value: Any) -> Text | str:
+    if field == "breaker":
+        return _breaker_text(value)
+    if field == "codes":
+        return _codes_text(value)
+    if isinstance(value, str):
+        return styled_state(value) if field == "state" else Text(value)
+    return size(value) if field.endswith("_bytes") else number(value)
+
+
+def _codes_text(codes: Mapping[str, float]) -> Text:
+    counts = [f"{redact(code)} {number(times)}" for code, times in codes.items()]
+    more = f", {len(counts) - _CODES_MAX} more" if len(counts) > _CODES_MAX else ""
+    return Text(", ".join(counts[:_CODES_MAX]) + more)
+
+
+def _breaker_text(breaker: Mapping[str, Any] | None) -> Text:
+    if breaker is None:
+        return Text(UNKNOWN)
+    text = breaker["state"].replace("_", " ")
+    if breaker["state"] != "closed":
+        for_ms = max(time.time_ns() // 1_000_000 - breaker["since_ms"], 0)
+        text += f" {format_duration(for_ms)}, {redact(breaker['last_error'] or breaker['cause'])}"
+    return Text(text, _BREAKER_STYLES.get(breaker["state"], ""))

@@ -1,0 +1,218 @@
+"""`raytx list`, `watch` and `audit`, which read transactions directly from the databases."""
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from msgspec.structs import asdict
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from raytx.cli import output
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Filters, Json, app_path, option
+from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, print_result, styled_state
+from raytx.orchestrator.admin.audit import audit as run_audit
+from raytx.orchestrator.admin.deployed import existing, import_app, open_log
+from raytx.orchestrator.admin.number_text import age, format_duration
+from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
+from raytx.orchestrator.admin.waits import awaited, wait_json
+from raytx.orchestrator.limits import escape_control_characters
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.names import (
+    correct_names,
+    deployed_names,
+    unknown_code_hint,
+)
+from raytx.orchestrator.transaction_log.reader import Change, LogFollower, TransactionSummary
+from raytx.orchestrator.values.redaction import redact
+
+WIDE = 130
+# The terminal width from which a column is shown.
+_WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100, "until": 100}
+_STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
+
+
+def list_transactions(
+    *,
+    data: Data = DATA_DEFAULT,
+    filters: Filters,
+    after: Annotated[
+        str | None, option("ID", "Show the next page, starting after this transaction.")
+    ] = None,
+    limit: Annotated[int, typer.Option(min=1, max=10_000, help="Transactions per page.")] = 50,
+    as_json: Json = False,
+) -> None:
+    """List transactions, newest first. The deployment need not be running.
+
+    The key column has the business key or, if there is none, the idempotency key.
+
+    A flow that waits for an event or a timer is shown as sleeping. Its --state is preparing.
+
+    Example: raytx list --state aborted --service payment --since 15m
+    """
+    query = filters.query(limit=limit)
+    place = existing(data)
+    with open_log(place) as log:
+        query = correct_names(query, log, lambda: deployed_names(place))
+        found = log.find(
+            msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
+        )
+        print_note("" if found else unknown_code_hint(query.code, log))
+    plain = [_summary_json(one) for one in found]
+    table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
+    shown = Group(table, *_parked_messages(found)) if found else "no matching transactions"
+    print_result({"transactions": plain}, shown, as_json=as_json)
+
+
+def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
+    is_wide = width >= WIDE
+    cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
+        "transaction": lambda one: (
+            one.transaction if is_wide else one.transaction[: output.ID_CHARS]
+        ),
+        "state": _state,
+        "saga": lambda one: one.saga + (f" v{one.version}" if is_wide or one.version > 1 else ""),
+        "key": lambda one: redact(one.business_key or one.key) or "-",
+        "began": lambda one: iso(one.began_ms),
+        "age": lambda one: format_duration(max(now_ms - one.began_ms, 0)),
+        "code": lambda one: ", ".join(dict.fromkeys(code for code, _ in _reasons(one))),
+        "service/step": lambda one: ", ".join(dict.fromkeys(step for _, step in _reasons(one))),
+    }
+    if any(one.wait for one in found):
+        cells["waiting for"] = lambda one: awaited(one.wait) if one.wait else ""
+        cells["until"] = lambda one: age(one.wait.until_ms, now_ms) if one.wait else ""
+        if not any(map(_reasons, found)):
+            del cells["code"], cells["service/step"]
+    headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
+    return output.make_table(
+        *headers, rows=([cells[name](one) for name in headers] for one in found)
+    )
+
+
+def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:
+    """Say why the transactions are parked, once for each message: it is too long for a column."""
+    by_message: dict[str, list[str]] = {}
+    for step in (step for one in found for step in one.parked_steps if step.message):
+        message = escape_control_characters(redact(step.message))
+        by_message.setdefault(message, []).append(step.transaction[: output.ID_CHARS])
+    return [
+        Text(first + f" and {len(others)} more" * bool(others) + f": {message}")
+        for message, (first, *others) in by_message.items()
+    ]
+
+
+def _summary_json(one: TransactionSummary) -> dict[str, Any]:
+    # Scripts unpack these arrays, so they keep their length when the record gains a field
+    parked = [
+        [step.transaction, step.step, step.code, step.message, step.at_ms, step.service]
+        for step in one.parked_steps
+    ]
+    found = msgspec.to_builtins(one) | {"parked_steps": [["parked", *step] for step in parked]}
+    return {**redact(found), "transaction": one.transaction, "wait": wait_json(one.wait)}
+
+
+def _state(one: TransactionSummary) -> Text:
+    state = styled_state("sleeping" if one.sleeping and not one.decided_ms else one.state)
+    return state.append(" parked", style="bold yellow") if one.parked else state
+
+
+def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:
+    reasons = [(one.code, f"{one.service}/{one.step}" if one.service else "")] if one.code else []
+    return reasons + [
+        (parked.code, f"{parked.service}/{parked.step}".strip("/")) for parked in one.parked_steps
+    ]
+
+
+def watch(
+    transaction: Annotated[
+        str | None,
+        typer.Argument(metavar="ID", help="Follow only this transaction, until it has ended."),
+    ] = None,
+    *,
+    data: Data = DATA_DEFAULT,
+    filters: Filters,
+    limit_s: Annotated[
+        float | None,
+        typer.Option("--for", min=0.1, metavar="SECONDS", help="Stop after this many seconds."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Follow transactions live. The deployment need not be running.
+
+    With an ID, the command ends with the transaction: exit 0 if it committed, 1 if it aborted, 3 if
+    it is still undecided. Without one, it follows every transaction that matches the filters, until
+    Ctrl-C. With --json, each line is one object.
+
+    Example: raytx watch --saga place_order --state aborted
+    """
+    query = filters.query()
+    place = existing(data)
+    with open_log(place) as log:
+        query = correct_names(query, log, lambda: deployed_names(place))
+        print_note(unknown_code_hint(query.code, log))
+        transaction = transaction and log.identify(transaction, "ID")
+    last: Change | None = None
+    with LogFollower(place.read_log()) as follower, contextlib.suppress(KeyboardInterrupt):
+        changes = (
+            follower.changes(query, limit_s)
+            if transaction is None
+            else follower.transaction(transaction, limit_s)
+        )
+        for last in changes:
+            _print_change(last, as_json=as_json)
+    if transaction is not None and last is not None:
+        if last[1].code:
+            raise typer.Exit(EXIT_BAD)
+        if not last[1].decided_ms:
+            raise typer.Exit(EXIT_UNREACHABLE)
+
+
+def _print_change(change: Change, *, as_json: bool) -> None:
+    record, summary = change
+    transaction = {
+        "transaction": summary.transaction,
+        "saga": summary.saga,
+        "business_key": redact(summary.business_key),
+        "sequence": record.sequence,
+    }
+    for _, event in log_events(record):
+        if as_json:
+            plain = {name: value for name, value in asdict(event).items() if name != "source"}
+            typer.echo(json.dumps({"time": iso(event.at_ms), **plain, **transaction}))
+        else:
+            output.console().print(_line(event, transaction), soft_wrap=True)
+
+
+def _line(event: TimelineEvent, transaction: dict[str, Any]) -> Text:
+    style = next((style for word, style in _STYLES.items() if word in event.what), "")
+    line = Text.assemble(f"{iso(event.at_ms)}  {transaction['transaction']}  ", (event.what, style))
+    if event.step:
+        line.append(f"  {event.service + '/' if event.service else ''}{event.step}")
+    line.append(f"  {event.code}" if event.code else "")
+    line.append(f": {event.message}" if event.message else "")
+    if transaction["business_key"]:
+        line.append(f"  ({transaction['business_key']})", "dim")
+    return line
+
+
+def audit(
+    context: typer.Context, *, data: Data = DATA_DEFAULT, app: AppPath = None, as_json: Json = False
+) -> None:
+    """Check every transaction against the log and all services; exit 1 if anything is wrong.
+
+    The deployment need not be running.
+
+    Example: raytx audit --data orders --json
+    """
+    place = existing(data)
+    with output.progress_bar() as progress:
+        report = run_audit(
+            place.path, import_app(place, app_path(place, app, str(context.obj))), progress
+        )
+    print_result(report.to_json(), output.audit_text(report), as_json=as_json)
+    raise typer.Exit(0 if report.ok else EXIT_BAD)

@@ -1,0 +1,413 @@
+"""`raytx console` and `raytx serve`, and the web server that runs both."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import importlib.util
+import os
+import resource
+import signal
+import socket
+import ssl
+import sys
+import webbrowser
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+
+import typer
+
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
+from raytx.orchestrator.admin.deployed import existing
+from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
+
+if TYPE_CHECKING:
+    from raytx.console.security import Access
+
+CONSOLE_PORT_DEFAULT = 8300
+CONSOLE_CONNECTIONS_MAX = 100
+CONSOLE_SHUTDOWN_S_MAX = 3
+TOKEN_FILE = "console.token"  # noqa: S105 - a name
+# Packages of the extra `console`
+CONSOLE_PACKAGES = ("itsdangerous", "jinja2", "starlette", "uvicorn")
+API_PORT_DEFAULT = 8400
+API_CONNECTIONS_MAX = 10_000
+API_SHUTDOWN_S_MAX = 15
+TOKEN_VARIABLE = "RAYTX_TOKEN"  # noqa: S105 - a name
+SECRET_VARIABLE = "RAYTX_WEBHOOK_SECRET"  # noqa: S105 - a name
+# Packages of the extra `serve`
+API_PACKAGES = ("httpx2", "itsdangerous", "jinja2", "starlette", "uvicorn")
+
+Host = Annotated[
+    str,
+    typer.Option(
+        help="Address to listen on; by default only this machine reaches it. Others need a token."
+    ),
+]
+Port = Annotated[
+    int, typer.Option(min=0, max=65_535, help="Port to listen on; 0 picks a free one.")
+]
+TokenFile = Annotated[
+    Path | None,
+    option(
+        "FILE", f"File with the bearer token that requests need; defaults to ${TOKEN_VARIABLE}."
+    ),
+]
+AllowedHosts = Annotated[
+    list[str] | None, option("NAME", "Host name to accept without a token; repeatable.")
+]
+AllowedOrigins = Annotated[
+    list[str] | None,
+    option(
+        "ORIGIN",
+        "Let the pages of this web site call the API (CORS), such as https://shop.example; "
+        "repeatable.",
+    ),
+]
+PathPrefix = Annotated[
+    str, option("PATH", "The path under which a proxy publishes the API, such as /shop.")
+]
+Webhooks = Annotated[
+    list[str] | None,
+    option("[SAGA=]URL", "Send the outcomes of a saga, or of all others, to this URL; repeatable."),
+]
+SecretFile = Annotated[
+    Path | None,
+    option("FILE", f"File with the webhook secret (whsec_...); defaults to ${SECRET_VARIABLE}."),
+]
+Address = Annotated[
+    str | None,
+    typer.Option(help="Ray cluster to start a deployment on, if none runs on the directory."),
+]
+# For everything but connections: readers of the log, and the deployment's sockets
+FILES_RESERVED = 256
+
+Certificate = Annotated[Path | None, option("PEM", "Serve TLS with this certificate chain.")]
+PrivateKey = Annotated[Path | None, option("PEM", "Private key of the certificate.")]
+
+
+class WebServer(NamedTuple):
+    host: str
+    listener: socket.socket
+    certificate: Path | None = None
+    private_key: Path | None = None
+
+    @property
+    def url(self) -> str:
+        scheme = "http" if self.certificate is None else "https"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{scheme}://{host}:{self.listener.getsockname()[1]}/"
+
+
+def console(
+    context: typer.Context,
+    *,
+    data: Data = DATA_DEFAULT,
+    host: Annotated[
+        str, typer.Option(help="Address to listen on; by default only this machine reaches it.")
+    ] = "127.0.0.1",
+    port: Port = CONSOLE_PORT_DEFAULT,
+    open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
+    login: Annotated[
+        bool, typer.Option("--login", help="Require the token on loopback too.")
+    ] = False,
+    new_token: Annotated[
+        bool, typer.Option("--new-token", help="Generate a new token and revoke the old one.")
+    ] = False,
+    allow_host: Annotated[
+        list[str] | None, option("NAME", "Additional host name of this console; repeatable.")
+    ] = None,
+    certificate: Certificate = None,
+    private_key: PrivateKey = None,
+    app: AppPath = None,
+) -> None:
+    """Inspect and manage transactions in a browser; read-only while the deployment is down.
+
+    Example: raytx console --data orders --open
+    """
+    check_packages("console", CONSOLE_PACKAGES)
+    place = existing(data)
+    check_certificate(certificate, private_key)
+    with listen(host, port) as listener:
+        server = WebServer(host, listener, certificate, private_key)
+        access = _access(place, server, allow_host or [], login=login, new_token=new_token)
+        typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
+        _print_token(access, place)
+        if open_browser:
+            webbrowser.open(server.url)
+        _run_console(place, app_path(place, app, str(context.obj)), access, server)
+
+
+def _access(
+    place: Place, server: WebServer, names: list[str], *, login: bool, new_token: bool
+) -> Access:
+    # Starlette belongs to the extra
+    from raytx.console import security  # noqa: PLC0415
+
+    address, port = server.listener.getsockname()[:2]
+    on_loopback = is_loopback(address)
+    own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), server.host]
+    needs_token = login or new_token or not on_loopback
+    token = security.AccessToken(place.path / TOKEN_FILE, renew=new_token) if needs_token else None
+    return security.Access(
+        token=token,
+        names=frozenset(name.lower() for name in ("localhost", *own, *names)),
+        any_address=not on_loopback,
+        over_tls=server.certificate is not None,
+        cookie=f"raytx_console_{port}",
+    )
+
+
+def _print_token(access: Access, place: Place) -> None:
+    if access.token is None:
+        return
+    path = place.path / TOKEN_FILE
+    typer.echo(
+        f"token: {access.token.text}  (printed only once; it is stored in {path})"
+        if access.token.is_new
+        else f"token: see {path}"
+    )
+    if access.any_address and not access.over_tls:
+        typer.echo(
+            "warning: token and pages are sent unencrypted: use --certificate and --private-key, "
+            "or an SSH tunnel to a console on loopback",
+            err=True,
+        )
+
+
+def _run_console(place: Place, app: str, access: Access, server: WebServer) -> None:
+    # Only this command needs them
+    from raytx.console.connection import Connection  # noqa: PLC0415
+    from raytx.console.queries import Queries  # noqa: PLC0415
+    from raytx.console.site import build_site  # noqa: PLC0415
+
+    queries, connection = Queries(place, app), Connection(place)
+    # Import the app before the connection does, so that the pages know which run it belongs to
+    queries.deployed()
+    site = build_site(queries, connection, access)
+    connection.start()
+    try:
+        run_server(
+            site,
+            server,
+            connections_max=CONSOLE_CONNECTIONS_MAX,
+            shutdown_s_max=CONSOLE_SHUTDOWN_S_MAX,
+        )
+    finally:
+        connection.close()
+
+
+def serve(
+    context: typer.Context,
+    *,
+    data: Data = DATA_DEFAULT,
+    host: Host = "127.0.0.1",
+    port: Port = API_PORT_DEFAULT,
+    token_file: TokenFile = None,
+    allow_host: AllowedHosts = None,
+    allow_origin: AllowedOrigins = None,
+    path_prefix: PathPrefix = "",
+    webhook: Webhooks = None,
+    webhook_secret_file: SecretFile = None,
+    certificate: Certificate = None,
+    private_key: PrivateKey = None,
+    app: AppPath = None,
+    address: Address = None,
+) -> None:
+    """Accept transactions over HTTP; the page /docs describes the API.
+
+    Uses the deployment that runs on the data directory, or starts one for as long as it serves.
+
+    Example: raytx serve --data orders --port 8400
+    """
+    check_packages("serve", API_PACKAGES)
+    check_certificate(certificate, private_key)
+    token = _token(token_file, host)
+    urls = _webhooks(webhook or [])
+    secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
+    # The packages of the extra, and Ray's client, take a second to import
+    from raytx.orchestrator.client.client import connect  # noqa: PLC0415
+    from raytx.serve.app import create_app  # noqa: PLC0415
+
+    place = place_at(data)
+    with (
+        listen(host, port) as listener,
+        connect(place.path, app=app_path(place, app, str(context.obj)), address=address) as client,
+    ):
+        api = create_app(
+            client,
+            token=token,
+            allowed_hosts=allow_host or [],
+            webhooks=urls,
+            webhook_secret=secret,
+            allowed_origins=allow_origin or [],
+            path_prefix=path_prefix,
+        )
+        _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
+
+
+def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:
+    typer.echo(
+        f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
+    )
+    # Everything loaded so far is permanent, so the garbage collector can skip it
+    gc.collect()
+    gc.freeze()
+    run_server(
+        api,
+        server,
+        connections_max=API_CONNECTIONS_MAX,
+        shutdown_s_max=API_SHUTDOWN_S_MAX,
+        before_shutdown=api.state.end_waits,
+        lifespan=True,
+        outgoing_max=api.state.webhook_sockets,
+    )
+
+
+def _token(file: Path | None, host: str) -> str | None:
+    """The token that requests need; only a loopback address may go without one."""
+    token = _secret("--token-file", file, TOKEN_VARIABLE)
+    if token is None and not is_loopback(host):
+        raise config_error(
+            f"--host {host}: other machines reach this address, so requests need a token; give "
+            f"--token-file, or set {TOKEN_VARIABLE}"
+        )
+    return token
+
+
+def _secret(option: str, file: Path | None, variable: str) -> str | None:
+    if file is None:
+        return os.environ.get(variable, "").strip() or None
+    try:
+        text = file.read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise config_error(f"{option}: {file} cannot be read: {error}") from None
+    if not text:
+        raise config_error(f"{option}: {file} is empty")
+    return text
+
+
+def _webhooks(given: list[str]) -> dict[str, str]:
+    """URLs by the saga's name; "*" stands for all other sagas."""
+    urls: dict[str, str] = {}
+    for text in given:
+        saga, equals, url = text.partition("=")
+        # The URL may have an equals sign too
+        if not equals or not saga.isidentifier():
+            saga, url = "*", text
+        if saga in urls:
+            raise config_error(f"--webhook: two URLs for {'all sagas' if saga == '*' else saga}")
+        urls[saga] = url
+    return urls
+
+
+def check_packages(command: str, names: Iterable[str]) -> None:
+    """Raise E_CONFIG unless the packages of the command's extra are installed."""
+    missing = [name for name in names if importlib.util.find_spec(name) is None]
+    if missing:
+        raise config_error(
+            f"raytx {command} needs {', '.join(missing)}: pip install 'raytx[{command}]'"
+        )
+
+
+def check_certificate(certificate: Path | None, private_key: Path | None) -> None:
+    if certificate is None:
+        if private_key is not None:
+            raise config_error("--private-key: give its --certificate too")
+        return
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, private_key)
+    except (OSError, ssl.SSLError) as error:
+        raise config_error(f"--certificate, --private-key: they cannot be used: {error}") from None
+
+
+def listen(host: str, port: int) -> socket.socket:
+    try:
+        family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        return socket.create_server((host, port), family=family)
+    except OSError as error:
+        raise config_error(
+            f"--host {host} --port {port}: {error.strerror or error}; choose another port"
+        ) from None
+
+
+def run_server(
+    app: Any,
+    server: WebServer,
+    *,
+    connections_max: int,
+    shutdown_s_max: int,
+    before_shutdown: Callable[[], None] = lambda: None,
+    lifespan: bool = False,
+    outgoing_max: int = 0,
+) -> None:
+    """Serve an ASGI application until SIGTERM or SIGINT, then finish the requests in flight.
+
+    `before_shutdown` runs on the event loop when the shutdown begins. `outgoing_max` is the number
+    of sockets that the application opens itself, which count against the open-file limit.
+    """
+    # Only the two commands need it
+    import uvicorn  # noqa: PLC0415
+
+    class Server(uvicorn.Server):
+        async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+            before_shutdown()
+            await super().shutdown(sockets)
+
+    served_max, sockets_max = connection_limits(connections_max, outgoing_max)
+    config = uvicorn.Config(
+        app,
+        http=_bounded_protocol(sockets_max),
+        log_level="warning",
+        access_log=False,
+        server_header=False,
+        proxy_headers=False,
+        lifespan="on" if lifespan else "off",
+        limit_concurrency=served_max,
+        timeout_graceful_shutdown=shutdown_s_max,
+        ssl_certfile=server.certificate,
+        ssl_keyfile=server.private_key,
+    )
+    # Uvicorn raises the signal again after its orderly shutdown
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: sys.exit(0))
+    Server(config).run([server.listener])
+
+
+def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
+    """Return how many connections to serve and how many to accept; those in between get a 503.
+
+    The open-file limit is raised first, as far as is allowed.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    reserved = FILES_RESERVED + outgoing_max
+    needed = wanted + wanted // 4 + reserved
+    if soft < needed:
+        soft = min(needed, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    sockets_max = soft - min(reserved, soft // 2)
+    served_max = min(wanted, sockets_max - sockets_max // 5)
+    if served_max < wanted:
+        typer.echo(
+            f"raytx: the open-file limit of {soft} allows {served_max} connections; "
+            f"{wanted} need a hard limit of {needed} (ulimit -Hn, LimitNOFILE)",
+            err=True,
+        )
+    return served_max, sockets_max
+
+
+def _bounded_protocol(sockets_max: int) -> Any:
+    """Uvicorn's own limit answers requests with 503, but it accepts any number of connections."""
+    from uvicorn.protocols.http.auto import AutoHTTPProtocol  # noqa: PLC0415 - an extra
+
+    class BoundedProtocol(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
+        def connection_made(self, transport: asyncio.Transport) -> None:
+            super().connection_made(transport)
+            if len(self.connections) > sockets_max:
+                transport.abort()
+
+    return BoundedProtocol

@@ -1,0 +1,210 @@
+"""Operator actions: a confirmation page that asks for a reason, and a page with the result.
+
+An action is offered only while the deployment is running, and only for transactions whose state
+allows it. The shard checks the state again when the action arrives.
+"""
+
+import itertools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from starlette.datastructures import QueryParams
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from raytx.console.pages import Site
+from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, filters_of
+from raytx.console.security import NAME_DEFAULT, RequestRefused, checked_name
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.wire.ids import is_id
+
+# In one action
+TRANSACTIONS_MAX = 500
+REASON_LENGTH_MAX = 500
+NAME_LENGTH_MAX = 128
+RESULTS_MAX = 100
+_PAUSES = ("pause", "resume")
+NAMES = (*ACTION_STATES, *_PAUSES)
+
+
+class Action(NamedTuple):
+    """A requested operator action that has not been confirmed yet."""
+
+    name: str
+    transactions: tuple[str, ...] = ()
+    step: str = ""
+    saga: str = ""
+    service: str = ""
+
+    @property
+    def target(self) -> str:
+        if self.name == "resolve":
+            return f"step {self.step} of {self.transactions[0]}"
+        if self.name in _PAUSES:
+            return f"saga {self.saga}" if self.saga else f"service {self.service}"
+        count = len(self.transactions)
+        return self.transactions[0] if count == 1 else f"{count} transactions"
+
+    def arguments(self, who: str, reason: str) -> dict[str, Any]:
+        recorded = {"who": who, "reason": reason}
+        if self.name == "resolve":
+            return {"transaction": self.transactions[0], "step": self.step, **recorded}
+        if self.name in _PAUSES:
+            return {"saga": self.saga or None, "service": self.service or None, **recorded}
+        return {"transactions": list(self.transactions), **recorded}
+
+    def applies_to(self, one: TransactionSummary | None) -> bool:
+        if one is None or one.state not in ACTION_STATES[self.name]:
+            return False
+        if one.sleeping:
+            return self.name == "cancel"
+        return self.name != "resolve" or any(self.step == it.step for it in one.parked_steps)
+
+
+class ActionResult(NamedTuple):
+    """The value or error of an action; a `definite` error means that nothing was changed."""
+
+    action: Action
+    who: str
+    reason: str
+    value: Any
+    error: str = ""
+    code: str = ""
+    definite: bool = True
+
+    @property
+    def transactions(self) -> list[dict[str, Any]]:
+        found = self.value if isinstance(self.value, list) else [self.value]
+        return [one for one in found if isinstance(one, dict)]
+
+
+class ActionPages:
+    """The pages for operator actions, and for the login that supplies the operator's name."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._results: dict[int, ActionResult] = {}
+        self._numbers = itertools.count(1)
+
+    def ask(self, request: Request) -> Response:
+        query = request.query_params
+        name, ids, more = query.get("act", ""), query.getlist("id"), False
+        if name in BULK_ACTIONS and not ids and query.get("matching"):
+            found = self._site.queries.matching(name, filters_of(query), TRANSACTIONS_MAX + 1)
+            more, ids = len(found) > TRANSACTIONS_MAX, found[:TRANSACTIONS_MAX]
+        return self._confirmation(request, _action_of(query, ids), more=more)
+
+    def act(self, request: Request) -> Response:
+        """Run an action and redirect to its result, so that a reload does not repeat it."""
+        form: QueryParams = request.state.form
+        action = _action_of(form, form.getlist("id"))
+        reason = " ".join(form.get("reason", "").split())
+        if not reason or len(reason) > REASON_LENGTH_MAX or not reason.isprintable():
+            problem = f"Enter a reason of 1 to {REASON_LENGTH_MAX} printable characters."
+            return self._confirmation(request, action, reason=reason, problem=problem)
+        who = request.state.user or NAME_DEFAULT
+        try:
+            value = self._site.connection.request(action.name, action.arguments(who, reason))
+            result = ActionResult(action, who, reason, value)
+        except RaytxError as error:
+            definite = not isinstance(error, IndefiniteError)
+            result = ActionResult(action, who, reason, None, error.message, error.code, definite)
+        number = next(self._numbers)
+        self._results[number] = result
+        self._results.pop(number - RESULTS_MAX, None)
+        return RedirectResponse(f"/acts/results/{number}", 303)
+
+    def result(self, request: Request) -> Response:
+        text = request.path_params["number"]
+        is_number = text.isdecimal() and len(text) < NAME_LENGTH_MAX
+        found = self._results.get(int(text)) if is_number else None
+        if found is None:
+            raise RequestRefused(
+                404, "This result has expired.", "The Actions page lists every action."
+            )
+        return self._site.render(request, "result.html", 409 if found.error else 200, result=found)
+
+    def login_page(self, request: Request, problem: str = "", status: int = 200) -> Response:
+        target = _local_path(request.query_params.get("next", "/"))
+        return self._site.render(request, "login.html", status, problem=problem, next=target)
+
+    def login(self, request: Request) -> Response:
+        form, token = request.state.form, self._site.access.token
+        try:
+            name = checked_name(form.get("who", ""))
+        except DefiniteError as error:
+            return self.login_page(request, error.message, 400)
+        is_new = not request.state.user
+        if token is not None and is_new and not token.matches(form.get("token", "")):
+            problem = (
+                "Wrong token. It was printed when the console first started, and is in its file."
+            )
+            return self.login_page(request, problem, 403)
+        request.state.guard.start_session(request, name)
+        return RedirectResponse(_local_path(form.get("next", "")), 303)
+
+    def logout(self, request: Request) -> Response:
+        request.state.guard.start_session(request, "")
+        return RedirectResponse("/" if self._site.access.token is None else "/login", 303)
+
+    def _confirmation(
+        self,
+        request: Request,
+        action: Action,
+        *,
+        reason: str = "",
+        problem: str = "",
+        more: bool = False,
+    ) -> Response:
+        known = self._site.queries.summaries(action.transactions)
+        possible = [one for one in action.transactions if action.applies_to(known.get(one))]
+        return self._site.render(
+            request,
+            "confirm.html",
+            400 if problem else 200,
+            action=action,
+            reason=reason,
+            problem=problem,
+            more=more,
+            known=known,
+            possible=possible,
+            reason_max=REASON_LENGTH_MAX,
+            transactions_max=TRANSACTIONS_MAX,
+        )
+
+
+def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
+    name = fields.get("act", "")
+    texts = {field: fields.get(field, "") for field in ("step", "saga", "service")}
+    for field, text in texts.items():
+        if len(text) > NAME_LENGTH_MAX or not text.isprintable():
+            raise invalid_input(f"{field}: at most {NAME_LENGTH_MAX} printable characters")
+    if name not in NAMES:
+        raise invalid_input(f"act: choose one of {', '.join(NAMES)}")
+    if name in _PAUSES:
+        if bool(texts["saga"]) == bool(texts["service"]):
+            raise invalid_input(f"{name}: name either a saga or a service")
+        return Action(name, saga=texts["saga"], service=texts["service"])
+    transactions = tuple(dict.fromkeys(ids))
+    most = 1 if name == "resolve" else TRANSACTIONS_MAX
+    if not transactions:
+        raise invalid_input(f"{name}: no transaction was selected, or none in a suitable state")
+    if len(transactions) > most:
+        raise invalid_input(f"{name}: at most {most} at a time")
+    if not all(map(is_id, transactions)):
+        raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
+    if name == "resolve" and not texts["step"]:
+        raise invalid_input("resolve: name the step")
+    return Action(name, transactions, step=texts["step"] if name == "resolve" else "")
+
+
+def _local_path(target: str) -> str:
+    """Return the page to open after login, which is never on another site."""
+    is_local = (
+        target.startswith("/")
+        and not target.startswith(("//", "/\\", "/login"))
+        and target.isprintable()
+    )
+    return quote(target, safe="/?=&%+:.,-_~") if is_local else "/"

@@ -1,0 +1,137 @@
+"""The console's connection to the deployment: a thread that samples it, and operator actions."""
+
+import threading
+import time
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raytx.console.charts import RecentMetrics, Sample
+from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.definitions.tx import Event
+from raytx.orchestrator.deploy.attachment import Deployment, attach
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.user_code import describe_failure
+
+SAMPLE_S = 1.0
+# How long a sample waits for the slowest actor
+STATUS_S_MAX = 3.0
+# The delay after a failed attempt to attach, which may have imported the app
+RETRY_S = 5.0
+# An older sample no longer describes the present
+SAMPLE_AGE_MS_MAX = 10_000
+
+
+class ConnectionState(StrEnum):
+    DOWN = "down"
+    STARTING = "starting"
+    # A deployment runs but cannot be reached
+    LOST = "lost"
+    ATTACHED = "attached"
+
+
+class ConnectionStatus(NamedTuple):
+    """The state, when it began (Unix ms), and the reason if the console is not attached."""
+
+    state: ConnectionState
+    since_ms: int
+    reason: str
+
+
+class Connection:
+    """Follows a deployment across stops and reloads; thread-safe, and only actions block."""
+
+    def __init__(self, place: Place) -> None:
+        self.status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), "")
+        self.metrics = RecentMetrics()
+        self._place = place
+        self._deployment: Deployment | None = None
+        self._closing = threading.Event()
+        self._sampler = threading.Thread(target=self._run, name="console-sampler", daemon=True)
+
+    def start(self) -> None:
+        self._sampler.start()
+
+    def close(self) -> None:
+        """Stop sampling, without waiting long for a deployment that does not answer."""
+        self._closing.set()
+        self._sampler.join(SAMPLE_S)
+
+    def latest(self) -> Sample | None:
+        newest = self.metrics.latest()
+        is_recent = newest is not None and _now_ms() - newest.at_ms < SAMPLE_AGE_MS_MAX
+        return newest if is_recent else None
+
+    def window(self) -> MetricsWindow:
+        return self.metrics.window() if self.latest() else MetricsWindow({})
+
+    def request(self, action: str, arguments: dict[str, Any]) -> Any:
+        """Call the method of `Operator` with this name, and return its result as plain data.
+
+        Raises:
+            DefiniteError: the action was refused, or the console is not attached (E_UNREACHABLE).
+            IndefiniteError: the action may have been carried out.
+        """
+        named = dict(arguments)
+        selection = [named.pop("transactions")] if "transactions" in named else []
+        with self._client() as client:
+            value = getattr(Operator(client), action)(*selection, **named)
+        return msgspec.to_builtins(value, enc_hook=str)
+
+    def signal(self, transaction: str, event: Event[Any], body: Any, item: str, who: str) -> None:
+        """Send an event and wait until it is durable; raises the same errors as `request`."""
+        with self._client() as client:
+            handle = client.signal(event, body, transaction=transaction, item=item, sender=who)
+            handle.answer(TIMEOUT_S)
+
+    def _client(self) -> Client:
+        """Each action has its own client, so that nothing is resent after the page has answered."""
+        deployment = self._deployment
+        if deployment is None:
+            reason = self.status.reason or "not attached to the deployment"
+            raise DefiniteError(ErrorCode.UNREACHABLE, f"nothing was done: {reason}")
+        return Client(deployment)
+
+    def _run(self) -> None:
+        delay_s = 0.0
+        while not self._closing.wait(delay_s):
+            began_s = time.monotonic()
+            try:
+                self._sample()
+                delay_s = max(SAMPLE_S - (time.monotonic() - began_s), 0.0)
+            except Exception as error:  # noqa: BLE001 - the page shows it, and sampling continues
+                reason = str(error) if isinstance(error, RaytxError) else describe_failure(error)
+                self._set(ConnectionState.LOST, reason)
+                delay_s = RETRY_S
+
+    def _sample(self) -> None:
+        # `serves` does not wait for an unavailable database, so the actors can still report it
+        if self._deployment is None or not self._deployment.serves():
+            self._attach()
+        if self._deployment is not None:
+            statuses = self._deployment.statuses(STATUS_S_MAX)
+            self.metrics.add(Sample(_now_ms(), statuses))
+
+    def _attach(self) -> None:
+        record = self._place.running()
+        if record is None:
+            self._set(ConnectionState.DOWN, f"no deployment runs on {self._place.data}")
+        elif record.state != "serving":
+            self._set(ConnectionState.STARTING, "the deployment is starting")
+        else:
+            self._set(ConnectionState.ATTACHED, "", attach(self._place.path))
+
+    def _set(
+        self, state: ConnectionState, reason: str, deployment: Deployment | None = None
+    ) -> None:
+        self._deployment = deployment
+        since_ms = self.status.since_ms if state is self.status.state else _now_ms()
+        self.status = ConnectionStatus(state, since_ms, reason)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

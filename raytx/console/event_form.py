@@ -1,0 +1,283 @@
+"""The form that sends an event to a flow.
+
+A model whose fields are all scalars gets one input per field. Any other model is entered as JSON.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel, PydanticUserError, ValidationError
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from raytx.console.pages import Site
+from raytx.console.security import NAME_DEFAULT, RequestRefused
+from raytx.orchestrator.admin.timeline import timeline
+from raytx.orchestrator.client.spelling import typo_in_event
+from raytx.orchestrator.definitions.tx import Event
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    invalid_input,
+)
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.codec import describe
+from raytx.orchestrator.values.json_documents import read_document, read_model
+from raytx.orchestrator.values.redaction import is_secret_name, redact
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction
+
+Schema = Mapping[str, Any]
+# Keeps the model's fields apart from the form's own, such as `item`
+PREFIX = "field."
+# The key of an error that belongs to no field
+WHOLE = ""
+_SCALARS = frozenset({"string", "integer", "number", "boolean"})
+_EXAMPLES = {
+    "date": "2026-12-18",
+    "date-time": "2026-12-18T10:00:00Z",
+    "time": "10:00:00",
+    "duration": "P3DT12H",
+}
+_EMPTY: dict[str, Any] = {"string": "", "integer": 0, "number": 0, "boolean": False}
+_SKELETON_LEVELS = 4
+_CONFLICTS = (ErrorCode.EVENT_CONFLICT, ErrorCode.TOO_LATE)
+
+
+class Field(NamedTuple):
+    """One input; `kind` is "choice", "number", "secret" or "text"."""
+
+    name: str
+    label: str
+    about: str
+    kind: str
+    # The JSON text of each choice, with its label
+    choices: dict[str, str]
+    default: str
+    placeholder: str
+    is_nullable: bool
+    # Whether an empty input means the empty string
+    may_be_empty: bool
+    is_required: bool
+    has_default: bool
+
+    def read(self, text: str) -> dict[str, Any]:
+        """Return the field's entry in the body, or nothing if it was left untouched or empty."""
+        if self.has_default and text == self.default:
+            return {}
+        if not text.strip() and self.is_nullable:
+            return {self.name: None}
+        if not text.strip() and not self.may_be_empty:
+            return {}
+        if self.kind in ("choice", "number"):
+            # Text that is not JSON goes to the model, whose error says what it expects
+            with suppress(DefiniteError):
+                return {self.name: read_document(text.encode())}
+        return {self.name: text}
+
+
+def event_page(site: Site, request: Request) -> Response:
+    """Show the form, or send the event and redirect, so that a reload does not repeat it."""
+    stored = site.queries.stored(request.path_params["transaction"])
+    event, records = _event_of(site, stored, request.path_params["event"]), stored.flow
+    assert records is not None
+    is_sent = request.method == "POST"
+    values = request.state.form if is_sent else {}
+    stage = _stage_of(records, event, values.get("stage", "") if is_sent else None)
+    wait = None if stage is None else records.stages[stage].wait
+    schema = _schema_of(event.model)
+    fields, status, errors = fields_of(schema), 200, dict[str, str]()
+    if is_sent:
+        status, errors = _send(site, request, event, fields, wait)
+        if not errors:
+            return RedirectResponse(f"/transactions/{stored.begun.transaction}", 303)
+    return site.render(
+        request,
+        "event.html",
+        status,
+        found=timeline(site.queries.place.path, site.queries.app, stored.begun.transaction),
+        event=event.name,
+        stage=stage,
+        wait=wait,
+        fields=fields,
+        prefix=PREFIX,
+        typed=values,
+        errors=errors,
+        schema=schema,
+        skeleton=json.dumps(_skeleton(schema, schema, _SKELETON_LEVELS), indent=2),
+    )
+
+
+def fields_of(schema: Schema) -> list[Field] | None:
+    """Return the inputs for a model's JSON schema, or None if the model is not flat."""
+    if schema.get("type") != "object" or schema.get("additionalProperties"):
+        return None
+    required = schema.get("required", ())
+    fields = [
+        _field(name, part, _options(part, schema), is_required=name in required)
+        for name, part in schema.get("properties", {}).items()
+    ]
+    return list(filter(None, fields)) if all(fields) else None
+
+
+def _event_of(site: Site, stored: StoredTransaction, name: str) -> Event[Any]:
+    begun = stored.begun
+    if stored.flow is None:
+        raise RequestRefused(404, "This transaction is not a flow.", "Only flows receive events.")
+    flow = site.queries.flow_of(begun.saga, begun.version)
+    if flow is None:
+        raise RequestRefused(
+            409,
+            f"This console does not know version {begun.version} of {begun.saga}.",
+            "Deploy an app that has this version, then restart `raytx console`.",
+        )
+    return flow.event_named(name)
+
+
+def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int | None:
+    """Return the wait that the form answers, or None if the event is sent ahead of its wait.
+
+    The form names a stage instead of an item. The item may be redacted on the page, and an old form
+    must not answer a later wait that the operator has not seen.
+    """
+    waits = {
+        str(one.number): one.number
+        for one in records.stages
+        if one.wait and one.wait.event == event.name
+    }
+    if sent is None:
+        return waits.get(str(len(records.stages) - 1)) if records.wait else None
+    if sent and sent not in waits:
+        raise invalid_input(f"stage: it is not a wait for {event.name}")
+    return waits.get(sent)
+
+
+def _send(
+    site: Site,
+    request: Request,
+    event: Event[Any],
+    fields: list[Field] | None,
+    wait: FlowWait | None,
+) -> tuple[int, dict[str, str]]:
+    """Return the HTTP status, and the errors by field; there are none if the event was stored."""
+    form = request.state.form
+    try:
+        document = _document(fields, form)
+        if fields is None and (typo := typo_in_event(event.model, document)):
+            return 400, {WHOLE: redact(typo)}
+        body = read_model(event.model, document)
+    except ValidationError as error:
+        return 400, _errors_by_field(error, fields or [])
+    except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator
+        problem = getattr(error, "message", None) or str(error) or repr(error)
+        return 400, {WHOLE: redact(clipped(problem))}
+    item, who = wait.item if wait else form.get("item", ""), request.state.user or NAME_DEFAULT
+    try:
+        site.connection.signal(request.path_params["transaction"], event, body, item, who)
+    except IndefiniteError as error:
+        advice = "The event may have been stored. It is safe to send the same values again."
+        return 504, {WHOLE: f"{redact(error.message)} ({error.code}). {advice}"}
+    except RaytxError as error:
+        status = 409 if error.code in _CONFLICTS else 400
+        return status, {WHOLE: f"{redact(error.message)} ({error.code})"}
+    return 303, {}
+
+
+def _document(fields: list[Field] | None, form: Mapping[str, str]) -> Any:
+    if fields is None:
+        return read_document(form.get("body", "").encode())
+    entries = (one.read(form.get(PREFIX + one.name, "")) for one in fields)
+    return {name: value for entry in entries for name, value in entry.items()}
+
+
+def _errors_by_field(error: ValidationError, fields: list[Field]) -> dict[str, str]:
+    names, errors = {one.name for one in fields}, dict[str, str]()
+    for item in error.errors():
+        if not item["loc"] or item["loc"][0] not in names:
+            return {WHOLE: redact(describe(error))}
+        errors.setdefault(str(item["loc"][0]), redact(clipped(item["msg"])))
+    return errors
+
+
+def _schema_of(model: type[BaseModel]) -> Schema:
+    try:
+        return model.model_json_schema()
+    except PydanticUserError:
+        return {}
+
+
+def _options(part: Schema, schema: Schema) -> list[Schema]:
+    if "$ref" in part:
+        return [schema["$defs"][part["$ref"].rpartition("/")[2]]]
+    alternatives = part.get("anyOf") or part.get("oneOf") or ()
+    return [one for each in alternatives for one in _options(each, schema)] or [part]
+
+
+def _choices(option: Schema) -> dict[str, str]:
+    if option.get("type") == "boolean" and "const" not in option:
+        return {"true": "Yes", "false": "No"}
+    values = [option["const"]] if "const" in option else option.get("enum", [])
+    return {
+        json.dumps(one): "Yes" if one is True else "No" if one is False else str(one)
+        for one in values
+    }
+
+
+def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool) -> Field | None:
+    """Return None if one input cannot express all of the field's alternatives."""
+    typed = [one for one in options if one.get("type") != "null"]
+    choices = {value: label for one in typed for value, label in _choices(one).items()}
+    is_flat = all(one.get("type") in _SCALARS or _choices(one) for one in typed)
+    if not typed or not is_flat or (choices and not all(map(_choices, typed))):
+        return None
+    types, form = {one.get("type") for one in typed}, typed[0].get("format", "")
+    # A Decimal is a number or a string, and keeps all its digits as a string
+    kind = "choice" if choices else "text" if "string" in types else "number"
+    if kind == "text" and (form == "password" or is_secret_name(name)):
+        kind = "secret"
+    default = part.get("default")
+    shown = default if kind == "text" and isinstance(default, str) else json.dumps(default)
+    is_free_text = kind == "text" and types == {"string"} and not form
+    may_be_empty = is_free_text and not typed[0].get("minLength")
+    is_nullable = len(typed) < len(options)
+    if choices and is_nullable and not is_required and "default" not in part:
+        # No choice means the default, which a factory makes, so None is a choice like the others
+        choices, is_nullable = choices | {"null": "None"}, False
+    return Field(
+        name=name,
+        label=part.get("title") or name.replace("_", " ").title(),
+        about=part.get("description", ""),
+        kind=kind,
+        choices=choices,
+        # A browser removes line breaks from an input
+        default="" if default is None or kind == "secret" else re.sub("[\r\n]+", " ", shown),
+        placeholder=_EXAMPLES.get(form, ""),
+        is_nullable=is_nullable and (is_required or kind != "secret"),
+        may_be_empty=may_be_empty,
+        is_required=is_required and not is_nullable,
+        has_default=not is_required,
+    )
+
+
+def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
+    if "default" in part:
+        return part["default"]
+    option = _options(part, schema)[0]
+    if option.get("type") == "array":
+        items = option.get("items") if levels else None
+        return [_skeleton(items, schema, levels - 1)] if items else []
+    if option.get("type") == "object" or part is schema:
+        properties = option.get("properties", {}) if levels else {}
+        # An optional field keeps its default only if it is left out; a constant may select a model
+        return {
+            name: _skeleton(one, schema, levels - 1)
+            for name, one in properties.items()
+            if name in option.get("required", ()) or "const" in one
+        }
+    values = [option["const"]] if "const" in option else option.get("enum")
+    return values[0] if values else _EMPTY.get(option.get("type", ""))

@@ -1,0 +1,443 @@
+"""The console's rendering, its read-only pages, and the alerts on its overview."""
+
+import json
+import re
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+
+from raytx.console.charts import picture, plots
+from raytx.console.connection import Connection, ConnectionState, ConnectionStatus
+from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
+from raytx.console.security import NAME_DEFAULT, Access
+from raytx.orchestrator.admin import health, number_text
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.health import Observed
+from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, zone_of
+from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_lock_waits
+from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
+from raytx.orchestrator.errors import CATALOGUE
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.transaction_log.names import unknown_code_hint
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.values.redaction import redact
+
+# The browser's time zone, stored by the pages' script
+ZONE_COOKIE = "raytx_zone"
+STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
+FAILURES_MAX = 5
+_SEVERITIES = ("bad", "warn", "info")
+# The page with the details, by the health rule
+_PAGES = {
+    "unreachable": "/services",
+    "refused": "/services",
+    "recovering": "/services",
+    "restarting": "/services",
+    "breakers": "/services",
+    "in_doubt": "/services",
+    "lock_waits": "/waiting",
+    "refusals": "/shards",
+    "full_disk": "/shards",
+    "parked": "/parked",
+    "overdue": "/transactions?state=preparing&sleeping=no",
+    "unfinished": "/transactions?state=open&sleeping=no",
+    "paused": "/acts",
+}
+# Rules that also hold while the deployment is down; then it is normal that nothing makes progress
+_RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
+_NUMBERS = re.compile(r"\d+")
+WAITERS_MAX = 50
+
+
+class Site:
+    """The state that all pages share."""
+
+    def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
+        self.queries, self.connection, self.access = queries, connection, access
+        self.first_seen = FirstSeen()
+
+    @property
+    def can_act(self) -> bool:
+        return self.connection.status.state is ConnectionState.ATTACHED
+
+    @property
+    def statuses(self) -> list[dict[str, Any]]:
+        """The actors' latest statuses; empty unless they are recent."""
+        sample = self.connection.latest()
+        return sample.statuses if sample else []
+
+    def now_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def zone_name(self, request: Request) -> str:
+        return str(getattr(zone_of(request.cookies.get(ZONE_COOKIE, "")), "key", "UTC"))
+
+    def render(
+        self, request: Request, template: str, status_code: int = 200, **context: Any
+    ) -> Response:
+        """Render a page, or only its live part if the page's script is asking."""
+        now_ms, zone_name = self.now_ms(), self.zone_name(request)
+        zone = zone_of(zone_name)
+        values = {
+            "path": request.url.path,
+            "user": request.state.user or NAME_DEFAULT,
+            "is_logged_in": bool(request.state.user),
+            "has_token": self.access.token is not None,
+            "may_read": self.access.may_read(request),
+            "form_token": request.state.form_token,
+            "data": self.queries.place.data,
+            "connection": self.connection.status,
+            "can_act": self.can_act,
+            "is_app_outdated": self.queries.is_app_outdated,
+            "now_ms": now_ms,
+            "zone_name": zone_name,
+            "zone_label": number_text.zone_label(datetime.now(zone)),
+            "clock": lambda at_ms: number_text.local_time(at_ms, zone, now_ms),
+            "ago": lambda at_ms: number_text.age(at_ms, now_ms),
+            "layout": "fragment.html" if "x-fragment" in request.headers else "base.html",
+            **context,
+        }
+        return HTMLResponse(_templates().get_template(template).render(values), status_code)
+
+
+def overview(site: Site, request: Request) -> Response:
+    statuses, window = site.statuses, site.connection.window()
+    observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
+    found = alerts_of(site.connection.status, observed, site.queries.place.data)
+    alerts = site.first_seen.dated(found, site.now_ms())
+    return site.render(
+        request,
+        "overview.html",
+        alerts=alerts,
+        headline=_headline(alerts),
+        backlog=observed.backlog,
+        lock_waits=len(lock_waiters(statuses)),
+        metrics=_overview_metrics(window) if statuses else {},
+        is_readable=not observed.unreadable,
+        failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
+        sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
+        plots=plots(site.connection.metrics.points(), site.now_ms()),
+    )
+
+
+def search(site: Site, request: Request) -> Response:
+    text = request.query_params.get("text", "").strip()
+    if not text:
+        return RedirectResponse("/transactions", 303)
+    with open_log(site.queries.place) as log:
+        found = log.named(text) if len(text) <= TEXT_LENGTH_MAX else []
+    if len(found) == 1:
+        return RedirectResponse(f"/transactions/{found[0]}", 303)
+    values = {"text": text[:TEXT_LENGTH_MAX], "found": site.queries.summaries(found)}
+    return site.render(request, "search.html", 200 if found else 404, **values)
+
+
+def transactions(site: Site, request: Request) -> Response:
+    filters = filters_of(request.query_params)
+    query = site.queries.with_known_names(filters.query(limit=filters.limit + 1))
+    filters = filters._replace(
+        saga=query.saga or "", service=query.service or "", code=query.code or ""
+    )
+    found = site.queries.find(query)
+    with open_log(site.queries.place) as log:
+        hint = "" if found else unknown_code_hint(filters.code, log)
+    possible = BULK_ACTIONS if site.can_act and filters.restrict else {}
+    has_times = bool(filters.since or filters.until)
+    return site.render(
+        request,
+        "transactions.html",
+        filters=filters,
+        # Typed times keep their zone when another reader opens the address
+        filter_zone=(filters.zone or "UTC") if has_times else site.zone_name(request),
+        found=found[: filters.limit],
+        more=len(found) > filters.limit,
+        states=STATES,
+        deployed=site.queries.deployed(),
+        hint=hint,
+        offered=[name for name in possible if site.queries.matching(name, filters, limit=1)],
+    )
+
+
+def transaction(site: Site, request: Request) -> Response:
+    found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
+    flow = site.queries.flow_of(found.saga, found.version) if found.flow else None
+    return site.render(
+        request,
+        "transaction.html",
+        found=with_lock_waits(found, site.statuses),
+        event_names=list(flow.by_event) if flow else [],
+        tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
+        picture=picture(found, site.now_ms()),
+    )
+
+
+def waiting(site: Site, request: Request) -> Response:
+    waiters = lock_waiters(site.statuses)
+    with open_log(site.queries.place) as log:
+        backlog = log.backlog(site.now_ms())
+    return site.render(
+        request,
+        "waiting.html",
+        backlog=backlog,
+        sleepers=site.queries.find(TransactionQuery(sleeping=True, limit=WAITERS_MAX)),
+        lock_waits=waiters[:WAITERS_MAX],
+        lock_wait_count=len(waiters),
+    )
+
+
+def parked(site: Site, request: Request) -> Response:
+    found = site.queries.find(TransactionQuery(parked=True, limit=LIMIT_MAX + 1))
+    steps = [(one, step) for one in found[:LIMIT_MAX] for step in one.parked_steps]
+    more = len(found) > LIMIT_MAX
+    return site.render(request, "parked.html", found=steps, more=more, shown=LIMIT_MAX)
+
+
+def services(site: Site, request: Request) -> Response:
+    deployed, window = site.queries.deployed(), site.connection.window()
+    has_locks = bool(window.services.totals("lock_waiters", "service"))
+    return site.render(
+        request,
+        "services.html",
+        statuses={status["role"]: status for status in site.statuses},
+        deployed=deployed,
+        pauses=site.queries.pauses(),
+        breakers=health.breakers_of(site.statuses),
+        rows={
+            name: _service_metrics(window, name, has_locks=has_locks) for name in deployed.services
+        },
+    )
+
+
+def shards(site: Site, request: Request) -> Response:
+    window = site.connection.window()
+    statuses = [one for one in site.statuses if one["role"] in ("log", "orchestrator")]
+    with open_log(site.queries.place) as log:
+        return site.render(
+            request,
+            "shards.html",
+            statuses=statuses,
+            log=log,
+            epochs=log.epochs(),
+            metrics=_log_metrics(window.of("log")) if statuses else {},
+            rows={one["name"]: _shard_metrics(window.shards.of(one["name"])) for one in statuses},
+        )
+
+
+def operator_actions(site: Site, request: Request) -> Response:
+    with open_log(site.queries.place) as log:
+        found, pauses = log.acts(limit=LIMIT_MAX), log.pauses().paused
+    return site.render(request, "acts.html", found=found, shown=LIMIT_MAX, pauses=pauses)
+
+
+ROUTES: dict[str, Callable[[Site, Request], Response]] = {
+    "/": overview,
+    "/search": search,
+    "/transactions": transactions,
+    "/transactions/{transaction}": transaction,
+    "/waiting": waiting,
+    "/parked": parked,
+    "/services": services,
+    "/shards": shards,
+    "/acts": operator_actions,
+}
+
+
+def _overview_metrics(window: MetricsWindow) -> dict[str, tuple[str, str]]:
+    """Return the value and the unit of each tile."""
+    shards = window.shards
+    decided, aborted = shards.rate("transactions"), shards.rate("transactions", outcome="aborted")
+    return {
+        "Decided": (number(decided), "/s"),
+        "Aborted": (number(100 * (aborted or 0) / decided if decided else None), "%"),
+        "Refused": (number(shards.rate("rejected")), "/s"),
+        "p50": (number(shards.quantile("decide_ms", 0.5)), "ms"),
+        "p99": (number(shards.quantile("decide_ms", 0.99)), "ms"),
+        "Disk free": (size(window.of("log").total("disk_free_bytes")), ""),
+    }
+
+
+def saga_metrics(
+    recent: MetricsWindow, since_start: MetricsWindow, sagas: Iterable[str]
+) -> dict[str, tuple[dict[str, str], str]]:
+    """Return each saga's cells and its most frequent abort code; `sagas` are always listed."""
+    names = sorted({*sagas, *since_start.totals("transactions", "saga")})
+    rows, recents = {}, recent.shards.by("saga", names)
+    for name, whole in since_start.by("saga", names).items():
+        outcomes = whole.totals("transactions", "outcome")
+        codes = whole.totals("transactions", "code", outcome="aborted")
+        aborted = outcomes["aborted"]
+        share = f" ({number(100 * aborted / outcomes.total())} %)" if aborted else ""
+        cells = {
+            "Decided/s": number(recents[name].rate("transactions")),
+            "Committed": number(outcomes["committed"]),
+            "Aborted": number(aborted, share),
+            "p50": number(whole.quantile("decide_ms", 0.5), " ms"),
+            "p99": number(whole.quantile("decide_ms", 0.99), " ms"),
+        }
+        rows[name] = cells, max(codes, key=codes.__getitem__, default="")
+    return rows
+
+
+def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> dict[str, str]:
+    shards, own = window.shards, window.of(f"service-{name}")
+    prepare = {"service": name, "phase": "prepare"}
+    return {
+        "Waiting": number(shards.total("waiting", service=name)),
+        "Prepare p50": number(shards.quantile("step_ms", 0.5, **prepare), " ms"),
+        "Prepare p99": number(shards.quantile("step_ms", 0.99, **prepare), " ms"),
+        "Retries/s": number(shards.rate("retries", service=name)),
+        "Held": number(own.total("held")),
+        "Undecided": number(own.total("in_doubt")),
+        **({"Lock waiters": number(own.total("lock_waiters"))} if has_locks else {}),
+    }
+
+
+def _shard_metrics(own: MetricsWindow) -> dict[str, str]:
+    return {
+        "Open": number(own.total("open")),
+        "Decided/s": number(own.rate("transactions")),
+        "Append p99": number(own.quantile("append_ms", 0.99), " ms"),
+        "Partitions": number(own.total("partitions")),
+    }
+
+
+def _log_metrics(own: MetricsWindow) -> dict[str, str]:
+    return {
+        "Records written": number(own.rate("log_records"), " /s"),
+        "Records per commit": number(own.mean("log_commit_records")),
+        "Commit p99": number(own.quantile("commit_ms", 0.99), " ms"),
+        "Waiting for the writer": number(own.total("log_queue")),
+        "Size": size(own.total("database_bytes")),
+        "Disk free": size(own.total("disk_free_bytes")),
+    }
+
+
+class Alert(NamedTuple):
+    """A problem on the overview.
+
+    `name` identifies it across refreshes. `since_ms` is its start if `exact`, and otherwise the
+    time when this console first saw it.
+    """
+
+    name: str
+    severity: str
+    problem: str
+    remedy: str
+    link: str = ""
+    since_ms: int = 0
+    exact: bool = True
+
+
+class FirstSeen:
+    """Remembers when this console first saw each alert; thread-safe."""
+
+    def __init__(self) -> None:
+        self._first_ms: dict[str, int] = {}
+        self._lock = threading.Lock()
+
+    def dated(self, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
+        found = list(alerts)
+        with self._lock:
+            first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
+            self._first_ms = first_ms
+        dated = [
+            one if one.since_ms else one._replace(since_ms=first_ms[one.name], exact=False)
+            for one in found
+        ]
+        return sorted(dated, key=lambda one: _SEVERITIES.index(one.severity))
+
+
+def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> Iterator[Alert]:
+    yield from _connection_alerts(connection, data)
+    for rule in health.RULES:
+        name = rule.__name__
+        if observed.actors or name in _RULES_WHILE_DOWN:
+            for one in rule(observed):
+                identity, link = f"{name} {_NUMBERS.sub('#', one.what)}", _PAGES.get(name, "")
+                since_ms = _began_ms(name, one.what, observed)
+                yield Alert(identity, one.severity.value, one.what, one.do, link, since_ms)
+
+
+def _headline(alerts: list[Alert]) -> str:
+    problems = sum(one.severity != "info" for one in alerts)
+    if problems:
+        return plural(problems, "problem")
+    return "Connecting" if alerts else "No problems"
+
+
+def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:
+    state, since_ms, reason = connection
+    if state is ConnectionState.DOWN:
+        problem = "The deployment is down. These pages are read-only."
+        remedy = f"start it: `raytx up --data {data}`"
+        yield Alert(state, "bad", problem, remedy, since_ms=since_ms, exact=False)
+    elif state is ConnectionState.LOST:
+        problem = f"The deployment cannot be reached: {reason}"
+        remedy = f"check it with `raytx status --data {data}`; the console keeps trying to connect"
+        yield Alert(state, "bad", problem, remedy, since_ms=since_ms)
+    elif state is ConnectionState.STARTING:
+        problem = f"Not connected yet: {reason}"
+        yield Alert(state, "info", problem, "wait a few seconds", since_ms=since_ms)
+
+
+def _began_ms(rule: str, what: str, observed: Observed) -> int:
+    """Return the time at which a problem began, or 0 if that is not stored."""
+    if rule == "breakers":
+        report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
+        return int(report.get("since_ms") or 0)
+    if rule == "lock_waits":
+        return next(
+            one.since_ms
+            for one in lock_waiters(observed.actors)
+            if one.describe(observed.now_ms) in what
+        )
+    if rule == "unfinished":
+        return observed.now_ms - observed.backlog.oldest_unfinished_ms
+    return 0
+
+
+def code_marked(text: str) -> Markup:
+    parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
+    return Markup("").join(
+        Markup("<code>{}</code>").format(part) if index % 2 else part
+        for index, part in enumerate(parts)
+    )
+
+
+@cache
+def _templates() -> Environment:
+    templates = templates_of("raytx.console")
+    templates.globals["unknown"] = UNKNOWN
+    templates.filters.update(
+        iso=iso, duration=number_text.format_duration, number=number, plural=plural
+    )
+    templates.filters.update(redact=redact, code_marked=code_marked, remedy=remedy_of)
+    templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted)
+    return templates
+
+
+def templates_of(package: str) -> Environment:
+    templates = Environment(
+        loader=PackageLoader(package),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    templates.filters["pretty"] = partial(json.dumps, indent=2, ensure_ascii=False, default=str)
+    return templates
+
+
+def remedy_of(code: str) -> str:
+    entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
+    return f"{entry.remedy}." if entry else ""

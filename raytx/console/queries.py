@@ -1,0 +1,222 @@
+"""Reads the log for the console's pages, whether or not the deployment is running."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+import msgspec
+
+from raytx.orchestrator.admin.deployed import import_app, open_log
+from raytx.orchestrator.admin.health import Observed, observe
+from raytx.orchestrator.admin.number_text import zone_of
+from raytx.orchestrator.admin.typed_times import parse_moment
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.names import Names, correct_names
+from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.wire.records import Pause, StoredTransaction
+
+LIMIT_DEFAULT = 50
+LIMIT_MAX = 200
+TEXT_LENGTH_MAX = 256
+# The states in which each operator action can be applied.
+ACTION_STATES = {
+    "retry": ("preparing", "committing", "aborting"),
+    "cancel": ("preparing",),
+    "resolve": ("committing", "aborting"),
+}
+# The actions that apply to several transactions, with the filter that selects all their states.
+BULK_ACTIONS = {"retry": "open", "cancel": "preparing"}
+
+
+_TEXTS = ("state", "saga", "code", "service", "key", "since", "until", "zone")
+_CHOICES = {"yes": True, "no": False}
+_DAYS_AGO = {"today": 0, "yesterday": 1}
+
+
+class Deployed(NamedTuple):
+    sagas: dict[str, list[int]]
+    services: list[str]
+
+
+class Queries:
+    """Reads the log; each method sees a consistent snapshot and redacts summaries."""
+
+    def __init__(self, place: Place, app_path: str) -> None:
+        self.place, self._app_path, self._app_run = place, app_path, ""
+
+    @cached_property
+    def app(self) -> App:
+        record = self.place.record()
+        self._app_run = record.run if record else ""
+        return import_app(self.place, self._app_path)
+
+    @property
+    def is_app_outdated(self) -> bool:
+        """Whether the deployment was restarted since this process imported the app."""
+        record = self.place.record() if self._app_run else None
+        return record is not None and record.run != self._app_run
+
+    def deployed(self) -> Deployed:
+        """Return the app's names; the sagas are missing if the app cannot be imported."""
+        try:
+            app = self.app
+        except DefiniteError:
+            record = self.place.record()
+            return Deployed({}, record.services if record else [])
+        sagas: dict[str, list[int]] = {}
+        for saga in sorted(app.sagas, key=lambda one: (one.name, one.version)):
+            sagas.setdefault(saga.name, []).append(saga.version)
+        return Deployed(sagas, list(app.by_service))
+
+    def find(self, query: TransactionQuery) -> list[TransactionSummary]:
+        with open_log(self.place) as log:
+            return [_redacted(one) for one in log.find(query)]
+
+    def matching(self, action: str, filters: Filters, limit: int) -> list[str]:
+        if filters.state in ("", "open"):
+            filters = filters._replace(state=BULK_ACTIONS[action])
+        elif filters.state in STATES and filters.state not in ACTION_STATES[action]:
+            return []
+        # Sleepers have nothing to retry, and only a filter that asks for them cancels them
+        if action == "retry" and filters.sleeping == "yes":
+            return []
+        if action == "retry" or not (filters.sleeping or filters.key):
+            filters = filters._replace(sleeping="no")
+        query = self.with_known_names(filters._replace(after="").query(limit))
+        return [one.transaction for one in self.find(query)]
+
+    def failures(self, limit: int) -> list[TransactionSummary]:
+        queries = (
+            TransactionQuery(state="aborted", limit=limit),
+            TransactionQuery(state="aborting", limit=limit),
+            TransactionQuery(parked=True, limit=limit),
+        )
+        found = {one.transaction: one for query in queries for one in self.find(query)}
+        return [found[transaction] for transaction in sorted(found, reverse=True)[:limit]]
+
+    def stored(self, transaction: str) -> StoredTransaction:
+        """Return a transaction without redacting it, or raise E_UNKNOWN."""
+        with open_log(self.place) as log:
+            found = log.stored(transaction) if is_id(transaction) else None
+        if found is None:
+            raise DefiniteError(ErrorCode.UNKNOWN, "there is no such transaction")
+        return found
+
+    def flow_of(self, saga: str, version: int) -> Flow | None:
+        found = (one for one in self.app.sagas if (one.name, one.version) == (saga, version))
+        return next((one for one in found if isinstance(one, Flow)), None)
+
+    def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
+        sagas, services = self.deployed()
+        with open_log(self.place) as log:
+            return correct_names(query, log, lambda: Names(sagas or None, services or None))
+
+    def pauses(self) -> list[Pause]:
+        with open_log(self.place) as log:
+            return log.pauses().paused
+
+    def summaries(self, transactions: Sequence[str]) -> dict[str, TransactionSummary]:
+        with open_log(self.place) as log:
+            return {one.transaction: _redacted(one) for one in map(log.lookup, transactions) if one}
+
+    def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
+        record = self.place.record()
+        if record is not None:
+            return observe(self.place, record, actors)
+        # Files that no deployment has served yet
+        now_ms = time.time_ns() // 1_000_000
+        with open_log(self.place) as log:
+            backlog = log.backlog(now_ms)
+        return Observed(actors=actors, backlog=backlog, now_ms=now_ms, losses=self.place.losses())
+
+
+def _redacted(one: TransactionSummary) -> TransactionSummary:
+    plain: dict[str, Any] = redact(msgspec.to_builtins(one)) | {"transaction": one.transaction}
+    return msgspec.convert(plain, TransactionSummary)
+
+
+class Filters(NamedTuple):
+    """The filters as typed; an empty one matches everything."""
+
+    state: str = ""
+    saga: str = ""
+    code: str = ""
+    service: str = ""
+    key: str = ""
+    since: str = ""
+    until: str = ""
+    # IANA name, for times that say no zone; "" = UTC
+    zone: str = ""
+    # "yes" or "no"
+    parked: str = ""
+    sleeping: str = ""
+    # The last transaction of the page before
+    after: str = ""
+    limit: int = LIMIT_DEFAULT
+
+    def query(self, limit: int) -> TransactionQuery:
+        names = ("state", "saga", "code", "service", "key", "after")
+        return TransactionQuery(
+            **{name: getattr(self, name) or None for name in names},
+            parked=_CHOICES.get(self.parked),
+            sleeping=_CHOICES.get(self.sleeping),
+            since_ms=_unix_ms("from", self.since, self.zone),
+            until_ms=_unix_ms("to", self.until, self.zone, end_of_day=True),
+            limit=limit,
+        )
+
+    def address(self, after: str) -> str:
+        values = self._replace(after=after)._asdict()
+        if values["limit"] == LIMIT_DEFAULT:
+            del values["limit"]
+        return urlencode({name: value for name, value in values.items() if value})
+
+    @property
+    def restrict(self) -> bool:
+        return any(self._replace(zone="", after="", limit=0))
+
+
+def filters_of(values: Mapping[str, str]) -> Filters:
+    texts = {name: values.get(name, "").strip() for name in _TEXTS}
+    for name, text in texts.items():
+        if len(text) > TEXT_LENGTH_MAX:
+            raise invalid_input(f"{name}: at most {TEXT_LENGTH_MAX} characters")
+    after = values.get("after", "")
+    flags = {name: values.get(name, "") for name in ("parked", "sleeping")}
+    limit = values.get("limit", "") or str(LIMIT_DEFAULT)
+    if after and not is_id(after):
+        raise invalid_input("after: enter the id of a transaction, 32 hexadecimal digits")
+    for name, text in flags.items():
+        if text and text not in _CHOICES:
+            raise invalid_input(f"{name}: enter yes or no")
+    if not (
+        limit.isdecimal() and len(limit) <= len(str(LIMIT_MAX)) and 1 <= int(limit) <= LIMIT_MAX
+    ):
+        raise invalid_input(f"limit: enter a number from 1 to {LIMIT_MAX}")
+    texts["state"] = texts["state"].lower()
+    return Filters(**texts, **flags, after=after, limit=int(limit))
+
+
+def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> int | None:
+    if not text:
+        return None
+    if text.lower() in _DAYS_AGO:
+        day = datetime.now(zone_of(zone)) - timedelta(days=_DAYS_AGO[text.lower()])
+        text = f"{day:%Y-%m-%d}"
+    moment = parse_moment(field, text)
+    at_ms = moment.last_ms if end_of_day else moment.first_ms
+    if moment.without_zone:
+        # It was read as UTC
+        local = datetime.fromtimestamp(at_ms // 1_000, UTC).replace(tzinfo=zone_of(zone))
+        at_ms = round(local.timestamp()) * 1_000 + at_ms % 1_000
+    return max(at_ms, 0)

@@ -1,0 +1,79 @@
+"""The console as a web application: its routes and error pages."""
+
+from functools import partial
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
+
+from raytx.console.actions import ActionPages
+from raytx.console.connection import Connection
+from raytx.console.event_form import event_page
+from raytx.console.pages import ROUTES, Site, remedy_of
+from raytx.console.queries import Queries
+from raytx.console.security import WRONG_HOST, Access, Guard, RequestRefused
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.values.redaction import redact
+
+_PROBLEMS = {404: "There is no such page.", 405: "This address does not support that method."}
+_STATUS_OF: dict[str, int] = {
+    ErrorCode.UNKNOWN: 404,
+    ErrorCode.UNKNOWN_EVENT: 404,
+    ErrorCode.UNREACHABLE: 503,
+    ErrorCode.STORE_REFUSED: 503,
+    ErrorCode.PENDING: 504,
+}
+
+
+def build_site(queries: Queries, connection: Connection, access: Access) -> ASGIApp:
+    site = Site(queries, connection, access)
+    actions = ActionPages(site)
+    routes = [
+        *(Route(path, partial(page, site)) for path, page in ROUTES.items()),
+        Route(
+            "/transactions/{transaction}/events/{event}",
+            partial(event_page, site),
+            methods=["GET", "POST"],
+        ),
+        Route("/acts", actions.act, methods=["POST"]),
+        Route("/acts/new", actions.ask),
+        Route("/acts/results/{number}", actions.result),
+        Route("/login", actions.login_page),
+        Route("/login", actions.login, methods=["POST"]),
+        Route("/logout", actions.logout, methods=["POST"]),
+        Mount("/static", StaticFiles(packages=[("raytx.console", "static")])),
+    ]
+    on_error = partial(_error_page, site)
+    handlers = dict.fromkeys((RaytxError, RequestRefused, HTTPException, Exception), on_error)
+    return Guard(Starlette(routes=routes, exception_handlers=handlers), access, on_error)
+
+
+def _error_page(site: Site, request: Request, error: Exception) -> Response:
+    status, problem, remedy = _explained(error)
+    values = {"status": status, "problem": problem, "remedy": remedy}
+    values["code"] = error.code if isinstance(error, RaytxError) else ""
+    if status == WRONG_HOST:
+        # A page of another site may be able to read the response
+        values["may_read"] = False
+    response = site.render(request, "problem.html", status, **values)
+    if isinstance(error, HTTPException):
+        response.headers.update(error.headers or {})
+    return response
+
+
+def _explained(error: Exception) -> tuple[int, str, str]:
+    """Return the HTTP status, the problem and the remedy."""
+    if isinstance(error, RequestRefused):
+        return error.status, error.problem, error.remedy
+    if isinstance(error, RaytxError):
+        status = _STATUS_OF.get(error.code, 400 if isinstance(error, DefiniteError) else 503)
+        return status, redact(error.message), remedy_of(error.code)
+    if isinstance(error, HTTPException):
+        problem = _PROBLEMS.get(error.status_code, str(error.detail))
+        return error.status_code, problem, "Start from the overview."
+    remedy = "Transactions are not affected. Please report the traceback in the console's terminal."
+    return 500, "This page failed because of a bug in the console.", remedy

@@ -1,0 +1,120 @@
+"""Checks a Ray cluster: its nodes, and how it reacts to the loss of one."""
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import ray
+from ray.exceptions import RayError
+
+from raytx.doctor import Finding, Health
+from raytx.orchestrator.definitions.settings import make_settings
+from raytx.orchestrator.deploy.supervisor.deployment import (
+    describe_problems,
+    node_problems,
+    nodes_with,
+    run_on_nodes,
+)
+from raytx.orchestrator.deploy.supervisor.ray_head import exposure_warnings, join, leave
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.place import Place
+
+# Recommended for the head, as environment variables that begin with RAY_
+HEALTH_CHECKS = {
+    "health_check_period_ms": 1_000,
+    "health_check_timeout_ms": 2_000,
+    "health_check_failure_threshold": 3,
+}
+# Recommended for every node: how often it asks whether the head still knows it
+SELF_CHECK, SELF_CHECK_MS = "raylet_liveness_self_check_interval_ms", 2_000
+RAY_DEFAULTS = {
+    SELF_CHECK: 60_000,
+    "health_check_period_ms": 3_000,
+    "health_check_timeout_ms": 10_000,
+    "health_check_failure_threshold": 5,
+    "gcs_storage": "memory",
+}
+NOTICE_S_WARN = 20.0
+ANSWER_S_MAX = 60.0
+_HEAD = "node:__internal_head__"
+
+
+def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
+    try:
+        head = join(address, None)
+    except RaytxError as error:
+        yield Finding("cluster", Health.BAD, error.message, "run this on a node, or give --no-ray")
+        return
+    try:
+        exposed = "".join(exposure_warnings(head.address))
+        yield Finding("cluster", Health.WARN if exposed else Health.OK, head.address, exposed)
+        for found in run_on_nodes(_ray_settings, nodes_with(_HEAD), ANSWER_S_MAX).values():
+            if isinstance(found, RayError):
+                yield Finding(
+                    "head", Health.WARN, "its settings are unknown", "install raytx there"
+                )
+            else:
+                yield from (health_checks(found), fault_tolerance(found), self_check(found))
+        if place.is_shared:
+            yield _nodes(place)
+    finally:
+        leave()
+
+
+def health_checks(settings: Mapping[str, Any]) -> Finding:
+    """Check how long Ray takes to declare a silent node dead; orders wait that long."""
+    period_ms, timeout_ms, failures = (int(settings[name]) for name in HEALTH_CHECKS)
+    longest_s = failures * (period_ms + timeout_ms) / 1_000
+    found = f"Ray notices a lost node after {failures * period_ms / 1_000:g} to {longest_s:g} s"
+    if longest_s <= NOTICE_S_WARN:
+        return Finding("health checks", Health.OK, found)
+    variables = " ".join(f"RAY_{name}={value}" for name, value in HEALTH_CHECKS.items())
+    return Finding("health checks", Health.WARN, found, f"start the head with {variables}")
+
+
+def fault_tolerance(settings: Mapping[str, Any]) -> Finding:
+    if settings["gcs_storage"] != "memory":
+        return Finding("GCS fault tolerance", Health.OK, str(settings["gcs_storage"]))
+    return Finding(
+        "GCS fault tolerance",
+        Health.WARN,
+        "none: without the head all actors end, and orders wait until the cluster is back",
+        "no data is lost; to avoid the wait, give the head a Redis (RAY_REDIS_ADDRESS)",
+    )
+
+
+def self_check(settings: Mapping[str, Any]) -> Finding:
+    """Check how long nodes take to notice a head that has forgotten them, by the head's setting."""
+    longest_s = int(settings[SELF_CHECK]) / 1_000
+    found = f"a node notices a new head within {longest_s:g} s"
+    if longest_s <= NOTICE_S_WARN or settings["gcs_storage"] != "memory":
+        return Finding("self check", Health.OK, found)
+    do = f"start every node with RAY_{SELF_CHECK}={SELF_CHECK_MS}"
+    return Finding("self check", Health.WARN, found, do)
+
+
+def _nodes(place: Place) -> Finding:
+    try:
+        settings = make_settings(**place.settings())
+    except RaytxError as error:
+        return Finding("nodes", Health.BAD, "not checked without the database", error.message)
+    stores, shards = nodes_with(settings.store_resource), nodes_with(settings.shard_resource)
+    found = f"{len(stores)} for log and services, {len(shards)} for shards"
+    nodes = nodes_with(settings.store_resource, settings.shard_resource)
+    if text := describe_problems(node_problems(place.data, "", nodes, stores, ANSWER_S_MAX)):
+        return Finding("nodes", Health.BAD, found, text)
+    if (fewest := min(len(stores), len(shards))) > 1:
+        return Finding("nodes", Health.OK, f"{found}; they reach the database")
+    health = Health.WARN if fewest else Health.BAD
+    return Finding(
+        "nodes", health, found, "add a node: the actors of a lost node need one to move to"
+    )
+
+
+def _ray_settings() -> dict[str, Any]:
+    """In a task on the head, which has the environment of its `ray start`."""
+    found = {name: os.environ.get(f"RAY_{name}", value) for name, value in RAY_DEFAULTS.items()}
+    if os.environ.get("RAY_REDIS_ADDRESS"):
+        found["gcs_storage"] = "redis"
+    given = ray._private.state.state.get_system_config()  # noqa: SLF001 - what --system-config has set
+    return {name: given.get(name, value) for name, value in found.items()}

@@ -1,6 +1,0 @@
-"""The HTTP API of a deployment, for a web server of your own or for Ray Serve."""
-
-from raytx.orchestrator.serve.app import create_app, ray_serve_app
-from raytx.orchestrator.serve.documents import error_response
-
-__all__ = ["create_app", "error_response", "ray_serve_app"]

@@ -1,0 +1,119 @@
+"""Access to the HTTP API: the bearer token, allowed hosts and origins, and the path prefix."""
+
+import hmac
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final
+
+from starlette.middleware import Middleware
+from starlette.middleware.cors import CORSMiddleware
+from starlette.requests import Request
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from raytx.console.security import WRONG_HOST, Access
+from raytx.orchestrator.errors import ErrorCode, config_error
+from raytx.serve.documents import RequestError
+
+TOKEN_CHARS_MIN: Final = 32
+ANY_HOST: Final = "*"
+HOSTS_KEPT: Final = 64
+_ORIGIN: Final = re.compile(r"(([a-z][a-z0-9+.-]*)://[a-z0-9._:\[\]-]+)/?")
+_PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
+
+
+class HttpAccess:
+    """Checks a request before anything else is read; see `create_app` for the arguments."""
+
+    def __init__(
+        self, token: str | None, allowed_hosts: Iterable[str], allowed_origins: Iterable[str] = ()
+    ) -> None:
+        if token is not None and len(token) < TOKEN_CHARS_MIN:
+            raise config_error(
+                f"the token of the HTTP API must have at least {TOKEN_CHARS_MIN} characters: make "
+                "one with `openssl rand -hex 32`"
+            )
+        self._token = None if token is None else token.encode()
+        self._origins = [_checked_origin(one, has_token=bool(token)) for one in allowed_origins]
+        names = frozenset(name.lower() for name in allowed_hosts)
+        self._any_host = ANY_HOST in names
+        # Most requests name the same host
+        self._is_own = lru_cache(HOSTS_KEPT)(Access(names=names | {"localhost"}).is_host)
+
+    def middleware(self) -> list[Middleware]:
+        cors = Middleware(
+            CORSMiddleware,
+            allow_origins=self._origins,
+            allow_methods=["GET", "POST"],
+            allow_headers=["*"],
+            expose_headers=["Location", "Retry-After"],
+        )
+        return [cors] if self._origins else []
+
+    def check(self, request: Request) -> None:
+        if self._token is None:
+            self._check_origin(request)
+            return
+        kind, _, given = request.headers.get("authorization", "").partition(" ")
+        if kind.lower() != "bearer" or not hmac.compare_digest(given.strip().encode(), self._token):
+            problem = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
+            raise _denied(HTTPStatus.UNAUTHORIZED, "Authorization", problem)
+
+    def _check_origin(self, request: Request) -> None:
+        """Refuse requests that a web site sends through a browser on this machine."""
+        host, origin = request.headers.get("host", ""), request.headers.get("origin")
+        # DNS rebinding: the site's own name leads here
+        if not self._any_host and not self._is_own(host):
+            problem = "this server has no token and does not know that host name"
+            remedy = "use its address, or allow the name if it is its own"
+            raise _denied(WRONG_HOST, "Host", f"{problem}: {remedy}")
+        if (
+            origin is not None
+            and origin not in self._origins
+            and origin.partition("://")[2] != host
+        ):
+            problem = (
+                "another web site sent this request: allow its origin, or give the server a token"
+            )
+            raise _denied(HTTPStatus.FORBIDDEN, "Origin", problem)
+
+
+def _denied(status: int, header: str, problem: str) -> RequestError:
+    return RequestError(status, problem, header, ErrorCode.UNAUTHORIZED)
+
+
+def _checked_origin(origin: str, *, has_token: bool) -> str:
+    """Return an origin as browsers send it: in lower case, and without a default port."""
+    if origin == ANY_HOST:
+        if has_token:
+            return origin
+        problem = "without a token, every web site could submit transactions: name the origins"
+    elif found := _ORIGIN.fullmatch(origin.lower()):
+        return found[1].removesuffix({"http": ":80", "https": ":443"}.get(found[2], ""))
+    else:
+        problem = "write scheme and host in ASCII, without a path, such as https://shop.example"
+    raise config_error(f"allowed origin {origin!r}: {problem}")
+
+
+def prefix_middleware(prefix: str) -> list[Middleware]:
+    """The middleware for a prefix such as `/shop`; raises E_CONFIG if it is not a path."""
+    path = prefix.removesuffix("/")
+    if path and not _PREFIX.fullmatch(path):
+        raise config_error(
+            f"path prefix {prefix!r}: write a path of letters, digits and - _ . ~, such as /shop"
+        )
+    return [Middleware(_with_prefix, path)] if path else []
+
+
+def _with_prefix(app: ASGIApp, prefix: str) -> ASGIApp:
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            mount = scope.get("root_path", "")
+            rest = scope["path"].removeprefix(mount)
+            if f"{rest}/".startswith(f"{prefix}/"):
+                rest = rest.removeprefix(prefix)
+            scope = {**scope, "root_path": mount + prefix, "path": mount + prefix + rest}
+        await app(scope, receive, send)
+
+    return serve

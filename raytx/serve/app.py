@@ -1,0 +1,506 @@
+"""The HTTP API as an ASGI application: transactions, events, queries and snapshots."""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from pydantic import ValidationError
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
+
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.client import json_forms
+from raytx.orchestrator.client.client import Client, connect
+from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
+from raytx.orchestrator.client.locate import named_directory
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    unreachable_error,
+)
+from raytx.orchestrator.storage.postgres.url import is_url
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.user_code import describe_failure, fresh_context
+from raytx.orchestrator.values.codec import describe, field_name, input_reader
+from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire import trace_context
+from raytx.orchestrator.wire.ids import input_fingerprint
+from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.serve import requests
+from raytx.serve.access import HttpAccess, prefix_middleware
+from raytx.serve.documents import (
+    COMMITTED,
+    KEY_HEADER,
+    OPEN,
+    AcceptedEvent,
+    RequestError,
+    Transaction,
+    answer_to,
+    as_document,
+    encode,
+    misfit,
+    problem,
+)
+from raytx.serve.openapi import ApiPages
+from raytx.serve.webhooks import Webhooks
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+Find = Callable[[LogReader], StoredTransaction | None]
+
+# How often the log is read for a transaction that has no outcome yet
+POLL_S: Final = 0.02
+# How long a shard may take to confirm that a flow still sleeps; it does not while the flow runs
+RECHECK_S: Final = 0.25
+# How long a request waits for the deployment, in addition to its own wait
+ANSWER_S_MAX: Final = 10.0
+# Requests mostly wait for their outcomes: with Ray Serve's default of 5, five slow transactions
+# would block a replica
+ONGOING_REQUESTS_MAX = 1_000
+# Recorded with the events that arrive here
+SENDER: Final = "HTTP API"
+_STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
+
+
+def create_app(
+    client: Client,
+    *,
+    token: str | None = None,
+    allowed_hosts: Iterable[str] = (),
+    webhooks: Mapping[str, str] | None = None,
+    webhook_secret: str = "",
+    allowed_origins: Iterable[str] = (),
+    path_prefix: str = "",
+) -> Starlette:
+    """Make the HTTP API of a deployment, as an ASGI application to run or to mount.
+
+    Args:
+        client: a client of the deployment, which the caller must close.
+        token: the bearer token that every request must have, at least 32 characters. Without one,
+            only requests that name a loopback address are answered, or one of `allowed_hosts`. That
+            keeps out web sites; where other machines reach the server, give a token.
+        allowed_hosts: other host names that need no token; "*" = any.
+        webhooks: the URL that gets the outcomes, by the saga's name; "*" = of all other sagas. They
+            are sent while the application's lifespan runs.
+        webhook_secret: the webhooks' signing key: `whsec_` and at least 24 random bytes in base64.
+        allowed_origins: web sites whose pages may call the API (CORS), such as
+            "https://shop.example"; "*" = any, which needs a token.
+        path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
+            strip it or keep it.
+
+    Raises:
+        DefiniteError: E_CONFIG: token, URL, secret, origin or prefix cannot be used.
+    """
+    access = HttpAccess(token, allowed_hosts, allowed_origins)
+    sender = Webhooks(client, webhooks, webhook_secret) if webhooks else None
+    return HttpApi(client, access, sender, path_prefix).app
+
+
+def ray_serve_app(
+    data: str | Path = "raytx-data",
+    *,
+    app: str | None = None,
+    token: str | None = None,
+    allowed_hosts: Iterable[str] = (),
+    webhooks: Mapping[str, str] | None = None,
+    webhook_secret: str = "",
+    allowed_origins: Iterable[str] = (),
+    deployment: Mapping[str, Any] | None = None,
+) -> Any:
+    """Make the HTTP API a Ray Serve application, for `serve.run` or `serve run`.
+
+    Every replica connects to the deployment by itself. With a data directory, it must run on a
+    machine that has the directory. One replica sends the webhooks. The arguments that are not
+    described here are those of `create_app`.
+
+    Args:
+        data: the data directory, or a PostgreSQL URL.
+        app: import path of the app, where nothing runs or ran on the directory.
+        deployment: options of `serve.deployment`, such as `{"num_replicas": 2}`.
+            `max_ongoing_requests` is 1,000 unless it is given here.
+
+    Raises:
+        DefiniteError: E_CONFIG: Ray Serve is not installed.
+    """
+    try:
+        from ray import serve  # noqa: PLC0415 - an extra of Ray
+    except ImportError as error:
+        raise config_error(
+            f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
+        ) from None
+    # A replica may run on another machine, which lacks this machine's directory for a URL
+    location = str(data if is_url(data) else named_directory(data))
+    hosts, origins = list(allowed_hosts), list(allowed_origins)
+
+    def build() -> ASGIApp:
+        return create_app(
+            connect(location, app=app),
+            token=token,
+            allowed_hosts=hosts,
+            webhooks=webhooks,
+            webhook_secret=webhook_secret,
+            allowed_origins=origins,
+        )
+
+    class Raytx:
+        """Replaced by the application that `build` makes in each replica."""
+
+    options = {"max_ongoing_requests": ONGOING_REQUESTS_MAX, **(deployment or {})}
+    return serve.deployment(**options)(serve.ingress(build)(Raytx)).bind()
+
+
+class _Wait(NamedTuple):
+    seconds: float
+    # Finds the transaction in the log
+    find: Find
+    # Empty unless the request names it
+    saga: str = ""
+    until_applied: bool = False
+    # Whether to answer as soon as a flow sleeps, unless its timer is due within the wait
+    until_asleep: bool = False
+
+
+class HttpApi:
+    def __init__(
+        self, client: Client, access: HttpAccess, webhooks: Webhooks | None, path_prefix: str
+    ) -> None:
+        self._client, self._access, self._webhooks = client, access, webhooks
+        self._waits: set[asyncio.Timeout] = set()
+        self._ending, self._next_warning_s = False, 0.0
+        pages = ApiPages(client.deployment.app)
+        self.app = Starlette(
+            routes=[
+                self._route("POST", "/v1/sagas/{saga}/transactions", self._submit),
+                self._route("GET", "/v1/transactions", self._look_up),
+                self._route("POST", "/v1/transactions/events/{event}", self._signal),
+                self._route("POST", "/v1/transactions/{transaction}/events/{event}", self._signal),
+                self._route("POST", "/v1/services/{service}/queries/{query}", self._query),
+                self._route("POST", "/v1/snapshots", self._snapshot),
+                self._route("POST", "/v1/transactions/cancel", self._cancel),
+                self._route("GET", "/v1/transactions/{transaction}", self._look_up),
+                self._route("POST", "/v1/transactions/{transaction}/cancel", self._cancel),
+                Route("/", pages.start),
+                Route("/docs", pages.page),
+                Route("/openapi.json", pages.document),
+                Mount("/static", StaticFiles(packages=[("raytx.console", "static")])),
+            ],
+            middleware=[*access.middleware(), *prefix_middleware(path_prefix)],
+            exception_handlers={HTTPException: _no_such_address},
+            lifespan=self._lifespan,
+        )
+        self.app.state.end_waits = self.end_waits
+        self.app.state.webhook_sockets = webhooks.sockets_max if webhooks else 0
+
+    def end_waits(self) -> None:
+        """Answer all requests that wait for an outcome, since the server is shutting down."""
+        self._ending = True
+        for wait in self._waits:
+            if not wait.expired():
+                wait.reschedule(0)
+
+    @asynccontextmanager
+    async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:
+        async with self._webhooks or nullcontext():
+            yield
+
+    def _route(self, method: str, path: str, endpoint: Endpoint) -> Route:
+        async def answer(request: Request) -> Response:
+            try:
+                self._access.check(request)
+                return await endpoint(request)
+            except RaytxError as error:
+                return answer_to(error)
+            except ClientDisconnect:
+                return Response()
+            except Exception as error:  # noqa: BLE001 - the server would log secrets with it
+                logging.getLogger("raytx").error(  # noqa: TRY400
+                    "%s %s failed: %s", method, path, describe_failure(error)
+                )
+                return problem(
+                    HTTPStatus.INTERNAL_SERVER_ERROR,
+                    "",
+                    "internal error in the API or the app: see the server's log; retry a submit "
+                    "with the same key",
+                )
+
+        return Route(path, answer, methods=[method])
+
+    async def _submit(self, request: Request) -> Response:
+        name, key = request.path_params["saga"], requests.key_of(request)
+        wait_s, deadline_ms = (
+            requests.wait_of(request, requests.WAIT_S),
+            requests.deadline_of(request),
+        )
+        until_applied, body = requests.wants_applied(request), await requests.body_of(request)
+        saga, traceparent = self._client.deployment.app.saga(name), self._traceparent_of(request)
+        data = await requests.parsed(partial(_input_of, saga), body)
+
+        async def submit(data: Any) -> Transaction:
+            try:
+                handle = self._client.submit(
+                    name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent
+                )
+            except DefiniteError as error:
+                raise _with_field(error, saga, data) from None
+            wait = _Wait(
+                wait_s, _finder(saga, key, data), name, until_applied, isinstance(saga, Flow)
+            )
+            return await self._outcome(handle, wait)
+
+        try:
+            found = await submit(data)
+        except DefiniteError as error:
+            if error.code != ErrorCode.KEY_CONFLICT or not (short := with_shortest_numbers(data)):
+                raise
+            found = await submit(short)
+        return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
+
+    async def _look_up(self, request: Request) -> Response:
+        identity, wait_s = requests.identity_of(request), requests.wait_of(request, 0)
+        wait = _Wait(
+            wait_s, partial(_find, identity), until_applied=requests.wants_applied(request)
+        )
+        found = await self._outcome(self._client.lookup(**identity), wait)
+        return _answer(request, found, HTTPStatus.OK)
+
+    async def _cancel(self, request: Request) -> Response:
+        identity, wait_s = requests.identity_of(request), requests.wait_of(request, requests.WAIT_S)
+        handle = self._client.cancel(**identity)
+        # The client keeps sending the cancel after this request has returned OPEN
+        found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
+        return _answer(request, found, HTTPStatus.OK)
+
+    async def _signal(self, request: Request) -> Response:
+        event, identity = (
+            request.path_params["event"],
+            requests.identity_of(request, requests.EVENT_PARAMETERS),
+        )
+        item, wait_ms = requests.item_of(request), round(requests.wait_of(request, 0) * 1000)
+        app, body = self._client.deployment.app, await requests.document_of(request)
+        try:
+            models = json_forms.event_models(app, event, None)
+            if len(models) > 1:
+                models = json_forms.event_models(
+                    app, event, await self._read_log(partial(_find, identity))
+                )
+            transaction = await self._client.signal(
+                event,
+                json_forms.exact_event(event, models, body),
+                **identity,
+                item=item,
+                wait_ms=wait_ms,
+                sender=SENDER,
+                timeout_s=ANSWER_S_MAX,
+            )
+        except DefiniteError as error:
+            if error.code == ErrorCode.UNKNOWN_SAGA:
+                # The flow's version is not deployed: the request is right, and a retry may succeed
+                raise RequestError(
+                    HTTPStatus.SERVICE_UNAVAILABLE, error.message, code=error.code
+                ) from None
+            is_in_body = error.message.startswith(("event ", "item "))
+            raise (misfit(error) if is_in_body else error) from None
+        accepted = AcceptedEvent(transaction=transaction, event=event, item=item)
+        return _answer(request, accepted, HTTPStatus.ACCEPTED)
+
+    async def _query(self, request: Request) -> Response:
+        service, name = request.path_params["service"], request.path_params["query"]
+        app, document = self._client.deployment.app, await requests.document_of(request)
+        try:
+            data = json_forms.exact_request(app, service, name, document)
+            handle = self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
+            await handle
+        except DefiniteError as error:
+            if error.code == ErrorCode.INVALID_INPUT and error.message.startswith(
+                ("service: no ", f"service {service!r} has no ")
+            ):
+                raise RequestError(HTTPStatus.NOT_FOUND, error.message, code=error.code) from None
+            raise misfit(error) from None
+        return _data_response(json_forms.json_answer(app, service, name, handle))
+
+    async def _snapshot(self, request: Request) -> Response:
+        app, given = (
+            self._client.deployment.app,
+            requests.queries_of(await requests.document_of(request)),
+        )
+        try:
+            queries = json_forms.exact_requests(app, given)
+            found = await self._client.snapshot(queries, timeout_s=ANSWER_S_MAX)
+        except DefiniteError as error:
+            if error.code != ErrorCode.INVALID_INPUT:
+                raise
+            status = HTTPStatus.UNPROCESSABLE_ENTITY
+            raise RequestError(status, error.message, "queries", error.code) from None
+        return _data_response(json_forms.json_snapshot(app, queries, found))
+
+    async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
+        """Wait for the outcome; after the wait, return OPEN as soon as the transaction is durable.
+
+        With `gives_up`, the client then stops sending the request. Only the handle raises definite
+        errors; if the deployment or its log does not answer, the error is E_UNREACHABLE.
+        """
+        until_s = time.monotonic() + wait.seconds
+        try:
+            while time.monotonic() < until_s + ANSWER_S_MAX:
+                with suppress(TimeoutError):
+                    found = await self._progress(handle, wait, until_s)
+                    return await self._document(found, handle.key, wait.saga)
+                if handle.last_wait is not None:
+                    # Its polls are up to 5 s apart, so the flow may have moved on
+                    with suppress(TimeoutError):
+                        asleep = await self._within(handle.waiting(), RECHECK_S)
+                        return await self._document(asleep or await handle, handle.key, wait.saga)
+                # The handle may still get the outcome
+                with suppress(IndefiniteError):
+                    stored = await self._read_log(wait.find)
+                    if stored is not None and stored.decided is None:
+                        return self._open_document(stored)
+        finally:
+            if gives_up:
+                self._give_up(handle)
+        raise unreachable_error(
+            "the deployment does not answer: the request may or may not have been executed"
+        )
+
+    async def _progress(self, handle: Handle, wait: _Wait, until_s: float) -> Outcome | Waiting:
+        """Return the outcome, or the wait that ends the request; raises TimeoutError."""
+
+        def left_s() -> float:
+            return max(until_s - time.monotonic(), POLL_S)
+
+        if wait.until_asleep:
+            asleep: Waiting | None = await self._within(handle.waiting(), left_s())
+            if asleep and (asleep.event or asleep.until.timestamp() > time.time() + left_s()):
+                return asleep
+        outcome: Outcome = await self._within(handle, left_s())
+        if wait.until_applied and not outcome.applied:
+            with suppress(TimeoutError, IndefiniteError):
+                outcome = await self._within(handle.applied(), left_s())
+        return outcome
+
+    def _give_up(self, handle: Handle) -> None:
+        # Asking a sleeper's handle whether it is done would start a poll
+        if handle.last_wait is not None or not handle.done():
+            self._client.abandon(handle)
+
+    def _open_document(self, stored: StoredTransaction) -> Transaction:
+        """The document of a transaction that is durable, and continues without this request."""
+        begun, wait = stored.begun, waiting_in(stored)
+        if wait is None:
+            return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
+        return as_document(wait, begun.key, self._client.deployment.app, begun.saga, stored)
+
+    async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
+        app, stored = self._client.deployment.app, None
+        if json_forms.needs_log(app, saga, found):
+            stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
+        return as_document(found, key, app, saga, stored)
+
+    async def _within(self, handle: Awaitable[Any], limit_s: float) -> Any:
+        async with asyncio.timeout(POLL_S if self._ending else limit_s) as wait:
+            self._waits.add(wait)
+            try:
+                return await handle
+            finally:
+                self._waits.discard(wait)
+
+    async def _read_log(self, find: Find) -> StoredTransaction | None:
+        """Read the log. A failure says nothing about the transaction, so it is never definite."""
+
+        def read() -> StoredTransaction | None:
+            with open_log(self._client.deployment.place) as log:
+                return find(log)
+
+        try:
+            return await asyncio.to_thread(read)
+        except Exception as error:  # noqa: BLE001 - of the store, of its driver, or of the system
+            if (now_s := time.monotonic()) >= self._next_warning_s:
+                self._next_warning_s = now_s + ANSWER_S_MAX
+                logging.getLogger("raytx").warning("the log cannot be read: %s", redact(str(error)))
+            raise unreachable_error("the transaction log cannot be read now: retry later") from None
+
+    def _traceparent_of(self, request: Request) -> str | None:
+        given = request.headers.get("traceparent")
+        if not given or not self._client.deployment.settings.tracing:
+            return None
+        return given if trace_context.parse(given) is not None else None
+
+
+def _answer(request: Request, found: Transaction | AcceptedEvent, status: int) -> Response:
+    location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
+    return Response(encode(found), status, {"location": location}, "application/json")
+
+
+def _data_response(document: Any) -> Response:
+    return Response(encode(document), media_type="application/json")
+
+
+def _input_of(saga: Saga, body: bytes) -> Any:
+    document = requests.json_of(body)
+    try:
+        return fresh_context().run(exact_input, saga.input, document)
+    except ValidationError as error:
+        raise _misfit(f"{saga.name}: {describe(error)}", error) from None
+    except TypeError as error:
+        # Of one of the app's validators; `Saga.encode_input` treats it the same way
+        raise _misfit(f"{saga.name}: TypeError: {error}") from None
+
+
+def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
+    if error.code == ErrorCode.INVALID_KEY:
+        return RequestError(HTTPStatus.BAD_REQUEST, error.message, KEY_HEADER, error.code)
+    if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
+        return error
+    # The app's validators may raise anything
+    with suppress(Exception):
+        try:
+            fresh_context().run(input_reader(saga.input), data)
+        except ValidationError as cause:
+            return _misfit(error.message, cause)
+    return _misfit(error.message)
+
+
+def _misfit(message: str, cause: ValidationError | None = None) -> RequestError:
+    path = cause.errors(include_url=False)[0]["loc"] if cause else ()
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, message, field_name(path))
+
+
+def _finder(saga: Saga, key: str, data: Any) -> Find:
+    def find(log: LogReader) -> StoredTransaction | None:
+        stored = log.by_key(key)
+        if stored is None:
+            return None
+        # Another input under this key is about to be refused
+        fingerprint = input_fingerprint(saga.name, saga.encode_input(data))
+        is_same = fingerprint == stored.begun.fingerprint
+        return stored if is_same else None
+
+    return find
+
+
+def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | None:
+    if "transaction" in identity:
+        return log.stored(identity["transaction"])
+    return log.by_key(identity["key"])
+
+
+async def _no_such_address(_: Request, error: Exception) -> Response:
+    assert isinstance(error, HTTPException)
+    detail = "the HTTP API has no route for this path and method: see /docs"
+    return problem(error.status_code, "", detail, headers=error.headers)

@@ -1,0 +1,279 @@
+"""The JSON documents of the HTTP API: outcomes, webhook events, and problems with their status."""
+
+import logging
+import re
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raytx.orchestrator.client.handle import Outcome, Waiting
+from raytx.orchestrator.client.json_forms import json_outcome
+from raytx.orchestrator.errors import (
+    CATALOGUE,
+    DefiniteError,
+    ErrorCode,
+    RaytxError,
+    RefusedForNowError,
+)
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.values.redaction import REDACTED, redact
+from raytx.orchestrator.values.value_types import Secret
+from raytx.orchestrator.wire.records import StoredTransaction
+
+OPEN: Final = "OPEN"
+COMMITTED: Final = "COMMITTED"
+# As `describe_failure` and `location_of` write it
+_SOURCE_LINE: Final = re.compile(r", line \d+, ")
+# A slash in their messages comes from the caller's request
+_QUOTE_REQUEST: Final = frozenset(
+    {
+        ErrorCode.INVALID_INPUT,
+        ErrorCode.INVALID_KEY,
+        ErrorCode.KEY_CONFLICT,
+        ErrorCode.UNKNOWN,
+        ErrorCode.UNKNOWN_SAGA,
+        ErrorCode.UNKNOWN_EVENT,
+        ErrorCode.EVENT_CONFLICT,
+        ErrorCode.TOO_LATE,
+        ErrorCode.WAIT_TIMEOUT,
+    }
+)
+# For refusals that do not say when to try again
+RETRY_AFTER_MS: Final = 1_000
+KEY_HEADER: Final = "Idempotency-Key"
+ENCODING_HEADER: Final = "Content-Encoding"
+DETAIL_CHARS_MAX: Final = 2_000
+_NAMED: Final = re.compile(r"([a-z_]+): ")
+_IN_MODEL: Final = re.compile(r'(?:event )?\w+: (?:unknown member "(.+)"|([^\s:]+)): ')
+_STATUS_OF: Final = {
+    ErrorCode.INVALID_INPUT: HTTPStatus.UNPROCESSABLE_ENTITY,
+    ErrorCode.INVALID_KEY: HTTPStatus.BAD_REQUEST,
+    ErrorCode.UNAUTHORIZED: HTTPStatus.UNAUTHORIZED,
+    ErrorCode.UNKNOWN: HTTPStatus.NOT_FOUND,
+    ErrorCode.UNKNOWN_SAGA: HTTPStatus.NOT_FOUND,
+    ErrorCode.UNKNOWN_EVENT: HTTPStatus.NOT_FOUND,
+    ErrorCode.KEY_CONFLICT: HTTPStatus.CONFLICT,
+    ErrorCode.EVENT_CONFLICT: HTTPStatus.CONFLICT,
+    ErrorCode.TOO_LATE: HTTPStatus.GONE,
+    ErrorCode.TOO_LARGE: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+    ErrorCode.OVERLOADED: HTTPStatus.TOO_MANY_REQUESTS,
+    ErrorCode.DISK_FULL: HTTPStatus.SERVICE_UNAVAILABLE,
+}
+
+
+class Wait(msgspec.Struct, frozen=True, kw_only=True):
+    """What a sleeping flow waits for."""
+
+    event: Annotated[str, Meta(description="The event's name; empty for a timer.")]
+    item: Annotated[str, Meta(description="Distinguishes several events of one name.")]
+    since: Annotated[str, Meta(description="When the wait began (ISO 8601, UTC).")]
+    until: Annotated[str, Meta(description="When it times out, or the timer is due.")]
+
+
+class Transaction(msgspec.Struct, frozen=True, kw_only=True):
+    """A transaction, with its outcome once there is one."""
+
+    transaction: Annotated[str, Meta(description="The id.")]
+    status: Annotated[
+        Literal["COMMITTED", "ABORTED", "OPEN"],
+        Meta(description="COMMITTED and ABORTED are final. OPEN: there is no decision yet."),
+    ]
+    key: Annotated[
+        str | None, Meta(description="The idempotency key; null in answers to requests by id.")
+    ] = None
+    results: Annotated[
+        dict[str, Any] | None,
+        Meta(
+            description="After a commit: the result of each prepared step, by name; null if "
+            "all results are missing. While a flow waits: its results so far."
+        ),
+    ] = {}
+    results_missing: Annotated[
+        bool, Meta(description="After a commit: the result of at least one step is unavailable.")
+    ] = False
+    code: Annotated[
+        str, Meta(description="After an abort: the service's code, or one of raytx (E_...).")
+    ] = ""
+    message: Annotated[str, Meta(description="After an abort: the reason, for people.")] = ""
+    service: Annotated[str, Meta(description="The service whose step caused the abort.")] = ""
+    step: str = ""
+    attempts: int = 0
+    applied: Annotated[
+        bool, Meta(description="Every service has applied the decision, so later requests see it.")
+    ] = False
+    value: Annotated[Any, Meta(description="After a commit: what the flow returned.")] = None
+    waiting: Annotated[
+        Wait | None, Meta(description="Set while the status is OPEN because a flow sleeps.")
+    ] = None
+
+
+class AcceptedEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """An event that is durable. The transaction's outcome shows what became of it."""
+
+    transaction: str
+    event: str
+    item: str
+
+
+class Event(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of a webhook, sent when a transaction has its outcome."""
+
+    type: Literal["transaction.committed", "transaction.aborted"]
+    timestamp: Annotated[str, Meta(description="When it was decided (ISO 8601, UTC).")]
+    saga: str
+    data: Transaction
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The reason why a request failed (RFC 9457)."""
+
+    title: Annotated[str, Meta(description="The HTTP status in words.")]
+    status: int
+    code: Annotated[str, Meta(description="Stable, for programs.")]
+    detail: Annotated[str, Meta(description="What is wrong, for people.")]
+    field: Annotated[
+        str, Meta(description="The header, the parameter or the member of the body that is wrong.")
+    ] = ""
+    remedy: Annotated[str, Meta(description="What to do.")] = ""
+    retry_after_ms: Annotated[
+        int, Meta(description="When to try again; the header Retry-After has it in seconds.")
+    ] = 0
+
+
+def as_document(
+    found: Outcome | Waiting, key: str, app: App, saga: str, stored: StoredTransaction | None
+) -> Transaction:
+    """The document of an outcome or a sleeper, without file names or source lines of the server."""
+    fields = json_outcome(app, saga, found, stored)
+    if isinstance(found, Waiting):
+        fields |= {"status": OPEN, "waiting": Wait(**fields["waiting"])}
+    else:
+        key = key or found.key
+        fields["attempts"] = found.attempts
+        if reveals_server(found.code, found.message):
+            meaning = CATALOGUE[ErrorCode(found.code)].meaning
+            fields["message"] = f"{meaning}; `raytx show {found.transaction}` has the details"
+    return Transaction(key=key or None, **fields)
+
+
+def reveals_server(code: str, message: str) -> bool:
+    """Whether a message of raytx may quote a path, a URL or a source line of the server."""
+    if code not in CATALOGUE:
+        # A service's refusal, which is written for the caller
+        return False
+    return bool(_SOURCE_LINE.search(message)) or ("/" in message and code not in _QUOTE_REQUEST)
+
+
+def encode(document: Any) -> bytes:
+    """JSON of a document; values typed as secrets are redacted."""
+    return _ENCODER.encode(document)
+
+
+_ENCODER = msgspec.json.Encoder(
+    enc_hook=lambda one: REDACTED if isinstance(one, Secret) else str(one)
+)
+
+
+class RequestError(DefiniteError):
+    """A refused request, with its HTTP status and the header, parameter or field at fault."""
+
+    def __init__(
+        self, status: int, message: str, field: str = "", code: str = ErrorCode.INVALID_INPUT
+    ) -> None:
+        super().__init__(code, message)
+        self.status, self.field = status, field
+
+
+def misfit(error: DefiniteError) -> DefiniteError:
+    """Name the member of the body that an event's or a query's model has refused."""
+    if error.code != ErrorCode.INVALID_INPUT:
+        return error
+    found = _IN_MODEL.match(error.message)
+    field = found[1] or found[2] if found else "item" if error.message.startswith("item ") else ""
+    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.message, field, error.code)
+
+
+async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
+    """Answer an error of the client as the HTTP API does, in a Starlette or FastAPI app.
+
+    Register it with `exception_handlers={RaytxError: error_response}`. The response is a problem
+    document (RFC 9457) with the error's code and a matching status: 404 for an unknown
+    transaction, 409 for a reused key or a conflicting event, 410 for a late event, and 429 or 503
+    with `Retry-After` if the request should be retried. It reveals no path of the server.
+    """
+    if error.code == ErrorCode.KEY_CONFLICT:
+        # The app's key need not come from the header that the HTTP API would name
+        error = RequestError(HTTPStatus.CONFLICT, error.message, "key", error.code)
+    return answer_to(error)
+
+
+def answer_to(error: RaytxError) -> Response:
+    field = _field_of(error)
+    status = _status_of(error)
+    retry_after_ms = 0
+    if isinstance(error, RefusedForNowError):
+        retry_after_ms = error.retry_after_ms
+    elif status == HTTPStatus.SERVICE_UNAVAILABLE:
+        retry_after_ms = RETRY_AFTER_MS
+    entry = CATALOGUE.get(error.code)  # type: ignore[call-overload]  # a text may be no code
+    headers = {"retry-after": str(-(-retry_after_ms // 1_000))} if retry_after_ms else {}
+    if status == HTTPStatus.UNAUTHORIZED:
+        headers["www-authenticate"] = "Bearer"
+    if status == HTTPStatus.UNSUPPORTED_MEDIA_TYPE and field == ENCODING_HEADER:
+        headers["accept-encoding"] = "gzip"
+    return problem(
+        status,
+        error.code,
+        _detail_of(error),
+        field=field,
+        remedy=entry.remedy if entry else "",
+        retry_after_ms=retry_after_ms,
+        headers=headers,
+    )
+
+
+def problem(
+    status: int, code: str, detail: str, *, headers: Mapping[str, str] | None = None, **more: Any
+) -> Response:
+    title = HTTPStatus(status).phrase
+    document = Problem(title=title, status=int(status), code=str(code), detail=detail, **more)
+    return Response(encode(document), status, headers, "application/problem+json")
+
+
+def _field_of(error: RaytxError) -> str:
+    if isinstance(error, RequestError):
+        return error.field
+    if error.code == ErrorCode.KEY_CONFLICT:
+        return KEY_HEADER
+    if error.code not in CATALOGUE:
+        return ""
+    # The message may begin with it, as in "key: ..."
+    named = _NAMED.match(error.message)
+    return named[1] if named else ""
+
+
+def _detail_of(error: RaytxError) -> str:
+    if not reveals_server(error.code, error.message):
+        return clipped(error.message, DETAIL_CHARS_MAX)
+    logging.getLogger("raytx").warning("a request failed: %s", redact(str(error)))
+    return f"{CATALOGUE[ErrorCode(error.code)].meaning}; the server's log has the details"
+
+
+def _status_of(error: RaytxError) -> int:
+    if isinstance(error, RequestError):
+        return error.status
+    if error.code not in CATALOGUE:
+        # A query's refusal
+        return HTTPStatus.UNPROCESSABLE_ENTITY
+    if isinstance(error, DefiniteError) and error.code in _STATUS_OF:
+        return _STATUS_OF[ErrorCode(error.code)]
+    if isinstance(error, DefiniteError) and not isinstance(error, RefusedForNowError):
+        return HTTPStatus.INTERNAL_SERVER_ERROR
+    # Refused for now, or the deployment cannot be reached
+    return HTTPStatus.SERVICE_UNAVAILABLE

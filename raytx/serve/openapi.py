@@ -1,0 +1,355 @@
+"""The OpenAPI document of the HTTP API, made from the app's models, and the page that shows it."""
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+from pydantic import BaseModel
+from pydantic.errors import PydanticUserError
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, models_json_schema
+from pydantic_core import SchemaError, SchemaValidator
+from pydantic_core.core_schema import StringSchema, WithDefaultSchema
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
+
+from raytx.actors.runtime.query import Query
+from raytx.actors.service import Service
+from raytx.console.pages import templates_of
+from raytx.console.security import HEADERS
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.limits import ITEM_CHARS_MAX
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
+from raytx.serve import documents
+from raytx.serve.documents import KEY_HEADER
+from raytx.serve.requests import WAIT_S, WAIT_S_MAX
+
+Json = dict[str, Any]
+Schemas = dict[tuple[type[BaseModel], JsonSchemaMode], Json]
+_IN: Final = "validation"
+_OUT: Final = "serialization"
+VERSION: Final = "1"
+_SCHEMAS: Final = "#/components/schemas/"
+# Before the names of our own schemas, so that an app's model may have the same name
+_OWN: Final = "raytx."
+_INTRODUCTION: Final = (
+    "Transactions across services: all steps of one are committed, or none is. Retry a request "
+    f"that had no answer with the same {KEY_HEADER}: it joins the first one."
+)
+_SUBMIT_STATUSES: Final = {
+    "201": "Committed.",
+    "200": "Aborted: nothing has changed, and `code` says why.",
+    "202": "Not decided yet: look it up at Location. A flow that sleeps has `waiting`.",
+    "409": "The key belongs to another input or saga.",
+    "422": "The input is wrong; `field` says where.",
+    "429": "Overloaded: retry after Retry-After seconds.",
+    "503": "Unavailable: retry after Retry-After seconds.",
+}
+_LOOKUP_STATUSES: Final = {"200": "The transaction.", "404": "No transaction has this id or key."}
+_SIGNAL_STATUSES: Final = {
+    "202": "The event is durable.",
+    "404": "E_UNKNOWN: there is no such transaction yet. E_UNKNOWN_EVENT: its flow does not have "
+    "this event.",
+    "409": "The event was already accepted with another body.",
+    "410": "Too late: the wait has timed out, or the transaction is decided.",
+    "422": "The body is wrong; `field` says where.",
+}
+
+
+class ApiPages:
+    """`/openapi.json`, and `/docs`, which shows it without a script."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+
+    async def start(self, _: Request) -> Response:
+        return RedirectResponse("docs", 307)
+
+    async def document(self, request: Request) -> Response:
+        url = request.scope.get("root_path", "") or "/"
+        return JSONResponse(self._document | {"servers": [{"url": url}]})
+
+    async def page(self, request: Request) -> Response:
+        templates = templates_of("raytx.serve")
+        base = request.url.replace(path=request.scope.get("root_path", ""), query="")
+        text = templates.get_template("docs.html").render(
+            document=self._document, base=base, key_header=KEY_HEADER
+        )
+        return HTMLResponse(text, headers=HEADERS)
+
+    @cached_property
+    def _document(self) -> Json:
+        return openapi_document(newest(self._app.sagas), self._app)
+
+
+def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
+    """The OpenAPI document for these sagas, by name, and for the app's events and queries.
+
+    Its paths are relative to the server's.
+    """
+    events, queries = _events(app.sagas if app else sagas.values()), _queries(app)
+    models, schemas = _model_schemas(
+        [
+            *(saga.input for saga in sagas.values()),
+            *(model for found in events.values() for model in found),
+            *(query.request for query in queries.values()),
+        ],
+        [query.answer for query in queries.values()],
+    )
+    kinds = (documents.Transaction, documents.Event, documents.AcceptedEvent, documents.Problem)
+    _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
+    schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
+    paths = {
+        f"/v1/sagas/{name}/transactions": {"post": _submit(saga, models[saga.input, _IN])}
+        for name, saga in sagas.items()
+    }
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "raytx", "version": VERSION, "description": _INTRODUCTION},
+        "paths": paths | _transaction_paths(events, models) | _query_paths(queries, models),
+        "webhooks": {"outcome": {"post": _webhook()}},
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+        # Either none, or the token
+        "security": [{}, {"token": []}],
+    }
+
+
+def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
+    """The models of each event. Flows of older versions may still sleep, so they count too."""
+    found: dict[str, list[type[BaseModel]]] = {}
+    for event in (one for saga in sagas if isinstance(saga, Flow) for one in saga.events):
+        if event.model not in found.setdefault(event.name, []):
+            found[event.name].append(event.model)
+    return found
+
+
+def _queries(app: App | None) -> dict[tuple[str, str], Query]:
+    return {
+        (service.name, name): query
+        for service in (app.services if app else ())
+        if isinstance(service, Service)
+        for name, query in service.bound_queries.items()
+    }
+
+
+def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Schemas) -> Json:
+    about = "The idempotency key, percent-encoded: a space is %20, and a bare + is refused."
+    by_id = [_parameter("transaction", "path", "The id.", pattern="^[0-9a-f]{32}$")]
+    by_key = [_parameter("key", "query", about)]
+    paths: Json = {}
+    for path, parameters, how in (
+        ("/v1/transactions/{transaction}", by_id, "by id"),
+        ("/v1/transactions", by_key, "by key"),
+    ):
+        note = "The first decision wins; the response says which it was."
+        cancel = _operation(f"Cancel a transaction {how}", parameters, WAIT_S, note)
+        look_up = _operation(f"Look up a transaction {how}", [*parameters, _until()], 0)
+        paths[path], paths[f"{path}/cancel"] = {"get": look_up}, {"post": cancel}
+        for name, found in events.items():
+            schemas = [models[model, _IN] for model in found]
+            schema = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
+            signal = _signal(f"Send the event {name} to a flow {how}", parameters, schema)
+            paths[f"{path}/events/{name}"] = {"post": signal}
+    return paths
+
+
+def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
+    about = "Tells events of one name apart. It is percent-encoded, and a bare + is refused."
+    item = _parameter("item", "query", about, maxLength=ITEM_CHARS_MAX)
+    wait = _wait("How many seconds to retry while the transaction is unknown", 0)
+    return {
+        "summary": summary,
+        "description": "The first event of a name and item wins. It may be sent before the flow "
+        "waits for it, and sending the same body again succeeds.",
+        "parameters": [*parameters, item, wait],
+        "requestBody": _body(schema),
+        "responses": _responses("AcceptedEvent", _SIGNAL_STATUSES),
+    }
+
+
+def _query_paths(queries: Mapping[tuple[str, str], Query], models: Schemas) -> Json:
+    paths, choices = {}, []
+    for (service, name), query in queries.items():
+        request, wrong = models[query.request, _IN], "The request is wrong, or the query refused."
+        summary, note = f"Query {name} at {service}", "Reads the committed state and the holds."
+        operation = _read(summary, note, request, models[query.answer, _OUT], wrong)
+        paths[f"/v1/services/{service}/queries/{name}"] = {"post": operation}
+        names = {"service": {"const": service}, "query": {"const": name}}
+        choices.append(_object(names, request=request))
+    if choices:
+        refusal = _object({"code": {"type": "string"}, "message": {"type": "string"}})
+        answer = {"position": {"type": "integer"}, "answers": _map({}), "refused": _map(refusal)}
+        snapshot = _read(
+            "Run several queries as one snapshot",
+            "The answers show each transaction completely or not at all. Under names of your "
+            'choice, send {"queries": {"NAME": {"service": ..., "query": ..., "request": ...}}}.',
+            _object({"queries": _map({"oneOf": choices})}),
+            _object(answer),
+            "A query is wrong, or its service cannot take part in snapshots.",
+        )
+        paths["/v1/snapshots"] = {"post": snapshot}
+    return paths
+
+
+def _read(summary: str, description: str, request: Json, answer: Json, wrong: str) -> Json:
+    found = {"description": "The answer.", "content": {"application/json": {"schema": answer}}}
+    return {
+        "summary": summary,
+        "description": description,
+        "parameters": [],
+        "requestBody": _body(request),
+        "responses": {"200": found} | _responses("Problem", {"422": wrong}),
+    }
+
+
+def _submit(saga: Saga, schema: Json) -> Json:
+    key = _parameter(
+        KEY_HEADER,
+        "header",
+        f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
+        "transaction.",
+    )
+    about = f"Time until the decision; {saga.deadline_ms} by default."
+    deadline = _integer("deadline_ms", about, 1, DEADLINE_MS_MAX)
+    operation = _operation(f"Submit {saga.name}", [key, deadline, _until()], WAIT_S)
+    operation["responses"] = _responses("Transaction", _SUBMIT_STATUSES)
+    content: Json = {"schema": schema}
+    # The saga may have no example, or one that JSON cannot show
+    with suppress(RaytxError, ValueError):
+        example = fresh_context().run(lambda: saga.sample(0).model_dump_json(by_alias=True))
+        content["example"] = json.loads(example)
+    operation["requestBody"] = {"required": True, "content": {"application/json": content}}
+    return operation
+
+
+def _operation(summary: str, parameters: list[Json], wait_s: int, description: str = "") -> Json:
+    return {
+        "summary": summary,
+        "description": description,
+        "parameters": [*parameters, _wait("How many seconds to wait for the outcome", wait_s)],
+        "responses": _responses("Transaction", _LOOKUP_STATUSES),
+    }
+
+
+def _webhook() -> Json:
+    return {
+        "summary": "Sent to the configured URL when a transaction has its outcome",
+        "description": "Signed as Standard Webhooks describes, and retried until the answer is a "
+        "2xx. A retry has the same webhook-id; a different outcome has another.",
+        "parameters": [],
+        "requestBody": _body(_reference("Event")),
+        "responses": {"2XX": {"description": "Accepted."}},
+    }
+
+
+def _wait(purpose: str, default_s: int) -> Json:
+    about = f"{purpose}, at most {WAIT_S_MAX}; {default_s} by default."
+    return _integer(
+        "wait", f"{about} The header Prefer: wait=SECONDS does the same.", 0, WAIT_S_MAX
+    )
+
+
+def _integer(name: str, description: str, minimum: int, maximum: int) -> Json:
+    return _parameter(name, "query", description, type="integer", minimum=minimum, maximum=maximum)
+
+
+def _until() -> Json:
+    description = "With applied, the wait also lasts until every service has applied the outcome."
+    return _parameter("until", "query", description, enum=["outcome", "applied"])
+
+
+def _body(schema: Json) -> Json:
+    return {"required": True, "content": {"application/json": {"schema": schema}}}
+
+
+def _object(required: Json, **optional: Json) -> Json:
+    return {"type": "object", "properties": required | optional, "required": list(required)}
+
+
+def _map(values: Json) -> Json:
+    return {"type": "object", "additionalProperties": values}
+
+
+def _parameter(name: str, place: str, description: str, **schema: Any) -> Json:
+    required = place == "path" or name in {KEY_HEADER, "key"}
+    return {
+        "name": name,
+        "in": place,
+        "required": required,
+        "description": description,
+        "schema": {"type": "string", **schema},
+    }
+
+
+def _responses(document: str, statuses: Mapping[str, str]) -> Json:
+    """Describe each status: a 2xx has this document, and any other a problem."""
+    success = {"application/json": {"schema": _reference(document)}}
+    failure = {"application/problem+json": {"schema": _reference("Problem")}}
+    return {
+        status: {"description": text, "content": success if status.startswith("2") else failure}
+        for status, text in {**statuses, "default": "Any other refusal."}.items()
+    }
+
+
+def _reference(document: str) -> Json:
+    return {"$ref": f"{_SCHEMAS}{_OWN}{document}"}
+
+
+def _model_schemas(
+    inputs: Iterable[type[BaseModel]], outputs: Iterable[type[BaseModel]]
+) -> tuple[Schemas, Json]:
+    # A type of the user's may have no schema: then anything is described as allowed
+    found: Schemas = {(model, _IN): {} for model in inputs}
+    found |= {(model, _OUT): {} for model in outputs}
+    described = []
+    for model, mode in found:
+        with suppress(PydanticUserError, RecursionError):
+            model.model_json_schema(mode=mode)
+            described.append((model, mode))
+    by_model, definitions = models_json_schema(
+        described, ref_template=f"{_SCHEMAS}{{model}}", schema_generator=_PortableSchema
+    )
+    return {key: by_model.get(key, {}) for key in found}, definitions.get("$defs", {})
+
+
+class _PortableSchema(GenerateJsonSchema):
+    """Leaves out what pydantic accepts in a model and OpenAPI tools reject in a schema."""
+
+    def str_schema(self, schema: StringSchema) -> Json:
+        found = super().str_schema(schema)
+        try:
+            re.compile(found.get("pattern", ""))
+        except re.error:
+            # pydantic's regular expressions are Rust's, with classes such as \p{L}
+            found["x-pattern"] = found.pop("pattern")
+        return found
+
+    def default_schema(self, schema: WithDefaultSchema) -> Json:
+        found = super().default_schema(schema)
+        if "default" in found and not _is_valid(found["default"], schema["schema"]):
+            del found["default"]
+        return found
+
+
+def _is_valid(default: Any, schema: Any) -> bool:
+    """Whether a caller could send a field's default; pydantic does not validate defaults."""
+    try:
+        text = json.dumps(default, allow_nan=False)
+        fresh_context().run(SchemaValidator(schema).validate_json, text, strict=True)
+    except SchemaError:
+        # The field refers to a definition outside of its schema
+        return default is not None or schema["type"] == "nullable"
+    except Exception:  # noqa: BLE001 - the app's validators may raise anything
+        return False
+    return True

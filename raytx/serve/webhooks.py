@@ -1,0 +1,345 @@
+"""Sends the outcome of every transaction to the URLs that the operator has configured.
+
+Outcomes are read from the transaction log, so none is lost when this process exits. The note
+`webhooks.json` records how far the log was read, and which outcomes still await a 2xx.
+
+Every limit applies per saga, so a hung receiver or an unavailable service delays no other saga. A
+saga with too many undelivered outcomes falls behind in the log and catches up later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import os
+import time
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from itertools import islice
+from typing import Final, NamedTuple, Self
+
+import msgspec
+
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.handle import Outcome
+from raytx.orchestrator.client.json_forms import needs_log
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+)
+from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.rpc.http_connections import (
+    Connections,
+    Signer,
+    configured_proxy,
+    is_http_url,
+)
+from raytx.orchestrator.storage.owner_lock import try_lock
+from raytx.orchestrator.storage.place import WEBHOOKS
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader, Position, StoredRecord
+from raytx.orchestrator.user_code import describe_failure
+from raytx.orchestrator.wire.records import Decided, StoredTransaction
+from raytx.serve.documents import Event, as_document, encode
+
+STATE_SCHEMA: Final = 1
+# For all sagas that have no URL of their own
+ALL_SAGAS: Final = "*"
+# Outcomes of one saga that wait for a 2xx; with so many, no more of them are read
+WAITING_MAX: Final = 1_000
+# Concurrent requests for one saga
+SENDING_MAX: Final = 32
+# Records that one pass over the log reads
+READ_MAX: Final = 10_000
+ANSWER_S_MAX: Final = 15
+RETRY: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)
+# Another process writes the log, so there is no event to wait for
+POLL_S: Final = 0.2
+# Between two attempts to become the process that sends
+STANDBY_S: Final = 1.0
+# After an error of the disk or the log
+TROUBLE_S: Final = 10.0
+_LOGGER = logging.getLogger("raytx")
+
+
+class WebhookState(msgspec.Struct, frozen=True):
+    """The content of `webhooks.json`.
+
+    `log` is the log's uuid, and `history` and `sequence` are the `Position` of the last record
+    read. `waiting` lists the transactions whose outcome was read but not accepted. `behind` has the
+    last record read for each saga that has fallen behind `sequence`.
+    """
+
+    schema: int
+    log: str
+    sequence: int
+    waiting: list[str]
+    history: int = 0
+    behind: dict[str, int] = {}
+
+
+class _Delivery(NamedTuple):
+    saga: str
+    task: asyncio.Task[None]
+
+
+class Webhooks:
+    """Sends outcomes within `async with`; one process per machine does so.
+
+    `urls` are by saga name, with "*" for all others. An unusable URL, secret or proxy raises
+    E_CONFIG.
+    """
+
+    def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
+        for saga, url in urls.items():
+            if not is_http_url(url):
+                raise config_error(f"webhook of {saga}: write a URL, https://HOST/PATH")
+            if saga != ALL_SAGAS:
+                client.deployment.app.saga(saga)
+        configured_proxy()
+        self._client, signer = client, Signer(secret)
+        by_url = {url: _Receiver(url, signer) for url in urls.values()}
+        self._receivers = {saga: by_url[url] for saga, url in urls.items()}
+        self._place = client.deployment.place
+        self._path = self._place.webhooks_path
+        self._log, self._position = "", Position(0, 0)
+        self._behind: dict[str, int] = {}
+        # Transactions whose outcome the last run did not deliver, until they are in `_waiting`
+        self._left_over: list[str] = []
+        self._waiting: dict[str, _Delivery] = {}
+
+    @property
+    def sockets_max(self) -> int:
+        sagas = {saga.name for saga in self._client.deployment.app.sagas}
+        return SENDING_MAX * len(sagas if ALL_SAGAS in self._receivers else self._receivers)
+
+    async def __aenter__(self) -> Self:
+        lock = os.open(
+            self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
+        )
+        self._running = asyncio.create_task(self._run(lock))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """Stop; outcomes that were not accepted are sent after the next start."""
+        self._running.cancel()
+        with suppress(asyncio.CancelledError):
+            await self._running
+
+    async def _run(self, lock: int) -> None:
+        try:
+            # There is no event when another process gives it up
+            while not try_lock(lock):  # noqa: ASYNC110
+                await asyncio.sleep(STANDBY_S)
+            await self._send_all()
+        finally:
+            tasks = [delivery.task for delivery in self._waiting.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            if self._log:
+                with suppress(IndefiniteError):
+                    self._save(self._state())
+            os.close(lock)
+            for receiver in self._receivers.values():
+                await receiver.connections.aclose()
+
+    async def _send_all(self) -> None:
+        written = None
+        while True:
+            try:
+                if not self._log:
+                    await asyncio.to_thread(self._load)
+                waiting = Counter(delivery.saga for delivery in self._waiting.values())
+                # Nothing is awaited after the read: an outcome that counts as read is waiting
+                self._position, self._behind, found = await asyncio.to_thread(self._read, waiting)
+                self._left_over = []
+                for one in found:
+                    self._start(one)
+                if (state := self._state()) != written:
+                    await asyncio.to_thread(self._save, state)
+                    written = state
+            except Exception as error:  # noqa: BLE001 - every failure is retried
+                _LOGGER.warning("webhooks are paused after an error: %s", describe_failure(error))
+                await asyncio.sleep(TROUBLE_S)
+            await asyncio.sleep(POLL_S)
+
+    def _state(self) -> WebhookState:
+        history, sequence = self._position
+        waiting = [*self._left_over, *self._waiting]
+        return WebhookState(STATE_SCHEMA, self._log, sequence, waiting, history, self._behind)
+
+    def _load(self) -> None:
+        """Read the stored position; without one, start at the end of the log."""
+        stored = msgspec.convert(self._place.read_note(WEBHOOKS), WebhookState | None)
+        with open_log(self._place) as log:
+            self._position = log.end
+            if stored is not None and stored.log == log.uuid:
+                self._position = log.resume(Position(stored.history, stored.sequence))
+                self._left_over, self._behind = stored.waiting, stored.behind
+            self._log = log.uuid
+
+    def _save(self, state: WebhookState) -> None:
+        self._place.write_note(WEBHOOKS, state)
+
+    def _read(
+        self, waiting: Counter[str]
+    ) -> tuple[Position, dict[str, int], list[TransactionSummary]]:
+        """Read the decisions that have room, given the number of undelivered outcomes by saga.
+
+        Returns the new position, the sagas that are behind it, and the transactions.
+        """
+        with open_log(self._place) as log:
+            history, head = log.resume(self._position)
+            # A failover may have cut off the end of the log
+            behind = {saga: min(last, head) for saga, last in self._behind.items()}
+            found = [one for one in map(log.lookup, self._left_over) if one is not None]
+            waiting.update(one.saga for one in found)
+            for saga in [saga for saga in behind if waiting[saga] < WAITING_MAX]:
+                more, last = _catch_up(
+                    log, saga, behind.pop(saga), head, WAITING_MAX - waiting[saga]
+                )
+                found += more
+                waiting[saga] += len(more)
+                if last < head:
+                    behind[saga] = last
+            for record in islice(log.records_after(head), READ_MAX):
+                head, one = record.sequence, _decided(log, record)
+                if one is None or one.saga in behind or self._receiver_of(one) is None:
+                    continue
+                if waiting[one.saga] < WAITING_MAX:
+                    found.append(one)
+                    waiting[one.saga] += 1
+                else:
+                    behind[one.saga] = head - 1
+        return Position(history, head), behind, found
+
+    def _receiver_of(self, found: TransactionSummary) -> _Receiver | None:
+        # A key that was cancelled before its submit has no saga; a failover may lose a decision
+        if not found.saga or not found.decided_ms:
+            return None
+        return self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
+
+    def _start(self, found: TransactionSummary) -> None:
+        # After a failover, a transaction may be decided a second time
+        if (earlier := self._waiting.pop(found.transaction, None)) is not None:
+            earlier.task.cancel()
+        if (receiver := self._receiver_of(found)) is not None:
+            task = asyncio.create_task(self._send(receiver, found))
+            self._waiting[found.transaction] = _Delivery(found.saga, task)
+
+    async def _send(self, receiver: _Receiver, found: TransactionSummary) -> None:
+        attempt, problem = 0, "not sent"
+        while problem:
+            attempt += 1
+            try:
+                # The results of a commit come from its services, so this waits while one is down
+                outcome = await self._client.lookup(transaction=found.transaction)
+                body = await self._body(found, outcome)
+                problem = await receiver.post(found.saga, _id_of(outcome), body)
+            except Exception as error:  # noqa: BLE001 - every failure is retried
+                if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
+                    _LOGGER.error(  # noqa: TRY400 - no traceback needed
+                        "webhook of %s is dropped: the log has purged it", found.transaction
+                    )
+                    break
+                problem = error.message if isinstance(error, RaytxError) else type(error).__name__
+            if problem:
+                # The 1st, 2nd, 4th, 8th ... failure
+                if attempt & (attempt - 1) == 0:
+                    _LOGGER.warning(
+                        "webhook of %s: attempt %d: %s", found.transaction, attempt, problem
+                    )
+                await asyncio.sleep(RETRY.delay_ms(attempt, found.transaction) / 1_000)
+        del self._waiting[found.transaction]
+
+    async def _body(self, found: TransactionSummary, outcome: Outcome) -> bytes:
+        app, stored = self._client.deployment.app, None
+        if needs_log(app, found.saga, outcome):
+            stored = await asyncio.to_thread(self._stored, found.transaction)
+        event = Event(
+            type="transaction.committed" if outcome.committed else "transaction.aborted",
+            timestamp=iso(found.decided_ms),
+            saga=found.saga,
+            data=as_document(outcome, found.key, app, found.saga, stored),
+        )
+        return encode(event)
+
+    def _stored(self, transaction: str) -> StoredTransaction | None:
+        with open_log(self._place) as log:
+            return log.stored(transaction)
+
+
+class _Receiver:
+    """One URL, which several sagas may share."""
+
+    def __init__(self, url: str, signer: Signer) -> None:
+        self.connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
+        self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
+        # On the event loop's clock; infinite after a 410
+        self._paused_until_s = -math.inf
+
+    async def post(self, saga: str, identity: str, body: bytes) -> str:
+        """Send once; return the problem, or "" if the receiver accepted it."""
+        now_s = asyncio.get_running_loop().time
+        async with self._turns[saga]:
+            # Another answer may extend the pause
+            while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
+                await asyncio.sleep(pause_s)
+            headers = self._signer.headers(identity, int(time.time()), body)
+            headers["Content-Type"] = "application/json"
+            async with asyncio.timeout(ANSWER_S_MAX):
+                answer = await self.connections.send(headers, body)
+        if HTTPStatus.OK <= answer.status < HTTPStatus.MULTIPLE_CHOICES:
+            return ""
+        if answer.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
+            until_s = now_s() + answer.retry_after_ms / 1_000
+            self._paused_until_s = max(self._paused_until_s, until_s)
+        elif answer.status == HTTPStatus.GONE and self._paused_until_s < math.inf:
+            self._paused_until_s = math.inf
+            _LOGGER.error(
+                "the webhook URL of %s at %s answered 410 Gone and is disabled. Its outcomes are "
+                "kept: correct or remove the URL, and restart the server",
+                saga,
+                self.connections.origin,
+            )
+        return f"status {answer.status}"
+
+
+def _catch_up(
+    log: LogReader, saga: str, after: int, head: int, room: int
+) -> tuple[list[TransactionSummary], int]:
+    """Read a saga's decisions between two sequences; also returns the last sequence read."""
+    found: list[TransactionSummary] = []
+    for count, record in enumerate(log.records_after(after)):
+        if record.sequence > head:
+            break
+        if len(found) == room or count == READ_MAX:
+            return found, record.sequence - 1
+        if (one := _decided(log, record)) is not None and one.saga == saga:
+            found.append(one)
+    return found, head
+
+
+def _decided(log: LogReader, stored: StoredRecord) -> TransactionSummary | None:
+    return log.lookup(stored.record.transaction) if isinstance(stored.record, Decided) else None
+
+
+def _id_of(outcome: Outcome) -> str:
+    """The `webhook-id`, by which receivers drop duplicates.
+
+    A failover that loses a decision can give a transaction a second outcome, which is no duplicate.
+    """
+    if outcome.committed:
+        return outcome.transaction
+    reason = hashlib.blake2b(outcome.code.encode(), digest_size=4).hexdigest()
+    return f"{outcome.transaction}-aborted-{reason}"

@@ -1,0 +1,33 @@
+"""Tests for your own sagas and services, without Ray and within seconds."""
+
+from raytx.testing.benches import ServiceBench, SqlServiceBench
+from raytx.testing.contract.check import check_app, check_service
+from raytx.testing.contract.report import ContractReport, Finding, Rule
+from raytx.testing.simulation.crash_sweep import SweepReport, sweep
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.outside import provider_books
+from raytx.testing.simulation.scenario import Ended, Scenario, given
+from raytx.testing.simulation.simulator import Explored, Simulator, explore, tell
+from raytx.testing.simulation.workload import Workload
+
+__all__ = [
+    "ContractReport",
+    "Ended",
+    "Explored",
+    "Finding",
+    "Options",
+    "Rule",
+    "Scenario",
+    "ServiceBench",
+    "Simulator",
+    "SqlServiceBench",
+    "SweepReport",
+    "Workload",
+    "check_app",
+    "check_service",
+    "explore",
+    "given",
+    "provider_books",
+    "sweep",
+    "tell",
+]

@@ -1,0 +1,381 @@
+"""Tests of services: drive one in memory, without Ray, database or orchestrator."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Self
+
+import msgspec
+from pydantic import BaseModel, ValidationError
+
+from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batch import RefusedRequest
+from raytx.actors.runtime.locks import LockRow, LockTable
+from raytx.actors.runtime.query import find_query
+from raytx.actors.runtime.serializable import KeysUsed, check_size
+from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
+from raytx.actors.service import NotYet, Operation, Refused, Service
+from raytx.actors.sql_service import SqlService
+from raytx.orchestrator.definitions.saga import decode_plain, describe
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, invalid_input
+from raytx.orchestrator.runtime.app_loop import run_on_app_loop
+from raytx.orchestrator.runtime.participant import (
+    NOT_IN_MEMORY,
+    LedgerRow,
+    ServiceAudit,
+    refuse_own_tables,
+)
+from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.values.codec import Codec, encode_request
+from raytx.orchestrator.values.notes import decode_with_types
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind
+
+# The message of an operation that is run, by the state that it leads to
+_RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
+
+
+class ServiceBench:
+    """One service with its state and ledger in memory.
+
+    Requests and results are encoded and decoded as in a deployment. An `ask_x` or an `async def`
+    handler runs to its end on the event loop to which the service's asyncio clients are bound, so
+    not within a running one.
+
+    Each operation of a transaction is prepared or performed once: the bench has none of the
+    ledger's rules for retried and late messages. To prepare an operation again, or to commit or
+    roll back one that is not prepared, is a mistake in the test and raises `KeyError`.
+
+    For a `SerializableService`, `prepare` runs `transact_x`, takes its locks and buffers its
+    writes. If another transaction holds one of the locks, it returns a `NotYet` that names the key
+    and the holder, and you may prepare it again later. `commit` and `rollback` end all operations
+    of the transaction, as in a deployment. A refusal leaves no row.
+
+    Args:
+        service: the service to test.
+
+    Attributes:
+        state: the service's state; tests may read and write it.
+        rows: the ledger rows by (transaction, operation).
+    """
+
+    def __init__(self, service: Service) -> None:
+        self._check(service)
+        self.service = service
+        self.state = PlainState()
+        self.rows: dict[tuple[str, str], LedgerRow] = {}
+        self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
+        self._locks = LockTable()
+        # The writes of the latest handler
+        self._scratch = OperationState(self.state.layer())
+
+    def prepare(self, transaction: str, operation: str, request: Any) -> Any:
+        """Prepare an operation.
+
+        Args:
+            transaction: any name for the transaction.
+            operation: the name of the operation, without `prepare_` or `transact_`.
+            request: the request, as a model or plain data.
+
+        Returns:
+            The result, or the `Refused` or `NotYet` that the handler returned.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field of the request that is wrong;
+                E_SERVICE_DEFINITION if the result cannot be stored; E_TOO_LARGE if a step
+                of a serializable service uses too many keys or bytes.
+        """
+        return self._run(transaction, operation, request, "PREPARED")
+
+    def perform(self, transaction: str, operation: str, request: Any) -> Any:
+        """Perform an operation; arguments, result and errors are those of `prepare`."""
+        return self._run(transaction, operation, request, "DONE")
+
+    def commit(self, transaction: str, operation: str) -> Refused | None:
+        """Commit an operation that is prepared.
+
+        Returns:
+            The `Refused` of an `async def` handler, after which the operation is still prepared.
+        """
+        return self._finish(transaction, operation, "COMMITTED")
+
+    def rollback(self, transaction: str, operation: str) -> None:
+        """Roll back an operation that is prepared."""
+        self._finish(transaction, operation, "ROLLED_BACK")
+
+    def done(self, transaction: str, operation: str, request: Any) -> Any:
+        """Prepare an operation and, unless it refuses, commit it; returns what `prepare` does."""
+        result = self.prepare(transaction, operation, request)
+        if not isinstance(result, Refused | NotYet):
+            self.commit(transaction, operation)
+        return result
+
+    def query(self, name: str, request: Any) -> Any:
+        """Run a query, which sees the committed state and the holds of prepared operations.
+
+        Args:
+            name: the name of the query, without `query_`.
+            request: the request, as a model or plain data.
+
+        Returns:
+            The answer, or the `Refused` that the query returned.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field of the request that is wrong, or the
+                queries that there are; E_TOO_LARGE.
+            TypeError: the query writes, or returns something else than its annotation says.
+        """
+        query = find_query(self.service.bound_queries, self.service.name, name)
+        return query.ask(self.state.read_only(), query.read_request(_encoded(request)))[0]
+
+    def audit(self, **options: Any) -> ServiceAudit:
+        """Run the service's own audit over state and ledger."""
+        rows = [self.rows[key] for key in sorted(self.rows)]
+        # A locking step enters the ledger when it ends
+        ended = [row for row in rows if not self._locks.rows_of(row.transaction)]
+        return self.service.audit(self.state, iter(ended), **options)
+
+    def _check(self, service: Service) -> None:
+        refuse_own_tables([service], NOT_IN_MEMORY)
+
+    def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
+        if (transaction, name) in self.rows:
+            raise KeyError(f"{name} of {transaction} has a ledger row already")
+        operation = self.service.bound[name]
+        payload = _encoded(request, operation.request_codec)
+        model = _read_request(operation, payload)
+        command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
+        if operation.locks:
+            return self._transact(operation, command, model)
+        answer = (
+            run_on_app_loop(operation.call_external(command, model)) if operation.asks else None
+        )
+        result = self._call(partial(operation.start, command), model, answer)
+        if isinstance(result, NotYet):
+            return result
+        encoded = b""
+        if not isinstance(result, Refused):
+            encoded = _encode_result(operation, result)
+            self._keep()
+        self._add_row(command, state, result, encoded)
+        return result
+
+    def _transact(self, operation: Operation, command: Command, request: BaseModel) -> Any:
+        if command.kind is not Kind.PREPARE:
+            raise KeyError(f"{operation.name} is not performed: use prepare and commit, or done")
+        transaction, locks, committed = command.transaction, self._locks, self.state.layer()
+        own = locks.buffered(transaction, 0) if locks.rows_of(transaction) else {}
+        used = KeysUsed(committed.layered(own, []), operation.name)
+        state = OperationState(used)
+        try:
+            result = operation.start(command, state, request, None)
+            if not isinstance(result, Refused):
+                state.merge()
+            modes = used.modes(command, committed)
+            if blocker := locks.blocker(transaction, modes):
+                key = "the set of keys" if blocker.key is None else repr(blocker.key)
+                return NotYet(f"waits for a lock on {key}, which {blocker.holder} holds")
+            if isinstance(result, Refused):
+                return result
+            row = ledger.prepared(command, _encode_result(operation, result), 1)
+            lock = LockRow(row, 0, locks.next_position(transaction), modes, used.writes)
+            check_size(lock)
+        except RefusedRequest as error:
+            raise DefiniteError(*error.args) from None
+        locks.hold(lock)
+        self._add_row(command, "PREPARED", result, row.result)
+        return result
+
+    def _finish_locking(self, transaction: str, name: str, state: str) -> None:
+        if (was := self.rows[transaction, name].state) not in ("PREPARED", state):
+            raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
+        for lock in self._locks.release(transaction, ALL_EXECUTIONS):
+            if state == "COMMITTED":
+                self.state.layer().writes.update(lock.writes)
+            key = (transaction, lock.row.step)
+            self.rows[key] = msgspec.structs.replace(self.rows[key], state=state, finished_ms=1)
+        self._locks.settle()
+
+    def _add_row(self, command: Command, state: str, result: Any, encoded: bytes) -> None:
+        transaction, name, refused = command.transaction, command.step, isinstance(result, Refused)
+        self._payloads[transaction, name] = command.request, encoded
+        self.rows[transaction, name] = LedgerRow(
+            transaction,
+            name,
+            name,
+            "REFUSED" if refused else state,
+            decode_plain(command.request),
+            decode_with_types(encoded),
+            result.code if refused else "",
+            result.message if refused else "",
+            attempts=1,
+            prepared_ms=1,
+            finished_ms=0,
+        )
+
+    def _finish(self, transaction: str, name: str, state: str) -> Refused | None:
+        if self.service.is_serializable:
+            self._finish_locking(transaction, name, state)
+            return None
+        row = self.rows[transaction, name]
+        if row.state != "PREPARED":
+            raise KeyError(f"{name} of {transaction} is {row.state}, not PREPARED")
+        operation = self.service.bound[name]
+        kind = Kind.COMMIT if state == "COMMITTED" else Kind.ROLLBACK
+        command = Command(transaction, name, kind, 1, 1, name)
+        sent, returned = self._payloads[transaction, name]
+        request, result = operation.read_stored_request(sent), operation.read_result(returned)
+        if operation.is_async:
+            refused: Refused | None = run_on_app_loop(
+                operation.call_external(command, request, result)
+            )
+            if refused is not None:
+                return refused
+        else:
+            self._call(partial(operation.finish, command), request, result)
+            self._keep()
+        self.rows[transaction, name] = msgspec.structs.replace(row, state=state, finished_ms=1)
+        return None
+
+    def _call(self, handler: Any, *arguments: Any) -> Any:
+        """Call a handler; its writes count only after `_keep`."""
+        self._scratch = OperationState(self.state.layer())
+        return handler(self._scratch, *arguments)
+
+    def _keep(self) -> None:
+        self._scratch.merge()
+
+
+class PlainState(OperationState):
+    """A service's state as its handlers see it.
+
+    A value read is a fresh copy, so that changing it without assigning it changes nothing.
+    """
+
+    def __init__(self) -> None:
+        self._stored_nothing = BatchState(lambda _key: None, tuple)
+        super().__init__(self._stored_nothing)
+
+    def snapshot(self) -> dict[str, bytes]:
+        """Return every value, encoded."""
+        return {key: value for key, value in self._writes.items() if value is not None}
+
+    def restore(self, values: dict[str, bytes]) -> None:
+        """Go back to a snapshot."""
+        self._writes, self._index = dict(values), None
+
+    def read_only(self) -> State:
+        """Return the state as a query sees it."""
+        layer = self.layer()
+        return QueryState(layer.value, layer.keys, layer.scan)
+
+    def layer(self) -> BatchState:
+        """Return the present values as the stored state of a batch."""
+        if self._index is None:
+            self._index = []
+        return self._stored_nothing.layered(self._writes, self._index)
+
+
+def _encoded(request: Any, *targets: Codec) -> bytes:
+    try:
+        return encode_request(request, targets)
+    except ValueError as error:
+        raise invalid_input(f"the request cannot be sent: {error}") from None
+
+
+def _encode_result(operation: Operation, result: Any) -> bytes:
+    try:
+        return operation.encode_result(result)[0]
+    except ValueError as error:
+        problem = f"{operation.name}: its result: {error}"
+        raise DefiniteError(ErrorCode.SERVICE_DEFINITION, problem) from None
+
+
+def _read_request(operation: Operation, payload: bytes) -> BaseModel:
+    try:
+        return operation.read_request(payload)
+    except ValidationError as error:
+        raise invalid_input(describe(error)) from None
+
+
+class SqlServiceBench(ServiceBench):
+    """A `ServiceBench` on the app's tables; the end of a `with` block undoes all that was written.
+
+    Handlers have the savepoints, timeouts and settings of a deployment. The ledger is in memory.
+
+    Args:
+        service: the service to test.
+        url: the URL of a database, `postgresql://...`. raytx creates nothing in it.
+
+    Attributes:
+        db: the handlers' connection; tests may create, write and read tables with it.
+
+    Raises:
+        DefiniteError: E_CONFIG or E_DATA_DIR if an argument is invalid.
+        IndefiniteError: E_UNREACHABLE if the server does not answer.
+    """
+
+    def __init__(self, service: SqlService, url: str) -> None:
+        from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, begin_test  # noqa: PLC0415 - psycopg is an extra
+
+        super().__init__(service)
+        found = find_url(url)
+        if found is None:
+            raise config_error("url: name a database, postgresql://...")
+        timeouts = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+        self._transaction = begin_test(found, timeouts)
+        self.db = self._transaction.connection.driver
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Undo all that was written, and close the connection."""
+        self._transaction.rollback()
+        self.db.close()
+
+    def query(self, name: str, request: Any) -> Any:
+        """See `ServiceBench`; a query that writes raises psycopg's error."""
+        query = find_query(self.service.bound_queries, self.service.name, name)
+        return self._read(query.ask, query.read_request(_encoded(request)))[0]
+
+    def audit(self, **options: Any) -> ServiceAudit:
+        """Run the service's own audit over its tables and the ledger."""
+        rows = iter([self.rows[key] for key in sorted(self.rows)])
+        found: ServiceAudit = self._read(partial(self.service.audit, **options), rows)
+        return found
+
+    def _check(self, service: Service) -> None:
+        if not isinstance(service, SqlService):
+            raise config_error(f"service: {service!r} is no SqlService: use ServiceBench")
+
+    def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
+        with self._savepoint():
+            return super()._run(transaction, name, request, state)
+
+    def _finish(self, transaction: str, name: str, state: str) -> Refused | None:
+        with self._savepoint():
+            return super()._finish(transaction, name, state)
+
+    def _keep(self) -> None:
+        self._transaction.keep()
+
+    def _call(self, handler: Any, *arguments: Any) -> Any:
+        return self._transaction.call(handler, *arguments)
+
+    def _read(self, read: Callable[..., Any], argument: Any) -> Any:
+        with self._savepoint():
+            self.db.execute("SET TRANSACTION READ ONLY")
+            return self._call(read, argument)
+
+    @contextmanager
+    def _savepoint(self) -> Iterator[None]:
+        """Keep what the test has written, and undo what the block does not keep."""
+        try:
+            self._transaction.reread_constraints()
+            self._transaction.keep()
+            yield
+        finally:
+            self._transaction.undo()

@@ -1,0 +1,452 @@
+"""The contract check: runs a service on sample requests and looks for violations of the protocol.
+
+A service may declare what may differ: keys of its state that only count (`ignore_keys`), and
+attributes that hold no state (`ignore_attributes`). The check cannot see that the order of a set of
+strings differs between processes, nor effects outside the process.
+
+A serializable service has no rollback handlers, and raytx orders its concurrent steps. Its handlers
+must only answer, be deterministic and keep nothing outside the state. `flows.py` checks flows.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from pydantic import BaseModel
+
+from raytx.orchestrator.core.flows.run import Commit, Fail, Next
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import (
+    AbortReason,
+    BuilderError,
+    Context,
+    Saga,
+    Step,
+    decode_plain,
+)
+from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, refuse_own_tables
+from raytx.orchestrator.values.codec import encode_data
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.wire.records import LoggedStep, StepAnswer
+from raytx.testing.contract.flows import FlowCheck
+from raytx.testing.contract.harness import ContractHarness, Sample, Setup, transaction_id
+from raytx.testing.contract.report import ContractReport, Rule, Verdicts
+from raytx.testing.contract.rules import (
+    ConflictingRequests,
+    check_pair,
+    check_query,
+    check_sample,
+    commutes,
+    expect_answer,
+    expect_restored,
+    run_random_case,
+    sample_queries,
+    takes_snapshots,
+)
+
+if TYPE_CHECKING:
+    from raytx.testing.scratch_database import ScratchDatabase
+
+CASES = 100
+
+EXAMPLES = 16
+# Numbers from here on are for transactions before the check's own ones.
+OPENING = 0x1000
+
+
+def check_app(
+    app: App,
+    *,
+    services: Collection[str] = (),
+    examples: int = EXAMPLES,
+    seed: int = 0,
+    cases: int = CASES,
+    case: int | None = None,
+    ignore_keys: Collection[str] = (),
+    ignore_attributes: Collection[str] = (),
+    database: ScratchDatabase | None = None,
+    flows: Collection[str] | None = None,
+) -> list[ContractReport]:
+    """Check an app's flows, and its services on the requests that the examples send them.
+
+    Each check begins with the state after the app's opening transactions. A flow runs with each
+    compensating step refused, and with each sample body and the timeout of each event, so that the
+    requests of its fallbacks are checked too.
+
+    Args:
+        app: the app to check; its sagas need an `example`.
+        services: the names of the services to check; by default, all.
+        examples: how many examples of each saga to run.
+        seed: the seed of the random cases.
+        cases: the number of random cases for each service.
+        case: the number of a single random case to run instead.
+        ignore_keys: the prefixes of state keys that may differ, such as statistics.
+        ignore_attributes: the names of service attributes that may change, such as connections.
+        database: the scratch database of an app with a `SqlService`; `raytx test` passes it.
+        flows: the names of the flows to report on; by default, all that have an example and use
+            one of the services.
+
+    Returns:
+        A report for each service, then one for each flow.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION where an example or the opening is wrong, or an event
+            needs sample bodies.
+    """
+    if database is None:
+        refuse_own_tables(app.services, NOT_IN_MEMORY)
+    setup = Setup(seed, ignore_keys, ignore_attributes, database)
+    run = _CleanRun(app, setup)
+    entries = run.run_opening()
+    checks = run.run_examples(examples)
+    reports = []
+    for name, service in app.by_service.items():
+        if not services or name in services:
+            harness, recorded = ContractHarness(service, setup, entries[name]), run.recorded[name]
+            samples = list(recorded.samples)
+            reports.append(_check(harness, samples, _case_numbers(cases, case), {}, recorded))
+    if flows is None:
+        flows = [one.name for one in checks if not services or services_of(one) & {*services}]
+    return reports + [check.report(app) for flow, check in checks.items() if flow.name in flows]
+
+
+def services_of(saga: Saga) -> set[str]:
+    """Return the names of the services that a saga or flow may use."""
+    listed = saga.services if isinstance(saga, Flow) else ()
+    return {step.service for step in saga.steps} | {service.name for service in listed}
+
+
+def check_service(
+    service: Participant,
+    requests: Mapping[str, Sequence[Any]],
+    *,
+    opening: Sequence[tuple[str, Any]] = (),
+    seed: int = 0,
+    cases: int = CASES,
+    case: int | None = None,
+    ignore_keys: Collection[str] = (),
+    ignore_attributes: Collection[str] = (),
+) -> ContractReport:
+    """Check one service on sample requests.
+
+    Args:
+        service: the service to check.
+        requests: sample requests by operation, as plain data or models. Give at least one that is
+            accepted for each operation and, if possible, some that are refused or deferred. List
+            those of a query under `query_x`; by default, a query gets the values that the other
+            requests have in fields of the same names.
+        opening: pairs of an operation and a request, which are committed before each check.
+        seed: the seed of the random cases.
+        cases: the number of random cases.
+        case: the number of a single random case to run instead.
+        ignore_keys: the prefixes of state keys that may differ.
+        ignore_attributes: the names of service attributes that may change.
+
+    Raises:
+        ValueError: an operation is unknown, or the opening is refused.
+    """
+    refuse_own_tables([service], NOT_IN_MEMORY)
+    prepares = service.operations()
+    queries = {f"query_{name}": name for name in service.models_of_queries()}
+    asked = {
+        queries[method]: [encode_data(request) for request in given]
+        for method, given in requests.items()
+        if method in queries
+    }
+    requests = {name: given for name, given in requests.items() if name not in queries}
+    unknown = sorted({*requests, *(name for name, _ in opening)} - prepares.keys())
+    if unknown:
+        raise ValueError(
+            f"service {service.name!r} has no operation {', '.join(unknown)}; "
+            f"it has {', '.join(prepares)}"
+        )
+    samples = [
+        Sample(name, prepares[name], encode_data(request))
+        for name, given in requests.items()
+        for request in given
+    ]
+    initial = ContractHarness(service, Setup(seed))
+    for number, (name, request) in enumerate(opening, OPENING):
+        _run_opening(initial, number, Sample(name, prepares[name], encode_data(request)))
+    setup = Setup(seed, ignore_keys, ignore_attributes)
+    harness = ContractHarness(service, setup, initial.journal.entries)
+    return _check(harness, samples, _case_numbers(cases, case), asked, None)
+
+
+def _run_opening(harness: ContractHarness, number: int, sample: Sample) -> None:
+    for kind in sample.lifecycles[0]:
+        reply = harness.send(kind, number, sample)
+        if reply.status not in (Status.YES, Status.ACK):
+            raise ValueError(
+                f"opening: {kind.name.lower()} {sample.operation} was answered {reply.status.name} "
+                f"{reply.code} {reply.message}"
+            )
+
+
+def _case_numbers(cases: int, case: int | None) -> Sequence[int]:
+    return range(cases) if case is None else (case,)
+
+
+@dataclass(slots=True)
+class _Recorded:
+    """One service on which the examples run, and their requests."""
+
+    harness: ContractHarness
+    # Whether a flow may use it. Which operations a flow calls is then known only by running it
+    in_flow: bool = False
+    samples: dict[Sample, None] = field(default_factory=dict)
+    # Operations that were accepted, possibly only after other steps
+    accepted: set[str] = field(default_factory=set)
+    # Operations that an example calls without any refusal or event before
+    unconditional: set[str] = field(default_factory=set)
+
+
+def _check(
+    harness: ContractHarness,
+    samples: Sequence[Sample],
+    cases: Sequence[int],
+    queries: Mapping[str, Sequence[bytes]],
+    recorded: _Recorded | None,
+) -> ContractReport:
+    service, verdicts = harness.service, harness.verdicts
+    replies: dict[str, list[Reply]] = {name: [] for name in service.operations()}
+    for sample in samples:
+        replies[sample.operation].append(check_sample(harness, sample))
+    queries = {
+        name: queries.get(name) or sample_queries(model, samples)
+        for name, model in service.models_of_queries().items()
+    }
+    for name, requests in queries.items():
+        check_query(harness, name, requests, samples)
+    conflicting = ConflictingRequests(harness, samples)
+    for one, other in conflicting.pairs():
+        check_pair(harness, one, other)
+    if queries and not harness.locks and takes_snapshots(service):
+        for one, other in conflicting.commit_pairs():
+            commutes(harness, one, other, queries)
+    cases = () if harness.locks else cases
+    for case in cases if samples else ():
+        run_random_case(harness, conflicting, case)
+    # Some requests make sense only after the earlier steps of their transaction
+    if recorded is not None and (recorded.in_flow or harness.locks):
+        verdicts.checks += recorded.harness.verdicts.checks
+        for key, finding in recorded.harness.verdicts.found.items():
+            verdicts.found.setdefault(key, finding)
+    else:
+        recorded = _Recorded(harness)
+    notes = (*_check_coverage(verdicts, replies, recorded), *_notes_on_order(verdicts))
+    answers = {name: dict(Counter(map(_answer_name, found))) for name, found in replies.items()}
+    return verdicts.report(service.name, len(cases), answers=answers, notes=notes)
+
+
+def _check_coverage(
+    verdicts: Verdicts, replies: Mapping[str, Sequence[Reply]], recorded: _Recorded
+) -> Iterator[str]:
+    """Yield a note for each operation that a correct flow may leave unchecked."""
+    for operation, found in replies.items():
+        is_covered = operation in recorded.accepted or "yes" in map(_answer_name, found)
+        codes = ", ".join(sorted({reply.code for reply in found if reply.code}))
+        problem = (
+            f"no sample request was accepted{f' ({codes})' if codes else ''}, so almost "
+            "nothing was checked: give the app an `opening` that makes them possible, or add "
+            "requests or examples that are accepted"
+        )
+        if is_covered or not recorded.in_flow or (found and operation in recorded.unconditional):
+            verdicts.expect(Rule.COVERED, is_covered, operation, problem)
+        elif found:
+            yield f"{operation}: {problem}"
+        else:
+            yield (
+                f"{operation} was not checked, because no example reaches it: add one that "
+                "does, or use check_service"
+            )
+
+
+def _notes_on_order(verdicts: Verdicts) -> Iterator[str]:
+    for operation, keys in verdicts.unordered.items():
+        if (Rule.COMMUTES, operation) not in verdicts.found:
+            yield (
+                f"state[{keys[0]!r}] depends on the order in which commits of {operation} are "
+                "applied: if a query shows that, two snapshots can disagree"
+            )
+
+
+def _answer_name(reply: Reply) -> str:
+    return "yes" if reply.status is Status.ACK else reply.status.name.lower()
+
+
+def _sent(saga: Saga, given: BaseModel) -> BaseModel:
+    """Encode and decode an input, as it is before a shard reads it."""
+    return saga.decode_input(saga.encode_input(given))
+
+
+class _Held(NamedTuple):
+    """A step that was sent, and its service's state before that."""
+
+    step: Step | FlowStep
+    sample: Sample
+    before: dict[str, bytes]
+
+
+class _CleanRun:
+    """All services of an app, and one transaction after the other without faults."""
+
+    def __init__(self, app: App, setup: Setup) -> None:
+        self._app, self._seed, self._database = app, setup.seed, setup.database
+        flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]
+        in_flows = {name for flow in flows for name in services_of(flow)}
+        self._harnesses = {one.name: ContractHarness(one, setup) for one in app.services}
+        self.recorded = {
+            name: _Recorded(harness, name in in_flows) for name, harness in self._harnesses.items()
+        }
+        self._number = OPENING
+        self._held: list[_Held] = []
+
+    def run_opening(self) -> dict[str, list[Any]]:
+        """Run the app's opening transactions, and return each service's journal."""
+        for number, (saga, given) in enumerate(self._app.opening_inputs()):
+            sent = _sent(saga, given)
+            if isinstance(saga, Flow):
+                last = FlowCheck(saga, self, self._seed).transact(saga.encode_input(sent))
+                refused = f"{last.code} {last.message}" if isinstance(last, Fail) else ""
+            else:
+                refused = self._transact(saga, sent)
+            if refused:
+                raise DefiniteError(
+                    ErrorCode.SAGA_DEFINITION,
+                    f"opening {number} of the app was aborted: {saga.name}: {refused}",
+                )
+        if self._database is not None:
+            self._database.save()
+        return {name: list(one.journal.entries) for name, one in self._harnesses.items()}
+
+    def run_examples(self, count: int) -> dict[Flow, FlowCheck]:
+        """Run the first examples of every saga and flow that has any."""
+        checks = {}
+        for saga in (saga for saga in self._app.sagas if saga.example):
+            inputs = (_sent(saga, saga.sample(number)) for number in range(count))
+            if isinstance(saga, Flow):
+                checks[saga] = FlowCheck(saga, self, self._seed)
+                for given in inputs:
+                    checks[saga].explore(saga.encode_input(given))
+            else:
+                for given in inputs:
+                    self._transact(saga, given)
+        return checks
+
+    def begin(self) -> str:
+        self._number += 1
+        self._held, self._has_abandoned = [], False
+        for harness in self._harnesses.values():
+            harness.sent.clear()
+        return transaction_id(self._number)
+
+    def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
+        sample = Sample(step.operation, prepares=True, request=step.request)
+        if unconditional:
+            self.recorded[step.service].unconditional.add(step.operation)
+        reply = self._prepare(step, sample)
+        expect_answer(self._harnesses[step.service], sample, reply)
+        if reply.status is Status.YES:
+            return StepAnswer(step.name, reply.result)
+        # A step that is deferred or fails would be retried until its timeout
+        code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
+        return StepAnswer(step.name, b"", code, reply.message)
+
+    def abandon(self, steps: Collection[str]) -> None:
+        for step, sample, _ in reversed(self._held):
+            if step.name in steps:
+                self._send(Kind.ROLLBACK, step, sample)
+                # The states that were noted before later steps may include its effect
+                self._has_abandoned = True
+        self._held = [one for one in self._held if one.step.name not in steps]
+
+    def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
+        if isinstance(last, Commit) and keep:
+            self._finish(last.commits)
+        else:
+            self._roll_back()
+        if isinstance(last, Commit):
+            for step in last.end.performs:
+                sample = Sample(step.operation, prepares=False, request=step.request)
+                self.recorded[step.service].samples.setdefault(sample)
+                if keep:
+                    self._send(Kind.PERFORM, step, sample)
+        elif isinstance(last, Fail):
+            reason = AbortReason(last.code, last.message, last.service, last.step)
+            self._sample_after_abort(flow, flow.decode_input(payload), reason)
+
+    def _transact(self, saga: Saga, given: BaseModel) -> str:
+        """Run one transaction to its end; return why it aborted, or ""."""
+        self.begin()
+        self._sample_after_abort(saga, given, AbortReason(ErrorCode.CANCELLED, "by the test"))
+        results: dict[str, Any] = {}
+        for step in _in_order(saga, saga.prepares):
+            self.recorded[step.service].unconditional.add(step.operation)
+            reply = self._prepare(step, self._sample(saga, step, given, results))
+            if reply.status is not Status.YES:
+                self._finish(())
+                return f"{reply.step} answered {reply.status.name} {reply.code} {reply.message}"
+            results[step.name] = decode_plain(reply.result)
+        self._finish(results)
+        for step in _in_order(saga, saga.performs):
+            reply = self._send(Kind.PERFORM, step, self._sample(saga, step, given, results))
+            results[step.name] = decode_plain(reply.result)
+        return ""
+
+    def _sample_after_abort(self, saga: Saga, given: BaseModel, reason: AbortReason) -> None:
+        for step in saga.abort_performs:
+            self._sample(saga, step, given, {}, reason)
+
+    def _sample(
+        self,
+        saga: Saga,
+        step: Step,
+        given: BaseModel,
+        results: Mapping[str, Any],
+        abort: AbortReason | None = None,
+    ) -> Sample:
+        seen = {} if abort else {name: results[name] for name in sorted(saga.ancestors[step.name])}
+        try:
+            request = step.build(Context(transaction_id(self._number), given, seen, abort))
+        except BuilderError as error:
+            text = f"saga {saga.name!r}, step {step.name!r}: its request builder {error}"
+            raise DefiniteError(ErrorCode.BUILDER_FAILED, text) from error
+        sample = Sample(step.operation, not step.is_performed, request)
+        self.recorded[step.service].samples.setdefault(sample)
+        return sample
+
+    def _prepare(self, step: Step | FlowStep, sample: Sample) -> Reply:
+        self.recorded[step.service].samples.setdefault(sample)
+        self._held.append(_Held(step, sample, self._harnesses[step.service].state()))
+        return self._send(Kind.PREPARE, step, sample)
+
+    def _finish(self, commits: Collection[str]) -> None:
+        for step, sample, _ in self._held:
+            self._send(Kind.COMMIT if step.name in commits else Kind.ROLLBACK, step, sample)
+
+    def _roll_back(self) -> None:
+        is_restored = not self._has_abandoned
+        for step, sample, before in reversed(self._held):
+            harness = self._harnesses[step.service]
+            self._send(Kind.ROLLBACK, step, sample)
+            # After a wrong rollback, the earlier steps are not to blame
+            if is_restored and not harness.locks:
+                is_restored = expect_restored(harness, sample, before)
+
+    def _send(self, kind: Kind, step: Step | FlowStep | LoggedStep, sample: Sample) -> Reply:
+        reply = self._harnesses[step.service].send(kind, self._number, sample, step.name)
+        if kind is sample.first and reply.status in (Status.YES, Status.ACK):
+            self.recorded[step.service].accepted.add(step.operation)
+        return reply
+
+
+def _in_order(saga: Saga, steps: Sequence[Step]) -> list[Step]:
+    wanted = {step.name: step for step in steps}
+    return [wanted[name] for layer in saga.layers for name in layer if name in wanted]

@@ -1,0 +1,61 @@
+"""Sample bodies of a flow's events, chosen so that its branches on them are taken."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from raytx.orchestrator.definitions.tx import Event
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.notes import same_content
+from raytx.testing.simulation.workload import sample_bodies
+
+BODIES_MAX = 12
+HOW_TO_GIVE_EXAMPLES = (
+    'model_config = ConfigDict(json_schema_extra={"examples": [{"field": "value"}, ...]})'
+)
+
+
+@lru_cache(maxsize=64)
+def bodies_of(event: Event[Any]) -> list[bytes]:
+    """Return the model's examples or made-up bodies, then the first with each choice changed.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION: an example does not fit, or no body can be made up.
+    """
+    schema, model = event.model.model_json_schema(), event.model.__name__
+    try:
+        bodies = [*map(event.encode, schema.get("examples", ()))] or [*sample_bodies(event)]
+    except DefiniteError as error:
+        text = f"one of the examples of {model} is not valid: {error.message}"
+        raise DefiniteError(ErrorCode.SAGA_DEFINITION, text) from None
+    if not bodies:
+        raise DefiniteError(
+            ErrorCode.SAGA_DEFINITION,
+            f"event {event.name!r}: the test cannot make up a valid {model}. Add sample bodies "
+            f"to the class: {HOW_TO_GIVE_EXAMPLES}",
+        )
+    first = event.read(bodies[0]).model_dump(by_alias=True)
+    for variant in _variants(first, schema, schema.get("$defs", {})):
+        # A validator may forbid the combination
+        with suppress(DefiniteError):
+            body = event.encode(variant)
+            if not any(same_content(body, other) for other in bodies):
+                bodies.append(body)
+    return list(dict.fromkeys(bodies))[:BODIES_MAX]
+
+
+def _variants(value: Any, schema: dict[str, Any], definitions: dict[str, Any]) -> Iterator[Any]:
+    """Yield the value with one bool, enum or literal set to each of its choices, at any depth."""
+    if "$ref" in schema:
+        schema = definitions[schema["$ref"].rpartition("/")[2]]
+    yield from (True, False) if schema.get("type") == "boolean" else schema.get("enum", ())
+    for option in schema.get("anyOf", ()):
+        yield from _variants(value, option, definitions)
+    if isinstance(value, dict):
+        for name, field in schema.get("properties", {}).items():
+            yield from (
+                value | {name: one} for one in _variants(value.get(name), field, definitions)
+            )

@@ -1,0 +1,375 @@
+"""The contract check of a flow: explores the paths through its function, and replays each.
+
+A path is a sequence of choices: each compensating step is sent or refused, and each wait gets one
+of its event's sample bodies or times out. The production `FlowRun` drives the function.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import warnings
+from collections import deque
+from collections.abc import Collection, Hashable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import chain
+from typing import Any, Protocol
+
+import msgspec
+
+from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.user_code import location_of
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
+from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of
+from raytx.testing.contract.harness import BEGAN_MS
+from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
+from raytx.testing.contract.side_effects import NondeterminismCheck, collector_paused
+
+# For each example
+PATHS_MAX = 32
+# A flow may wait in a loop for an event that no sample body resembles
+WAITS_MAX = 32
+# A set of two strings has the same order under half of all seeds
+HASH_SEEDS = (1, 2, 3)
+OTHER_PROCESS_S_MAX = 120
+_CODE = re.compile(r"[A-Z][A-Z0-9_]{1,63}")
+_INSTEAD = {
+    "the time": "use tx.now",
+    "a random number": "get it from the input or a step, or derive it from tx.transaction",
+    "a value that differs": "use hashlib, or a field of the input",
+    "a blocking sleep": "write await tx.sleep_until(tx.now + timedelta(...))",
+}
+_SAME_PROCESS = (
+    "it may depend only on its input, tx, and the results of steps and waits: use tx.now for the "
+    "time, and get anything else that varies from a step"
+)
+_OTHER_PROCESS = "the order of a set differs between processes: iterate over sorted(...) instead"
+
+
+class Services(Protocol):
+    """The services that answer a flow's steps, for one transaction after the other."""
+
+    def begin(self) -> str:
+        """Return the id of a new transaction."""
+
+    def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
+        """Send a step; `unconditional` if no refusal or wait has come before it."""
+
+    def abandon(self, steps: Collection[str]) -> None:
+        """Roll back these steps before the transaction ends."""
+
+    def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
+        """Finish the transaction as the flow decided or, without `keep`, roll it back."""
+
+
+class Path(msgspec.Struct):
+    """One run of a function, with all that another process needs to replay it."""
+
+    begun: Begun
+    # By step name: service, operation and request
+    asked: dict[str, tuple[str, str, bytes]] = {}
+    answers: dict[str, StepAnswer] = {}
+    # The records of its stages, events and wakes, in order
+    records: list[Staged | Signalled | Woken] = []
+    ending: str = ""
+    story: list[str] = []
+
+
+class _Choices:
+    """Makes the given choices, then always the first, and notes the alternatives to those."""
+
+    def __init__(self, given: tuple[int, ...]) -> None:
+        self._given = given
+        self._made: list[int] = []
+        # The choices that lead to each alternative, after a key for what it would try
+        self.alternatives: list[tuple[Hashable, tuple[int, ...]]] = []
+
+    def choose(self, about: Hashable, options: Sequence[Any]) -> Any:
+        is_given = len(self._made) < len(self._given)
+        # A function that is not deterministic may have other options than before
+        chosen = self._given[len(self._made)] % len(options) if is_given else 0
+        if not is_given:
+            self.alternatives += [((about, n), (*self._made, n)) for n in range(1, len(options))]
+        self._made.append(chosen)
+        return options[chosen]
+
+
+class FlowCheck:
+    """Checks one flow, and sends its requests to the services on the way."""
+
+    def __init__(self, flow: Flow, services: Services, seed: int) -> None:
+        self._flow, self._services, self._verdicts = flow, services, Verdicts(seed)
+        self._nondeterminism = NondeterminismCheck(sleeps=True)
+        self._paths: list[Path] = []
+
+    def transact(self, payload: bytes) -> Next:
+        """Run one transaction without refusals; its waits get their first sample body."""
+        return self._run(payload, _Choices(()), keep=True)
+
+    def explore(self, payload: bytes) -> None:
+        """Run the paths of one input, those with an untried choice first; then commit the first."""
+        waiting: deque[tuple[int, ...]] = deque([()])
+        tried: set[Hashable] = set()
+        for _ in range(PATHS_MAX):
+            choices = _Choices(waiting.popleft())
+            self._run(payload, choices, keep=False)
+            for about, given in choices.alternatives:
+                (waiting.append if about in tried else waiting.appendleft)(given)
+                tried.add(about)
+            if not waiting:
+                break
+        self.transact(payload)
+
+    def report(self, app: App) -> ContractReport:
+        """Replay the paths in other processes too, unless the flow is already known to be wrong."""
+        verdicts = self._verdicts
+        notes = () if verdicts.found else (*self._unreached_events(), *self._replay_elsewhere(app))
+        name, paths = self._flow.name, len(self._paths)
+        return verdicts.report(name, paths, answers={}, notes=notes, is_flow=True)
+
+    def _run(self, payload: bytes, choices: _Choices, *, keep: bool) -> Next:
+        flow, transaction = self._flow, self._services.begin()
+        begun = Begun(transaction, "", b"", flow.name, flow.version, payload, BEGAN_MS, 0, 0)
+        path = Path(begun)
+        # A collection could find the abandoned coroutines of other code
+        with warnings.catch_warnings(record=True) as warned, collector_paused():
+            warnings.simplefilter("always", RuntimeWarning)
+            last = self._follow(path, choices)
+        self._services.end(flow, payload, last, keep=keep)
+        path.ending = _ending(last)
+        self._paths.append(path)
+        used = self._nondeterminism.first_use()
+        self._expect(Rule.DETERMINISTIC, used and _used(used), path)
+        self._expect(Rule.RUNS, _fault(last, path) or _never_awaited(warned), path)
+        if not self._verdicts.found:
+            for count in range(len(path.records) + 1):
+                problem = _replay(flow, path, count)
+                self._expect(Rule.DETERMINISTIC, problem and f"{problem}; {_SAME_PROCESS}", path)
+        return last
+
+    def _follow(self, path: Path, choices: _Choices) -> Next:
+        watched, now_ms = self._nondeterminism.run, BEGAN_MS
+        run = FlowRun(self._flow, path.begun, None, FlowRecords())
+        move: Next = watched(partial(run.start, now_ms))
+        while isinstance(move, Send | Sleep):
+            if move.record is not None:
+                path.records.append(move.record)
+                self._services.abandon(move.record.abandoned)
+            if isinstance(move, Send):
+                answers = [self._answer(step, path, choices) for step in move.steps]
+                move = watched(partial(run.answer, answers, now_ms))
+            elif sum(isinstance(record, Woken) for record in path.records) == WAITS_MAX:
+                break
+            else:
+                now_ms = self._wake(move.record, path, choices)
+                run = FlowRun(self._flow, path.begun, None, FlowRecords().extended(path.records))
+                move = watched(partial(run.start, now_ms))
+        return move
+
+    def _answer(self, step: FlowStep, path: Path, choices: _Choices) -> StepAnswer:
+        # The function never sees the failure of a locking step
+        codes = [""] if step.locking else ["", *refusal_codes(step)]
+        code = choices.choose((step.site, step.service, step.operation), codes)
+        refusal = StepAnswer(step.name, b"", code, "refused by the test")
+        is_plain = not any(one.code for one in path.answers.values()) and not any(
+            isinstance(record, Woken) for record in path.records
+        )
+        answer = refusal if code else self._services.prepare(step, unconditional=is_plain)
+        path.asked[step.name], path.answers[step.name] = _request_of(step), answer
+        path.story.append(f"{_described(*_request_of(step))}: {answer.code or 'accepted'}")
+        return answer
+
+    def _wake(self, stage: Staged, path: Path, choices: _Choices) -> int:
+        """Add the records that end a wait, and return the time of the wake."""
+        wait, transaction = stage.wait, stage.transaction
+        assert wait is not None
+        body = self._body(wait, choices) if wait.event else None
+        if body is not None:
+            path.records.append(Signalled(transaction, wait.event, wait.item, body, "", BEGAN_MS))
+        at_ms = max(wait.since_ms + 1, wait.until_ms if body is None else 0)
+        path.records.append(Woken(transaction, stage.number, at_ms, body is not None))
+        ended = "time is up" if body is None else short(decode_plain(body))
+        path.story.append(f"event {wait.event}: {ended}" if wait.event else f"timer: {ended}")
+        return at_ms
+
+    def _body(self, wait: FlowWait, choices: _Choices) -> bytes | None:
+        options = [*bodies_of(self._flow.by_event[wait.event]), None]
+        body: bytes | None = choices.choose(wait.event, options)
+        return body
+
+    def _unreached_events(self) -> Iterator[str]:
+        records = (record for path in self._paths for record in path.records)
+        reached = {record.event for record in records if isinstance(record, Signalled)}
+        for name in self._flow.by_event:
+            if name not in reached:
+                yield f"no example waits for the event {name}: add one that does"
+
+    def _replay_elsewhere(self, app: App) -> Iterator[str]:
+        """Yield a note if no other process can load the flow."""
+        where = _import_path_of(app, self._flow)
+        request = msgspec.msgpack.encode((where, self._flow.name, self._flow.version, self._paths))
+        with ThreadPoolExecutor() as pool:
+            replies = list(pool.map(partial(_ask_process, request), HASH_SEEDS if where else ()))
+        for problems in replies:
+            for problem, path in zip(problems or (), self._paths, strict=False):
+                self._expect(Rule.DETERMINISTIC, problem and f"{problem}; {_OTHER_PROCESS}", path)
+        if not where or None in replies:
+            yield (
+                "it was not replayed under other hash seeds, because another process cannot "
+                "import the app: define the app at the top level of a module"
+            )
+
+    def _expect(self, rule: Rule, problem: str, path: Path) -> None:
+        name, request = self._flow.name, decode_plain(path.begun.input)
+        self._verdicts.expect(rule, not problem, name, problem, request=request, sent=path.story)
+
+
+def refusal_codes(step: FlowStep) -> list[str]:
+    """The codes to refuse a step with: also those that its caller may compare `.code` with."""
+    code = step.site.code
+    constants = code.co_consts if "code" in code.co_names else ()
+    collections = (item for item in constants if isinstance(item, tuple | frozenset))
+    flat = chain(constants, *collections)
+    named = sorted({one for one in flat if isinstance(one, str) and _CODE.fullmatch(one)})
+    return [SIMULATED_DECLINE, *named]
+
+
+def _replay(flow: Flow, path: Path, count: int) -> str:
+    """Recover a flow from its first records, up to the next; return how it differs, or ""."""
+    run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]))
+    following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
+    try:
+        move = run.start(BEGAN_MS)
+        while isinstance(move, Send):
+            for step in move.steps:
+                if path.asked.get(step.name) != _request_of(step):
+                    return _other_request(step, path)
+            if move.record is not None and following is not None:
+                break
+            move = run.answer([path.answers[step.name] for step in move.steps], BEGAN_MS)
+    finally:
+        run.close()
+    if isinstance(move, Fail) and move.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT):
+        return move.message
+    if isinstance(move, Send | Sleep) and move.record is not None:
+        stages = [one for one in path.records if isinstance(one, Staged)]
+        if _outline(move.record) in map(_outline, stages[move.record.number :][:1]):
+            return ""
+    elif following is None and _ending(move) == path.ending:
+        return ""
+    before = "went on" if following else path.ending
+    return f"on replay, the flow {_ending(move)}{location_of(flow.run)}, but at first it {before}"
+
+
+def replay_for_parent() -> None:
+    """Replay the paths on stdin, and print their problems as the last line."""
+    decode = msgspec.msgpack.Decoder(tuple[str, str, int, list[Path]]).decode
+    where, name, version, paths = decode(sys.stdin.buffer.read())
+    flow = load_app(where).saga(name, version)
+    assert isinstance(flow, Flow)
+    # Each prefix is also a part of the whole
+    problems = [_replay(flow, path, 0) or _replay(flow, path, len(path.records)) for path in paths]
+    sys.stdout.write(f"\n{msgspec.json.encode(problems).decode()}\n")
+    sys.stdout.flush()
+    # The app's module may have started threads, or print at exit
+    os._exit(0)
+
+
+def _ask_process(request: bytes, hash_seed: int) -> list[str] | None:
+    code = f"from {__name__} import replay_for_parent; replay_for_parent()"
+    environment = {"PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": os.pathsep.join(sys.path)}
+    try:
+        done = subprocess.run(  # noqa: S603 - this interpreter, with the code above
+            [sys.executable, "-c", code],
+            input=request,
+            capture_output=True,
+            env=os.environ | environment,
+            timeout=OTHER_PROCESS_S_MAX,
+            check=True,
+        )
+    except subprocess.SubprocessError:
+        return None
+    return msgspec.json.decode(done.stdout.rstrip().rpartition(b"\n")[2], type=list[str])
+
+
+def _import_path_of(app: App, flow: Flow) -> str:
+    """Find MODULE:ATTRIBUTE of the app, preferably in the module of the flow's function."""
+    for name in (getattr(flow.run, "__module__", ""), *list(sys.modules)):
+        attributes = getattr(sys.modules.get(name), "__dict__", {})
+        for attribute, value in list(attributes.items()):
+            if value is app and name not in ("__main__", "__mp_main__"):
+                return f"{name}:{attribute}"
+    return ""
+
+
+def _request_of(step: FlowStep) -> tuple[str, str, bytes]:
+    return step.service, step.operation, step.request
+
+
+def _described(service: str, operation: str, request: bytes) -> str:
+    return f"{service}.{operation} {short(decode_plain(request))}"
+
+
+def _other_request(step: FlowStep, path: Path) -> str:
+    first = path.asked.get(step.name)
+    now, before = _described(*_request_of(step)), first and f"asked for {_described(*first)}"
+    return (
+        f"on replay, the flow asked for {now} ({step.site}), but at first it {before or 'did not'}"
+    )
+
+
+def _outline(stage: Staged) -> Any:
+    return [step.name for step in stage.steps], stage.wait and (stage.wait.event, stage.wait.item)
+
+
+def _ending(move: Next) -> str:
+    if isinstance(move, Fail):
+        return f"aborted with {move.code}"
+    if isinstance(move, Commit):
+        return "returned"
+    return f"asked for {move.steps[0].name}" if isinstance(move, Send) and move.steps else "waited"
+
+
+def _used(call: str) -> str:
+    instead = next(text for kind, text in _INSTEAD.items() if call.startswith(kind))
+    return f"the flow used {call}: {instead}"
+
+
+def await_advice(message: str) -> str:
+    """Return advice for a flow that has used a coroutine instead of its result."""
+    if "coroutine" in message.partition(" (")[0] and "tx.gather" not in message:
+        return ": write await before tx.step, tx.gather, tx.wait or your own call"
+    return ""
+
+
+def _fault(last: Next, path: Path) -> str:
+    if not isinstance(last, Fail) or not last.is_fault:
+        return ""
+    if last.code == ErrorCode.REPLAY:
+        return f"{last.message}; {_SAME_PROCESS}"
+    if advice := await_advice(last.message):
+        return last.message + advice
+    if "FlowError" not in last.message and any(isinstance(one, Signalled) for one in path.records):
+        return (
+            f"{last.message}\n  If no real event looks like those below, add sample bodies to its "
+            f"model: {HOW_TO_GIVE_EXAMPLES}"
+        )
+    return last.message
+
+
+def _never_awaited(warned: Sequence[warnings.WarningMessage]) -> str:
+    """`Tx` notices its own calls; only Python notices those of the app's `async def` functions."""
+    for one in warned:
+        if str(one.message).endswith("was never awaited"):
+            return f"{one.message} ({one.filename}, line {one.lineno}): write await before the call"
+    return ""

@@ -1,0 +1,328 @@
+"""Drives one participant with messages, as a shard would, and watches every handler call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import msgspec
+from pydantic import BaseModel
+
+from raytx.actors.runtime.blocked_connections import blocked_in_thread
+from raytx.actors.runtime.local import LocalService
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.plain import encode_unchecked
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    SCHEMA_VERSION,
+    Command,
+    CommandBatch,
+    Kind,
+    Reply,
+    ReplyBatch,
+    Status,
+)
+from raytx.orchestrator.wire.records import encode
+from raytx.testing.contract.report import Rule, Verdicts, differences, short
+from raytx.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
+from raytx.testing.simulation.outside import ProviderBooks
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.operation import BoundService
+    from raytx.testing.scratch_database import ScratchDatabase
+
+BEGAN_MS = 1_700_000_000_000
+_REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
+_NOTHING_DONE = frozenset({Status.NO, Status.NOT_YET, Status.ERROR, Status.VIOLATION})
+
+
+class Sample(NamedTuple):
+    operation: str
+    prepares: bool
+    request: bytes
+
+    @property
+    def first(self) -> Kind:
+        """The kind of the message that carries the request."""
+        return Kind.PREPARE if self.prepares else Kind.PERFORM
+
+    @property
+    def lifecycles(self) -> list[tuple[Kind, ...]]:
+        if not self.prepares:
+            return [(Kind.PERFORM,)]
+        return [(Kind.PREPARE, Kind.COMMIT), (Kind.PREPARE, Kind.ROLLBACK)]
+
+
+class Message(NamedTuple):
+    """A message about the step of a transaction, which has a small number for a name."""
+
+    kind: Kind
+    number: int
+    sample: Sample
+    # Only where a transaction has several steps of one operation
+    step: str = ""
+
+    def __str__(self) -> str:
+        text = f"{self.number}: {self.kind.name.lower()} {self.sample.operation}"
+        if self.kind is not self.sample.first:
+            return text
+        return f"{text} {short(decode_plain(self.sample.request))}"
+
+
+class Setup(NamedTuple):
+    """The arguments of `check_app` that apply to every service."""
+
+    seed: int
+    ignore_keys: Collection[str] = ()
+    ignore_attributes: Collection[str] = ()
+    database: ScratchDatabase | None = None
+
+
+class _HandlerChecks:
+    """Checks what a service's handlers use and change outside the state, in all its forks."""
+
+    def __init__(self, service: Participant, setup: Setup) -> None:
+        self.verdicts = Verdicts(setup.seed)
+        # The service's operations are frozen, and slow to compare
+        self._attributes = HiddenStateCheck(service, {*setup.ignore_attributes, "_bound"})
+        self._nondeterminism = NondeterminismCheck()
+
+    def watch(self, call: HandlerCall, run: Callable[[], Any], sent: Sequence[str]) -> Any:
+        """Call a handler, and check its side effects."""
+        handler, given = f"{call.part}_{call.operation}", _encoded(call)
+
+        def expect(rule: Rule, problem: str, request: Any = call.request) -> None:
+            self.verdicts.expect(
+                rule, not problem, call.operation, problem, request=request, sent=sent
+            )
+
+        try:
+            returned = self._nondeterminism.run(run)
+        finally:
+            changed = "" if _encoded(call) == given else f"{handler} changed its request or result"
+            expect(Rule.READ_ONLY, changed, decode_plain(given[0]))
+            used = self._nondeterminism.first_use()
+            expect(
+                Rule.REPLAYS, used and f"{handler} used {used}: a replay would get another value"
+            )
+            expect(Rule.CODEC, _codec_problem(call.request, f"the request of {handler}"))
+            self.check_attributes(handler, call.operation, call.request, sent)
+        # Nobody reads the answer to a query back
+        if isinstance(returned, BaseModel) and call.part != "query":
+            expect(Rule.CODEC, _codec_problem(returned, f"the result of {handler}"))
+        return returned
+
+    def check_attributes(
+        self, handler: str, operation: str, request: Any, sent: Sequence[str]
+    ) -> None:
+        names = ", ".join(f"self.{name}" for name in self._attributes.changed())
+        problem = (
+            f"{handler} changed {names}: only the state is stored and rolled back "
+            "(exempt a client with --ignore-attribute, or ignore_attributes=)"
+        )
+        self.verdicts.expect(
+            Rule.KEEPS_NOTHING, not names, operation, problem, request=request, sent=sent
+        )
+
+
+class ContractHarness:
+    """One service on its own journal.
+
+    The `database` of a `SqlService` holds one state at a time. Only the newest fork can therefore
+    receive messages; older ones keep their last `state`.
+    """
+
+    def __init__(
+        self,
+        service: Participant,
+        setup: Setup,
+        entries: Iterable[Any] = (),
+        checks: _HandlerChecks | None = None,
+    ) -> None:
+        self.service, self._setup = service, setup
+        self._checks = checks or _HandlerChecks(service, setup)
+        self.verdicts, self.locks = self._checks.verdicts, service.is_serializable
+        self.journal = Journal(service.name, entries)
+        self.sent: list[str] = []
+        # Handler calls that did not raise
+        self.calls: list[HandlerCall] = []
+        self._attempts = 0
+        # Forks reuse the same idempotency keys, so a fake provider has to tell them apart
+        self._books = ProviderBooks()
+        self._ignored = tuple(setup.ignore_keys)
+        self._database = setup.database if service.has_own_tables else None
+        self._case = self._database.case if self._database else 0
+        # The contents of the database, and whether a handler has run since they were read
+        self._cells: Mapping[str, bytes] = {}
+        self._is_stale = False
+        self._participant = self._open()
+
+    def fork(self) -> ContractHarness:
+        if self._database is not None:
+            assert not self.sent, "a database can only return to its saved contents"
+            self._database.restore()
+            self._cells = self._cells or self._database.cells(self._ignored)
+        fork = ContractHarness(self.service, self._setup, self.journal.entries, self._checks)
+        fork._cells = self._cells
+        return fork
+
+    def reopen(self) -> None:
+        """Restart the service: only its journal remains."""
+        self.sent.append("(the service is restarted)")
+        self._participant = self._open()
+
+    def send(self, kind: Kind, number: int, sample: Sample, step: str = "") -> Reply:
+        """Send one message; check that a refusal or failure changed nothing; return the reply."""
+        before = self.state()
+        (reply,) = self.send_all([Message(kind, number, sample, step)])
+        if reply.status in _NOTHING_DONE:
+            answer = f"{reply.status.name} {reply.code}".strip()
+            detail = f" ({reply.message})" if reply.message else ""
+            problem = f"{kind.name.lower()} answered {answer}{detail}"
+            self.expect_state(Rule.NO_LEAK, before, sample, problem)
+        self.check_end(sample, reply)
+        return reply
+
+    def send_all(self, messages: Sequence[Message]) -> list[Reply]:
+        """Send several messages as one batch, and return all replies."""
+        replies = self.post(messages)
+        while self._participant.busy or self._participant.asked:
+            replies.extend(self.answer(self.waits))
+        return replies
+
+    def post(self, messages: Sequence[Message]) -> list[Reply]:
+        """Send several messages as one batch; asynchronous parts do not answer yet."""
+        together = f" (one batch of {len(messages)})" if len(messages) > 1 else ""
+        self.sent.extend(f"{message}{together}" for message in messages)
+        self._participant.arrive(
+            encode(CommandBatch(SCHEMA_VERSION, "shard", "1", [self._command(m) for m in messages]))
+        )
+        return self._turn()
+
+    def answer(self, keys: Iterable[tuple[str, str]]) -> list[Reply]:
+        """Let asynchronous parts answer, even if their transaction has been rolled back."""
+        for key in keys:
+            with self._books.opened_for(*key):
+                self._participant.answer(key)
+            step = key[1]
+            self._checks.check_attributes(f"the asynchronous part of {step}", step, None, self.sent)
+        return self._turn()
+
+    @property
+    def waits(self) -> list[tuple[str, str]]:
+        """(transaction, step) whose asynchronous part has not answered."""
+        return list(self._participant.asked)
+
+    def query(self, name: str, request: bytes) -> bytes | DefiniteError:
+        """Ask a query; return its answer or error."""
+        try:
+            return self._participant.query(name, request)
+        except DefiniteError as error:
+            return error
+
+    def state(self) -> dict[str, bytes]:
+        values = self._participant.values if self._database is None else self._cells
+        return {key: value for key, value in values.items() if not key.startswith(self._ignored)}
+
+    def check_end(self, sample: Sample, reply: Reply) -> None:
+        if reply.kind in (Kind.COMMIT, Kind.ROLLBACK):
+            handler = f"{reply.kind.name.lower()}_{sample.operation}"
+            problem = f"{handler} failed, so its transaction cannot end: {reply.message}"
+            self.expect(Rule.FINISHES, reply.status is not Status.ERROR, sample, problem)
+
+    def expect(
+        self,
+        rule: Rule,
+        holds: bool,  # noqa: FBT001
+        sample: Sample,
+        problem: str,
+        *,
+        difference: Sequence[str] = (),
+    ) -> None:
+        self.verdicts.expect(
+            rule,
+            holds,
+            sample.operation,
+            problem,
+            request=decode_plain(sample.request),
+            difference=difference,
+            sent=self.sent,
+        )
+
+    def expect_state(
+        self, rule: Rule, expected: Mapping[str, bytes], sample: Sample, problem: str
+    ) -> bool:
+        left = differences(expected, self.state())
+        self.expect(rule, not left, sample, problem, difference=left)
+        return not left
+
+    def broke(self, rule: Rule, sample: Sample) -> bool:
+        """Return whether the sample's operation has already broken the rule."""
+        return (rule, sample.operation) in self.verdicts.found
+
+    def _open(self) -> LocalParticipant:
+        if self._database is None:
+            return self.service.local(self.journal, self._watch)
+        service = cast("BoundService", self.service)
+        return LocalService(service, self.journal, self._watch, self._database.service_tables)
+
+    def _watch(self, call: HandlerCall, run: Callable[[], Any]) -> Any:
+        if self._database is not None:
+            assert self._case == self._database.case, "a newer fork has taken over the database"
+            self._database.handler = f"service {self.service.name!r}: {call.part}_{call.operation}"
+            self._is_stale = True
+        with blocked_in_thread():
+            returned = self._checks.watch(call, run, self.sent)
+        self.calls.append(call)
+        return returned
+
+    def _command(self, message: Message) -> Command:
+        self._attempts += 1
+        request = message.sample.request if message.kind is message.sample.first else b""
+        execution = ALL_EXECUTIONS if message.kind is Kind.ROLLBACK else 1
+        return Command(
+            transaction_id(message.number),
+            message.step or message.sample.operation,
+            message.kind,
+            self._attempts,
+            1,
+            message.sample.operation,
+            request,
+            execution=execution if self.locks else 0,
+        )
+
+    def _turn(self) -> list[Reply]:
+        mails = self._participant.turn(BEGAN_MS, 0)
+        if self._database is not None and self._is_stale:
+            self._cells, self._is_stale = self._database.cells(self._ignored), False
+        return [reply for mail in mails for reply in _REPLIES.decode(mail.payload).replies]
+
+
+def transaction_id(number: int) -> str:
+    return make_id(BEGAN_MS, number % 256, 1, number)
+
+
+def number_of(transaction: str) -> int:
+    return int(transaction[-10:], 16)
+
+
+def _codec_problem(model: BaseModel, what: str) -> str:
+    """Describe what goes wrong when a model is encoded and decoded; "" if nothing does."""
+    codec = codec_of(type(model))
+    try:
+        payload, back = codec.encode(model)
+        again, _ = codec.encode(back)
+    except ValueError as error:
+        return f"{what} cannot be encoded and decoded again: {error}"
+    if back == model and again == payload:
+        return ""
+    return f"{what} changes when encoded and decoded: {model!r} becomes {back!r}"
+
+
+def _encoded(call: HandlerCall) -> list[bytes]:
+    return [encode_unchecked(model) for model in (call.request, call.result) if model is not None]

@@ -1,0 +1,553 @@
+"""The rules of the contract.
+
+Each rule is checked by the shortest exchange that can break it. Random cases then run several
+transactions at once, with duplicate messages, batches and restarts.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import product
+from typing import Any, Final, cast
+
+from pydantic import BaseModel
+
+from raytx.actors.runtime.operation import BoundService
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.testing.contract.harness import ContractHarness, Message, Sample, number_of
+from raytx.testing.contract.report import Rule, differences, differing
+
+PREPARE, COMMIT, ROLLBACK, PERFORM = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+REPEATS = 3
+_A, _B = 1, 2
+
+# After each of these, A is rolled back; then the state must be that of B alone.
+_ORDERS: Final = (
+    ((PREPARE, _A), (PREPARE, _B)),
+    ((PREPARE, _B), (PREPARE, _A)),
+    ((PREPARE, _A), (PREPARE, _B), (COMMIT, _B)),
+    ((PREPARE, _B), (PREPARE, _A), (COMMIT, _B)),
+    ((PREPARE, _B), (COMMIT, _B), (PREPARE, _A)),
+)
+
+# Requests for one query
+REQUESTS_MAX = 4
+
+TRANSACTIONS = (2, 4)
+BATCHES = (8, 16)
+BATCH_MAX = 4
+# Probability of a restart after each batch.
+RESTART_SHARE = 0.15
+# A handler's name, and the transaction it ran for.
+_Ran = tuple[str, int]
+_ENDS: Final = (Kind.COMMIT, Kind.ROLLBACK, Kind.ROLLBACK, None)
+
+# For any two operations, the most pairs of different requests, and of equal ones
+PAIRS_MAX = 6
+# Share of a random case's transactions that conflict with its first one.
+CONFLICTING_SHARE = 0.6
+
+
+def check_sample(harness: ContractHarness, sample: Sample) -> Reply:
+    """Check the rules for one transaction, and return its answer in the initial state."""
+    reply = harness.fork().send(sample.first, _A, sample)
+    expect_answer(harness, sample, reply)
+    if not harness.locks:
+        idempotent(harness, sample)
+    replays(harness, sample)
+    if sample.prepares and not harness.locks:
+        for rule in (restores, empty, rolled_back_refusal, late_answer):
+            rule(harness, sample)
+    return reply
+
+
+def check_pair(harness: ContractHarness, sample: Sample, other: Sample) -> None:
+    for rule in (replays,) if harness.locks else (own_share, finishes):
+        rule(harness, sample, other)
+
+
+def expect_answer(harness: ContractHarness, sample: Sample, reply: Reply) -> None:
+    instead = "Refused" if harness.locks else "Refused or NotYet"
+    problem = (
+        f"it raised {reply.message}: return {instead} instead, since an exception is retried "
+        "until the deadline"
+    )
+    harness.expect(Rule.ANSWERS, reply.status is not Status.ERROR, sample, problem)
+    is_invalid = reply.status is Status.NO and reply.code == ErrorCode.INVALID_INPUT
+    problem = f"the sample request is invalid: {reply.message}"
+    harness.expect(Rule.ANSWERS, not is_invalid, sample, problem)
+
+
+def expect_restored(harness: ContractHarness, sample: Sample, before: dict[str, bytes]) -> bool:
+    problem = "after the rollback, the state is not that before the prepare"
+    return harness.expect_state(Rule.RESTORES, before, sample, problem)
+
+
+def restores(harness: ContractHarness, sample: Sample) -> None:
+    """Prepare and roll back, at once and with a restart in between."""
+    for restart in (False, True):
+        fork = harness.fork()
+        before = fork.state()
+        if fork.send(PREPARE, _A, sample).status is not Status.YES:
+            return
+        if restart:
+            fork.reopen()
+        fork.send(ROLLBACK, _A, sample)
+        expect_restored(fork, sample, before)
+
+
+def own_share(harness: ContractHarness, sample: Sample, other: Sample) -> None:
+    """Roll the sample back while another transaction is prepared or committed."""
+    if harness.broke(Rule.RESTORES, sample):
+        return
+    alone = harness.fork()
+    vote = alone.send(PREPARE, _B, other)
+    if vote.status is not Status.YES:
+        return
+    prepared = alone.state()
+    alone.send(COMMIT, _B, other)
+    problem = (
+        "after its rollback, the state is not that after "
+        f"{other.operation} of the other transaction alone"
+    )
+    for order in _ORDERS:
+        fork = harness.fork()
+        for kind, number in order:
+            reply = fork.send(kind, number, sample if number == _A else other)
+            is_accepted = reply.status is Status.YES if number == _A else _same(reply, vote)
+            if kind is PREPARE and not is_accepted:
+                # One held what the other needed: there is nothing to compare.
+                break
+        else:
+            fork.send(ROLLBACK, _A, sample)
+            expected = alone.state() if (COMMIT, _B) in order else prepared
+            fork.expect_state(Rule.OWN_SHARE, expected, sample, problem)
+
+
+def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
+    """Commit the sample after another transaction has ended and the service was restarted."""
+    for end in (COMMIT, ROLLBACK):
+        fork = harness.fork()
+        if (
+            fork.send(PREPARE, _A, sample).status is Status.YES
+            and fork.send(PREPARE, _B, other).status is Status.YES
+        ):
+            fork.send(end, _B, other)
+            fork.reopen()
+            # The harness checks that it does not fail.
+            fork.send(COMMIT, _A, sample)
+
+
+def takes_snapshots(service: Participant) -> bool:
+    """Return whether a snapshot can read the service."""
+    operations = cast("BoundService", service).bound.values()
+    return not service.has_own_tables and not any(one.calls_outside for one in operations)
+
+
+def commutes(
+    harness: ContractHarness, sample: Sample, other: Sample, queries: Mapping[str, Sequence[bytes]]
+) -> None:
+    """Apply a commit before and after another transaction's commit or perform.
+
+    A snapshot applies the commits that are still on their way, perhaps in another order than the
+    service will. If that order shows, two snapshots of the same transactions differ.
+    """
+    ends = [(COMMIT, _A, sample), (COMMIT if other.prepares else PERFORM, _B, other)]
+    first, second = harness.fork(), harness.fork()
+    for fork, order in ((first, ends), (second, ends[::-1])):
+        votes = [fork.send(PREPARE, number, one) for _, number, one in ends if one.prepares]
+        if any(vote.status is not Status.YES for vote in votes):
+            return
+        for end in order:
+            fork.send(*end)
+    keys, problem = differing(first.state(), second.state()), ""
+    for name, requests in queries.items() if keys else ():
+        harness.verdicts.unordered.setdefault(sample.operation, keys)
+        for request in [*requests, *_queries_about(harness, name, [sample, other])]:
+            one, two = (_shown(fork.query(name, request)) for fork in (first, second))
+            if one != two and not problem:
+                problem = (
+                    f"query_{name} answers {clipped(one, 200)} or {clipped(two, 200)}, depending "
+                    f"on whether its commit comes before or after {other.operation} of another "
+                    "transaction, so two snapshots can disagree: use a SerializableService, or "
+                    "exempt the keys with --ignore-key if no snapshot reads them"
+                )
+    difference = differences(first.state(), second.state())
+    second.expect(Rule.COMMUTES, not problem, sample, problem, difference=difference)
+
+
+def _queries_about(harness: ContractHarness, name: str, samples: list[Sample]) -> list[bytes]:
+    return sample_queries(harness.service.models_of_queries()[name], samples)
+
+
+def idempotent(harness: ContractHarness, sample: Sample) -> None:
+    """Repeat each message: at once, in one batch, and after a restart."""
+    for ends in sample.lifecycles:
+        fork = harness.fork()
+        for kind in ends:
+            first = fork.send(kind, _A, sample)
+            if first.status not in (Status.YES, Status.NO, Status.ACK):
+                return
+            _repeat(fork, kind, sample, first)
+            if first.status is Status.NO:
+                break
+        _together(harness, ends, sample, fork)
+
+
+def _repeat(fork: ContractHarness, kind: Kind, sample: Sample, first: Reply) -> None:
+    before = fork.state()
+    repeated = [fork.send(kind, _A, sample), *fork.send_all([Message(kind, _A, sample)] * REPEATS)]
+    fork.reopen()
+    repeated.append(fork.send(kind, _A, sample))
+    what = f"a repeated {kind.name.lower()}"
+    fork.expect_state(Rule.IDEMPOTENT, before, sample, f"{what} changed something")
+    other = next((reply for reply in repeated if not _same(reply, first)), None)
+    problem = f"{what} was answered {other!r}, first {first!r}"
+    fork.expect(Rule.IDEMPOTENT, other is None, sample, problem)
+
+
+def _together(
+    harness: ContractHarness, kinds: Sequence[Kind], sample: Sample, one_by_one: ContractHarness
+) -> None:
+    """Send the same messages as duplicates that arrive at the same time."""
+    fork = harness.fork()
+    for kind in kinds:
+        replies = fork.send_all([Message(kind, _A, sample)] * REPEATS)
+        alike = len(replies) == REPEATS and all(_same(reply, replies[0]) for reply in replies)
+        problem = f"{REPEATS} duplicates at the same time were answered {replies!r}"
+        fork.expect(Rule.IDEMPOTENT, alike, sample, problem)
+        if not replies or replies[0].status is Status.NO:
+            break
+    problem = "duplicates at the same time gave another state than single messages"
+    fork.expect_state(Rule.IDEMPOTENT, one_by_one.state(), sample, problem)
+
+
+def empty(harness: ContractHarness, sample: Sample) -> None:
+    """Roll back a step that was never prepared, then send its prepare."""
+    fork, kinds = harness.fork(), (ROLLBACK, PREPARE, ROLLBACK)
+    _expect_no_change(fork, sample, fork.state(), kinds, "a rollback without a prepare")
+
+
+def rolled_back_refusal(harness: ContractHarness, sample: Sample) -> None:
+    """Roll back a refused step, then send its prepare again."""
+    fork, kinds = harness.fork(), (ROLLBACK, PREPARE)
+    before = fork.state()
+    if fork.send(PREPARE, _A, sample).status is Status.NO:
+        _expect_no_change(fork, sample, before, kinds, "the rollback of a refused step")
+
+
+def _expect_no_change(
+    fork: ContractHarness,
+    sample: Sample,
+    before: dict[str, bytes],
+    kinds: Sequence[Kind],
+    what: str,
+) -> None:
+    """Send messages of which every prepare must be refused, and every rollback acknowledged."""
+    answers = [fork.send(kind, _A, sample).status.name for kind in kinds]
+    expected = ["NO" if kind is PREPARE else "ACK" for kind in kinds]
+    problem = f"{what}, and what followed, were answered {', '.join(answers)}"
+    fork.expect(Rule.EMPTY, answers == expected, sample, problem)
+    fork.expect_state(Rule.EMPTY, before, sample, f"{what} changed something")
+
+
+def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = None) -> None:
+    """Send the same messages to two processes, in the initial state or after an earlier commit."""
+    for kinds in sample.lifecycles if earlier is None else [(PREPARE, COMMIT)]:
+        one, first = _after(harness, earlier), []
+        if one is None:
+            return
+        for kind in kinds:
+            reply = one.send(kind, _A, sample)
+            first.append((reply, one.state()))
+            if earlier is not None and kind is PREPARE:
+                expect_answer(one, sample, reply)
+            if reply.status not in (Status.YES, Status.ACK):
+                break
+        two = _after(harness, earlier)
+        if two is None:
+            return
+        for kind, (reply, state) in zip(kinds, first, strict=False):
+            again, what = two.send(kind, _A, sample), f"the same {kind.name.lower()}"
+            answers = f"{_describe(reply)}, and by another process {_describe(again)}"
+            two.expect(Rule.REPLAYS, _same(reply, again), sample, f"{what} was answered {answers}")
+            problem = f"{what} wrote something else in another process"
+            two.expect_state(Rule.REPLAYS, state, sample, problem)
+
+
+def _after(harness: ContractHarness, earlier: Sample | None) -> ContractHarness | None:
+    """Return a fork in which the earlier request, if any, has committed; None if it is refused."""
+    fork = harness.fork()
+    if earlier is not None:
+        if fork.send(PREPARE, _B, earlier).status is not Status.YES:
+            return None
+        fork.send(COMMIT, _B, earlier)
+    return fork
+
+
+def late_answer(harness: ContractHarness, sample: Sample) -> None:
+    """Roll back while the asynchronous part runs, then let it answer."""
+    fork = harness.fork()
+    before = fork.state()
+    replies = fork.post([Message(PREPARE, _A, sample)])
+    waiting = fork.waits
+    if not waiting:
+        return
+    replies += fork.post([Message(ROLLBACK, _A, sample)])
+    replies += fork.answer(waiting)
+    if any(reply.status is Status.NOT_YET for reply in replies):
+        # The external call has no result yet, so the rollback would be retried.
+        return
+    problem = "an answer after the rollback changed something"
+    fork.expect_state(Rule.LATE_ANSWER, before, sample, problem)
+    answers = sorted((reply.kind.name, reply.status.name) for reply in replies)
+    expected = [("PREPARE", "NO"), ("ROLLBACK", "ACK")]
+    problem = f"expected {expected}, answered {answers}"
+    fork.expect(Rule.LATE_ANSWER, answers == expected, sample, problem)
+
+
+def _same(one: Reply, other: Reply) -> bool:
+    """Return whether two replies are the same, apart from the text of an error."""
+    return (one.status, one.code, one.result) == (other.status, other.code, other.result)
+
+
+def _describe(reply: Reply) -> str:
+    return f"{reply.status.name} {reply.code} {reply.result!r}"
+
+
+def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[bytes]:
+    """Build encoded query requests from sample fields of the same names; none if one is missing."""
+    found: dict[str, list[Any]] = {name: [] for name in model.model_fields}
+    for sample in samples:
+        for name, value in _fields(decode_plain(sample.request)):
+            values = found.get(name)
+            if values is not None and len(values) < REQUESTS_MAX and value not in values:
+                values.append(value)
+    if any(field.is_required() and not found[name] for name, field in model.model_fields.items()):
+        return []
+    return [
+        encode_plain(
+            {name: values[number % len(values)] for name, values in found.items() if values}
+        )
+        for number in range(max([1, *map(len, found.values())]))
+    ]
+
+
+def check_query(
+    harness: ContractHarness, name: str, requests: Sequence[bytes], samples: Sequence[Sample]
+) -> None:
+    """Ask a query in the initial state, and while each operation is prepared and after it."""
+    for fork in _situations(harness, samples) if requests else ():
+        for request in requests:
+            sample = Sample(f"query_{name}", False, request)
+            first, again = fork.query(name, request), fork.query(name, request)
+            failed = isinstance(first, DefiniteError) and first.code == ErrorCode.SERVICE_ERROR
+            fork.expect(Rule.QUERIES, not failed, sample, f"it raised: {_shown(first)}")
+            problem = f"it answered {_shown(first)}, then {_shown(again)}, and nothing had changed"
+            fork.expect(Rule.QUERIES, _shown(first) == _shown(again), sample, problem)
+
+
+def _situations(harness: ContractHarness, samples: Sequence[Sample]) -> Iterator[ContractHarness]:
+    yield harness.fork()
+    for sample in {sample.operation: sample for sample in reversed(samples)}.values():
+        fork = harness.fork()
+        fork.send(sample.first, _A, sample)
+        fork.reopen()
+        yield fork
+        if sample.prepares:
+            fork.send(COMMIT, _A, sample)
+            yield fork
+
+
+def _shown(answer: bytes | DefiniteError) -> str:
+    return str(answer) if isinstance(answer, DefiniteError) else repr(decode_plain(answer))
+
+
+def _fields(value: Any) -> Iterator[tuple[str, Any]]:
+    """Every field in plain data, at any depth."""
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield str(name), item
+            yield from _fields(item)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _fields(item)
+
+
+@dataclass(slots=True)
+class _Plan:
+    """One transaction of a random case; without an `end`, it stays open."""
+
+    number: int
+    sample: Sample
+    end: Kind | None
+    # Its first definite vote
+    vote: Status | None = None
+
+    def last(self) -> Message | None:
+        """Return the message that ends it, unless that is a commit without a yes vote."""
+        if self.end is None or (self.end is COMMIT and self.vote is not Status.YES):
+            return None
+        return Message(self.end, self.number, self.sample)
+
+    def next(self, rng: random.Random) -> Message:
+        """Return one of the messages that may come now; earlier ones may be repeated."""
+        kinds = [self.sample.first]
+        if self.end is ROLLBACK:
+            # A rollback may overtake its prepare.
+            kinds += [PREPARE, ROLLBACK]
+        elif self.end is COMMIT and self.vote is Status.YES:
+            kinds.append(COMMIT)
+        return Message(rng.choice(kinds), self.number, self.sample)
+
+
+def run_random_case(harness: ContractHarness, conflicting: ConflictingRequests, case: int) -> None:
+    """Check that duplicates change no result, and that rolled back transactions leave nothing."""
+    rng = random.Random(f"{harness.verdicts.seed}/{case}")
+    harness.verdicts.case = case
+    plans = {
+        number: _Plan(number, sample, rng.choice(_ENDS) if sample.prepares else PERFORM)
+        for number, sample in enumerate(conflicting.drawn(rng, rng.randint(*TRANSACTIONS)), 1)
+    }
+    fork, every = harness.fork(), list(plans.values())
+    for _ in range(rng.randint(*BATCHES)):
+        batch = [rng.choice(every).next(rng) for _ in range(rng.randint(1, BATCH_MAX))]
+        _send_batch(fork, plans, batch)
+        if rng.random() < RESTART_SHARE:
+            fork.reopen()
+    _send_batch(fork, plans, [last for one in every if (last := one.last())])
+    ran = [(call.part, number_of(call.transaction)) for call in fork.calls]
+    _check_repeats(fork, harness, ran, plans)
+    _check_rollbacks(harness, ran, plans)
+    harness.verdicts.case = None
+
+
+def _send_batch(fork: ContractHarness, plans: Mapping[int, _Plan], batch: list[Message]) -> None:
+    for reply in fork.send_all(batch):
+        plan = plans[number_of(reply.transaction)]
+        if plan.vote is None and reply.kind is PREPARE and reply.status in (Status.YES, Status.NO):
+            plan.vote = reply.status
+        fork.check_end(plan.sample, reply)
+
+
+def _check_repeats(
+    fork: ContractHarness, harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan]
+) -> None:
+    """Check that handlers ran once, and that single messages in their order give the same state."""
+    sample = next(iter(plans.values())).sample
+    finished = [key for key in ran if key[0] != "prepare"]
+    twice = sorted({key for key in finished if finished.count(key) > 1})
+    fork.expect(Rule.RETRIES, not twice, sample, f"handlers ran twice for one transaction: {twice}")
+    once = harness.fork()
+    _replay(once, ran, plans)
+    problem = "repeated messages, batches and restarts give another state than each message once"
+    fork.expect_state(Rule.RETRIES, once.state(), sample, problem)
+
+
+def _check_rollbacks(
+    harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan]
+) -> None:
+    """Check that rolled back transactions left nothing; report the fewest that break the rule.
+
+    Not checked where their presence has changed the vote of another transaction.
+    """
+    gone = {number for part, number in ran if part == "rollback"}
+    if not gone or any(harness.broke(Rule.RESTORES, plans[number].sample) for number in gone):
+        return
+    trace, left = _compare(harness, ran, plans, gone)
+    for number in plans if left else ():
+        fewer = [key for key in ran if key[1] != number]
+        if not any(part == "rollback" for part, _ in fewer):
+            continue
+        shorter, still = _compare(harness, fewer, plans, gone)
+        if still:
+            ran, trace, left = fewer, shorter, still
+    wrong = next(number for part, number in ran if part == "rollback")
+    problem = "after the rollbacks, the state is not that of the remaining transactions alone"
+    trace.expect(Rule.OWN_SHARE, not left, plans[wrong].sample, problem, difference=left)
+
+
+def _compare(
+    harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan], gone: Collection[int]
+) -> tuple[ContractHarness, list[str]]:
+    """Return the differences between all transactions and only those that were not rolled back."""
+    every, rest = harness.fork(), harness.fork()
+    votes = _replay(every, ran, plans)
+    others = _replay(rest, [key for key in ran if key[1] not in gone], plans)
+    for number, vote in others.items():
+        if number not in votes or not _same(vote, votes[number]):
+            # The holds of the others have changed this vote: there is nothing to compare.
+            return every, []
+    return every, differences(rest.state(), every.state())
+
+
+def _replay(
+    harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan]
+) -> dict[int, Reply]:
+    votes: dict[int, Reply] = {}
+    for part, number in ran:
+        reply = harness.send(Kind[part.upper()], number, plans[number].sample)
+        if part == "prepare" and reply.status in (Status.YES, Status.NO):
+            votes[number] = reply
+    return votes
+
+
+class ConflictingRequests:
+    """Finds sample requests that write the same keys, so that they are tested together."""
+
+    def __init__(self, harness: ContractHarness, samples: Sequence[Sample]) -> None:
+        self._samples = list(samples)
+        self._keys = {sample: _written(harness.fork(), sample) for sample in samples}
+
+    def pairs(self) -> list[tuple[Sample, Sample]]:
+        """Return pairs for every two operations that prepare: conflicting ones, or else any."""
+        operations = sorted({sample.operation for sample in self._samples if sample.prepares})
+        return [
+            pair for one, other in product(operations, repeat=2) for pair in self._pairs(one, other)
+        ]
+
+    def commit_pairs(self) -> list[tuple[Sample, Sample]]:
+        """Return `pairs`, and those of an operation that prepares with one that performs."""
+        operations = sorted({(sample.operation, sample.prepares) for sample in self._samples})
+        return [
+            pair
+            for (one, prepares), (other, _) in product(operations, repeat=2)
+            for pair in (self._pairs(one, other) if prepares else ())
+        ]
+
+    def drawn(self, rng: random.Random, count: int) -> list[Sample]:
+        """Return random samples for one case, many of which conflict with the first."""
+        first = rng.choice(self._samples)
+        near = [sample for sample in self._samples if self._meet(first, sample)] or self._samples
+        drawn = [first]
+        while len(drawn) < count:
+            drawn.append(rng.choice(near if rng.random() < CONFLICTING_SHARE else self._samples))
+        return drawn
+
+    def _pairs(self, operation: str, other: str) -> list[tuple[Sample, Sample]]:
+        writers = [sample for sample in self._samples if self._keys[sample]]
+        pairs = product(writers, repeat=2)
+        every = [(a, b) for a, b in pairs if (a.operation, b.operation) == (operation, other)]
+        meeting = [pair for pair in every if self._meet(*pair)]
+        apart = [pair for pair in meeting if pair[0] != pair[1]]
+        alike = [pair for pair in meeting if pair[0] == pair[1]]
+        return [*apart[:PAIRS_MAX], *alike[:PAIRS_MAX]] or every[:1]
+
+    def _meet(self, one: Sample, other: Sample) -> bool:
+        return not self._keys[one].isdisjoint(self._keys[other])
+
+
+def _written(fork: ContractHarness, sample: Sample) -> frozenset[str]:
+    before = fork.state()
+    first = fork.send(sample.first, _A, sample)
+    written = set(differing(before, fork.state()))
+    if first.status is Status.YES:
+        fork.send(COMMIT, _A, sample)
+        written.update(differing(before, fork.state()))
+    return frozenset(written)

@@ -1,0 +1,449 @@
+"""Runs the contract check, crash sweep and schedules of `raytx test`, and formats the results."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from importlib import import_module
+from itertools import islice, product, starmap
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any, TypeVar
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
+from raytx.orchestrator.import_path import import_error_message
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.participant import refuse_own_tables
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.user_code import (
+    Tracebacks,
+    describe_failure,
+    failed_in_app,
+    tracebacks_collected,
+)
+from raytx.testing.contract.check import check_app, services_of
+from raytx.testing.contract.events import bodies_of
+from raytx.testing.contract.report import ContractReport
+from raytx.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.simulator import Explored, OpeningError, Simulator, explore, tell
+from raytx.testing.simulation.workload import Workload, flows_of
+from raytx.testing.simulation.world import ViolationError
+
+T = TypeVar("T")
+# Schedules that a process runs at a time: few, so that progress shows and all workers are busy
+CHUNK = 50
+# Gets a saga's name and a line that says how far its test is
+Progress = Callable[[str, str], None]
+
+# By their letters in docs/contributing/verification.md
+GUARANTEES = {
+    "A": "all or nothing",
+    "C": "the services' audits pass",
+    "D": "one durable decision",
+    "E": "no needless message or wait",
+    "F": "superseded shards get no answer",
+    "H": "nothing stays held",
+    "I": "transactions and snapshots are serializable",
+    "K": "callers get the true outcome",
+    "L": "every transaction ends",
+    "M": "steps follow the ledger's table",
+    "R": "stored data is right",
+    "W": "flows wake when they should, and no event is lost",
+    "X": "each effect happens once",
+    "bug": "no process raises",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The options of `raytx test`, which its `--help` explains."""
+
+    target: str
+    app: str = ""
+    seeds: int = 2_000
+    first_seed: int = 0
+    # For all sagas together; 0 = until each has had its `seeds`
+    minutes: float = 0.0
+    # None = all
+    pairs: int | None = 200
+    parts: tuple[str, ...] = ("contract", "sweep", "simulator")
+    workers: int = 1
+    on_disk: bool = False
+    postgres: DatabaseUrl | None = None
+    ignore_keys: Sequence[str] = ()
+    ignore_attributes: Sequence[str] = ()
+    schema: Path | None = None
+
+
+@dataclass(slots=True)
+class Results:
+    """The results of a plan; sweeps and schedules are listed by saga, times by part."""
+
+    contracts: list[ContractReport] = field(default_factory=list)
+    sweeps: dict[str, SweepReport] = field(default_factory=dict)
+    explored: dict[str, Explored] = field(default_factory=dict)
+    # The saga and the schedule of the first violation, reduced to as few faults as possible
+    shrunk: tuple[str, Run] | None = None
+    elapsed_s: dict[str, float] = field(default_factory=dict)
+    # Of the exceptions in the app's code, whether or not they made a check fail
+    tracebacks: Tracebacks = field(default_factory=dict)
+
+    @property
+    def ok(self) -> bool:
+        return (
+            all(report.ok for report in self.contracts)
+            and self.shrunk is None
+            and all(report.violation is None for report in self.sweeps.values())
+        )
+
+    @contextmanager
+    def timed(self, part: str) -> Iterator[None]:
+        began_s = time.monotonic()
+        yield
+        self.elapsed_s[part] = time.monotonic() - began_s
+
+
+def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
+    """Return the app, its import path, and the names of the sagas to test.
+
+    Raises:
+        DefiniteError: E_CONFIG, naming the missing module or attribute.
+    """
+    module_name, _, attribute = plan.target.partition(":")
+    try:
+        module = import_module(module_name)
+        found = getattr(module, attribute)
+    except DefiniteError:
+        # An invalid saga or service has a message of its own.
+        raise
+    except Exception as error:
+        if failed_in_app(error):
+            text = f"{plan.target!r} fails when it is imported: {describe_failure(error)}"
+            raise config_error(text) from error
+        text = import_error_message(plan.target, error, "package.module:saga or package.module:app")
+        raise config_error(text) from None
+    if isinstance(found, App):
+        names = [saga.name for saga in found.sagas if saga.example is not None]
+        return found, plan.target, list(dict.fromkeys(names))
+    if not isinstance(found, Saga):
+        raise config_error(
+            f"{plan.target!r} is a {type(found).__name__}, neither a Saga nor an App"
+        )
+    path = plan.app or _app_with(module, found)
+    return load_app(path), path, [found.name]
+
+
+def run_all(plan: Plan, progress: Progress = lambda _saga, _line: None) -> Results:
+    """Run a plan, up to the first violation that the sweep or the simulator finds.
+
+    Raises:
+        DefiniteError: E_CONFIG, E_SAGA_DEFINITION; E_SERVICE_ERROR where code of the app raised
+            outside of any handler, for example in an audit, or made a real external call.
+            The message ends with the tracebacks of the app's exceptions.
+    """
+    with _app_errors_reported(plan) as tracebacks:
+        return _run_all(plan, progress, Results(tracebacks=tracebacks))
+
+
+def _with_headings(tracebacks: Tracebacks) -> list[str]:
+    return [f"\nthe app's code raised:\n{text}" for text in tracebacks.values()]
+
+
+@contextmanager
+def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
+    """Collect the app's exceptions in this process, and add them to an error that ends the run."""
+    with tracebacks_collected() as tracebacks:
+        try:
+            yield tracebacks
+        except (Exception, OutsideCall, BaseExceptionGroup) as error:
+            if isinstance(error, DefiniteError):
+                code, text = error.code, error.message
+            elif failed_in_app(error):
+                code, text = ErrorCode.SERVICE_ERROR, f"{plan.target}: {describe_failure(error)}"
+            else:
+                raise
+            raise DefiniteError(code, "\n".join([text, *_with_headings(tracebacks)])) from error
+
+
+def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
+    app, path, names = find_sagas(plan)
+    _check_database_options(plan, app)
+    for flow in flows_of(app):
+        for event in flow.events if flow.name in names else ():
+            # Without sample bodies, every wait would merely time out
+            bodies_of(event)
+    if "contract" in plan.parts:
+        with results.timed("contract"):
+            results.contracts = _check_contracts(plan, app, names)
+    # The sweep would retry a handler that raises until every deadline, which takes minutes
+    raises = bool(results.tracebacks) and not results.ok
+    has_wrong_flow = any(report.is_flow and not report.ok for report in results.contracts)
+    if "sweep" in plan.parts and not raises and not has_wrong_flow:
+        with results.timed("sweep"):
+            for name in names:
+                report = partial(_report_sweep, progress, name)
+                with _simulator(replace(plan, on_disk=False), path, name) as one:
+                    swept = sweep(one.workload, one.books, pairs_max=plan.pairs, progress=report)
+                results.sweeps[name] = swept
+    if "simulator" in plan.parts and results.ok:
+        with results.timed("simulator"):
+            _run_schedules(plan, path, names, progress, results)
+    return results
+
+
+def _report_sweep(progress: Progress, saga: str, runs: int, case: int, cases: int) -> None:
+    progress(saga, f"{saga}: crash sweep, case {case} of {cases}, {runs:,} runs")
+
+
+def _check_database_options(plan: Plan, app: App) -> None:
+    if plan.postgres is None or plan.schema is None:
+        options = {"--postgres URL": plan.postgres, "--schema FILE": plan.schema}
+        missing = " and ".join(name for name, value in options.items() if value is None)
+        refuse_own_tables(
+            app.services,
+            f"add {missing}: the test runs FILE, the SQL that creates and fills these tables, "
+            "in a scratch database on that server",
+        )
+    if plan.schema is not None and not any(service.has_own_tables for service in app.services):
+        raise config_error("--schema: the app has no SqlService: omit the option")
+
+
+def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractReport]:
+    check = partial(
+        check_app,
+        app,
+        services={service for name in sagas for service in services_of(app.saga(name))},
+        flows=sagas,
+        ignore_keys=plan.ignore_keys,
+        ignore_attributes=plan.ignore_attributes,
+    )
+    if plan.postgres is None or plan.schema is None:
+        return check()
+    from raytx.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
+
+    with scratch_database(plan.postgres, plan.schema) as database:
+        return check(database=database)
+
+
+def _run_schedules(
+    plan: Plan, path: str, sagas: list[str], progress: Progress, results: Results
+) -> None:
+    chunks = _chunks(plan, sagas, results.explored)
+    for saga, found, tracebacks in _map(partial(_explore_seeds, plan, path), chunks, plan.workers):
+        results.tracebacks.update(tracebacks)
+        explored = results.explored.setdefault(saga, Explored())
+        explored.add(found)
+        rate = f"{_rate(explored):,.0f} per CPU second"
+        progress(
+            saga, f"{saga}: {explored.schedules:,} schedules, {rate}, {explored.faults:,} faults"
+        )
+        if found.violation is not None:
+            with _simulator(plan, path, saga) as simulator:
+                results.shrunk = (saga, simulator.shrink(found.violation))
+            return
+
+
+def _chunks(
+    plan: Plan, sagas: list[str], explored: Mapping[str, Explored]
+) -> Iterator[tuple[str, range]]:
+    """Alternate between the sagas until the seeds or the time run out."""
+    if not plan.minutes:
+        seeds = range(plan.first_seed, plan.first_seed + plan.seeds)
+        for start, saga in product(range(0, plan.seeds, CHUNK), sagas):
+            yield saga, seeds[start : start + CHUNK]
+        return
+    until_s = time.monotonic() + plan.minutes * 60
+    starts = dict.fromkeys(sagas, plan.first_seed)
+    while sagas and time.monotonic() < until_s:
+        # Each saga gets the same CPU time, but none waits for the first results of another
+        spent_s = {saga: explored[saga].cpu_s if saga in explored else 0.0 for saga in sagas}
+        saga = min(sagas, key=lambda one: (spent_s[one], starts[one]))
+        yield saga, range(starts[saga], starts[saga] + CHUNK)
+        starts[saga] += CHUNK
+
+
+def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: int) -> Iterator[T]:
+    """Like `starmap`, in worker processes; `Executor.map` would take all the jobs at once."""
+    if workers == 1:
+        yield from starmap(function, jobs)
+        return
+    with ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool:
+        waiting = deque(pool.submit(function, *job) for job in islice(jobs, 2 * workers))
+        while waiting:
+            yield waiting.popleft().result()
+            waiting.extend(pool.submit(function, *job) for job in islice(jobs, 1))
+
+
+def _explore_seeds(
+    plan: Plan, path: str, saga: str, seeds: range
+) -> tuple[str, Explored, Tracebacks]:
+    with _app_errors_reported(plan) as tracebacks, _simulator(plan, path, saga) as simulator:
+        return saga, explore(simulator, seeds), tracebacks
+
+
+@contextmanager
+def _simulator(plan: Plan, path: str, saga: str) -> Iterator[Simulator]:
+    workload = Workload(load_app(path), saga)
+    if plan.postgres is None:
+        yield _opened(workload, on_disk=plan.on_disk)
+        return
+    from raytx.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
+
+    with postgres_storage.scratch_schema(workload.app, plan.postgres, plan.schema) as empty:
+        yield _opened(workload, empty=empty)
+
+
+def _opened(workload: Workload, **engine: Any) -> Simulator:
+    """Make a simulator, which runs the app's opening transactions."""
+    try:
+        return Simulator(workload, **engine)
+    except (OpeningError, ViolationError) as error:
+        raise DefiniteError(
+            ErrorCode.SAGA_DEFINITION, f"the opening of the app failed: {error}"
+        ) from None
+
+
+def _app_with(module: Any, saga: Saga) -> str:
+    for name, value in vars(module).items():
+        if isinstance(value, App) and saga in value.sagas:
+            return f"{module.__name__}:{name}"
+    raise config_error(
+        f"{module.__name__} has no App with the saga {saga.name!r}: "
+        "name the app with --app MODULE:ATTRIBUTE"
+    )
+
+
+def render(plan: Plan, done: Results) -> RenderableType:
+    """Render a table, every violation with its trace, and last the app's exceptions."""
+    table = Table(
+        "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
+    )
+
+    def row(*cells: object) -> None:
+        table.add_row(*map(str, cells))
+
+    for report in done.contracts:
+        checks = f"{sum(report.checks.values()):,} checks"
+        row("contract", report.service, checks, _checked(report), len(report.findings))
+    for name, swept in done.sweeps.items():
+        for kind, count in swept.trials.items():
+            row("sweep", name, f"{count:,} runs", kind, "" if swept.violation else 0)
+        row("sweep", name, "", _outcomes(swept), 1 if swept.violation else 0)
+    for name, explored in done.explored.items():
+        schedules = f"{explored.schedules:,} schedules"
+        row("simulator", name, schedules, _explored(explored), 1 if explored.violation else 0)
+    notes = [f"note: {r.service}: {note}" for r in done.contracts if r.ok for note in r.notes]
+    lines = [*notes, *_violations(plan, done), *_with_headings(done.tracebacks)]
+    return Group(table, *map(Text, lines))
+
+
+def to_json(plan: Plan, done: Results) -> dict[str, Any]:
+    return {
+        "target": plan.target,
+        "ok": done.ok,
+        "contracts": [
+            {
+                "service": r.service,
+                "ok": r.ok,
+                "checks": sum(r.checks.values()),
+                "findings": [str(f) for f in r.findings],
+                "notes": list(r.notes),
+                "is_flow": r.is_flow,
+            }
+            for r in done.contracts
+        ],
+        "sweeps": {
+            name: {"trials": s.trials, "outcomes": s.outcomes, "ok": s.violation is None}
+            for name, s in done.sweeps.items()
+        },
+        "simulator": {
+            name: {
+                "schedules": e.schedules,
+                "not_counted": e.idle,
+                "distinct_traces": len(e.traces),
+                "committed": e.committed,
+                "aborted": e.aborted,
+                "faults": e.faults,
+                "cpu_s": round(e.cpu_s, 1),
+                "schedules_per_s": round(_rate(e), 1),
+                "ok": e.violation is None,
+            }
+            for name, e in done.explored.items()
+        },
+        "elapsed_s": {part: round(s, 1) for part, s in done.elapsed_s.items()},
+        "violations": _violations(plan, done),
+        "tracebacks": list(done.tracebacks.values()),
+    }
+
+
+def _rate(explored: Explored) -> float:
+    return explored.schedules / explored.cpu_s if explored.cpu_s else 0.0
+
+
+def _checked(report: ContractReport) -> str:
+    rules = f"{len(report.checks)} rules"
+    if report.is_flow:
+        return f"{rules}, {report.cases:,} runs of the flow"
+    return f"{rules}, {report.cases} random cases, seed {report.seed}" if report.cases else rules
+
+
+def _outcomes(swept: SweepReport) -> str:
+    return "outcomes: " + ", ".join(
+        f"{outcome} {count:,}" for outcome, count in sorted(swept.outcomes.items())
+    )
+
+
+def _explored(e: Explored) -> str:
+    return (
+        f"{_rate(e):,.0f} per CPU second; {len(e.traces):,} distinct traces; {e.faults:,} faults; "
+        f"{e.committed:,} committed, {e.aborted:,} aborted; "
+        f"{e.idle:,} without an outcome or a fault do not count"
+    )
+
+
+def _violations(plan: Plan, done: Results) -> list[str]:
+    violations = [str(report) for report in done.contracts if not report.ok]
+    for name, swept in done.sweeps.items():
+        if swept.violation is not None:
+            where = [swept.violation.points[point - 1] for point in swept.violation.trial.crashes]
+            options = f"--only sweep --pairs {'all' if plan.pairs is None else plan.pairs}"
+            violations.append(
+                f"{name}, crash sweep: {swept.violation.trial} {where}\n"
+                f"{_failure(swept.violation)}\n{_replay(plan, options)}"
+            )
+    if done.shrunk is not None:
+        name, run = done.shrunk
+        disk = " --disk" if plan.on_disk else ""
+        options = f"--only simulator --first-seed {run.seed} --seeds 1{disk}"
+        violations.append(
+            f"{name}, seed {run.seed}: {run.options}\n"
+            f"with the faults {run.fired}\n{_failure(run)}\n{_replay(plan, options)}"
+        )
+    return violations
+
+
+def _failure(run: Run | TrialResult) -> str:
+    """Describe a violation below its trace, or above a short one if the app's code has failed."""
+    assert run.violation is not None
+    letter, text = run.violation
+    broken = f"guarantee {letter} ({GUARANTEES[letter]}) was broken: {text}"
+    return f"{broken}\n{tell(run.lead_up)}" if run.lead_up else f"{tell(run.trace)}\n{broken}"
+
+
+def _replay(plan: Plan, options: str) -> str:
+    app = f" --app {plan.app}" if plan.app else ""
+    postgres = f" --postgres {shlex.quote(plan.postgres.text)}" if plan.postgres else ""
+    schema = f" --schema {shlex.quote(str(plan.schema))}" if plan.schema else ""
+    return f"replay: raytx test {plan.target}{app} {options}{postgres}{schema}"

@@ -1,0 +1,221 @@
+"""Checks for a phase without faults: no message is sent twice, and no timeout is needed.
+
+Retries and timeouts repair the damage of many bugs, so that every transaction still ends correctly.
+Without faults there is nothing to repair, and their use is itself the symptom.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable
+from graphlib import CycleError, TopologicalSorter
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import (
+    ClientBatch,
+    Command,
+    CommandBatch,
+    Inquiry,
+    Kind,
+    OutcomeBatch,
+    OutcomeStatus,
+    Reply,
+    ReplyBatch,
+    Status,
+)
+from raytx.orchestrator.wire.records import (
+    AppendReply,
+    AppendRequest,
+    Decided,
+    Ended,
+    Record,
+    Staged,
+)
+
+# Longer than any delay that gathers messages into a batch
+SILENCE_MS_MAX = 100
+# A call may need one poll for each result that misses it
+POLLS_PER_MESSAGE_MAX = 2
+# Several retries of a wound, after the restart of any process
+DEADLOCK_MS_MAX = 4_000
+COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
+REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
+REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
+OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
+APPEND = msgspec.msgpack.Decoder(AppendRequest)
+APPENDED = msgspec.msgpack.Decoder(AppendReply)
+INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
+_FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
+# The aborts that a lock conflict would cause; a timeout follows a silence, which is reported
+_CONFLICTS = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.FINGERPRINT)
+
+Step = tuple[str, str]
+
+
+class CalmPhase:
+    """Observes every message from the moment when a healthy cluster is at rest.
+
+    `report` gets the description of each needless message or wait. With `locks`, inquiries are
+    allowed, since wounds are inquiries. The checks end when the phase is `disturbed`, for example
+    by a handler that fails.
+    """
+
+    def __init__(
+        self, now_ms: Callable[[], int], report: Callable[[str], None], *, locks: bool = False
+    ) -> None:
+        self.disturbed = False
+        self._now_ms, self._report, self._locks = now_ms, report, locks
+        self._sent: Counter[Hashable] = Counter()
+        self._keys: set[str] = set()
+        # Requests for a key that was used before: a shard reads the results by committing again
+        self._rereads = 0
+        # Callers without an answer, and decided transactions that have not ended
+        self._callers = 0
+        self._open: set[str] = set()
+        # Steps that wait for their service or its provider now, and those that ever have
+        self._waiting: set[Step] = set()
+        self._slow: set[Step] = set()
+        self._locked_out: set[Step] = set()
+        self._progress_ms = now_ms()
+        # When the coordinator last asked for a command of each step
+        self._queued_ms: dict[Step, int] = {}
+        self._messages = self._polls = 0
+        self._checks = {
+            "exchange": self._requests,
+            "outcomes": self._outcomes,
+            "append": self._records,
+            "commands": self._commands,
+            "replies": self._replies,
+        }
+
+    def asked(self) -> None:
+        self._progress("a caller's request")
+        self._callers += 1
+
+    def answered(self) -> None:
+        self._progress("a caller's answer")
+        self._callers -= 1
+
+    def calls_provider(self, step: Step) -> None:
+        self._progress(f"the external call of {step}")
+        self._waiting.add(step)
+        self._slow.add(step)
+
+    def queued(self, commands: Iterable[Command]) -> None:
+        for command in commands:
+            self._queued_ms[command.transaction, command.step] = self._now_ms()
+
+    def unanswered(self, records: Iterable[Record]) -> None:
+        """The log could not answer these records yet, so the shard has to send them again."""
+        self._sent.subtract(map(repr, records))
+
+    def sent(self, method: str, body: Any) -> None:
+        """Check a message, named as in traces."""
+        if method == "poll":
+            self._polls += 1
+            if self._polls > POLLS_PER_MESSAGE_MAX * self._messages + 1 and not self._slow:
+                self._needless(f"{self._polls} empty calls for {self._messages} messages")
+        elif method == "owner" and not self._slow and not self._locks:
+            self._needless("a service asks for a decision although no step was slow")
+        elif check := self._checks.get(method):
+            self._progress(method)
+            check(body)
+
+    def _requests(self, body: bytes) -> None:
+        batch = REQUESTS.decode(body)
+        requests: list[Any] = [*batch.submits, *batch.cancels, *batch.lookups, *batch.signals]
+        for request in requests:
+            self._once(("request", request.number))
+            self._rereads += request.key in self._keys
+            self._keys.add(request.key)
+
+    def _outcomes(self, body: bytes) -> None:
+        for outcome in OUTCOMES.decode(body).outcomes:
+            self.disturbed |= outcome.status is OutcomeStatus.RETRY or outcome.retry_after_ms > 0
+            self._once(("outcome of request", outcome.number))
+
+    def _records(self, body: bytes) -> None:
+        for item in APPEND.decode(body).records:
+            record = item.record
+            self._once(repr(record))
+            if isinstance(record, Decided):
+                self._open.add(record.transaction)
+                if record.code in _CONFLICTS and not self._slow:
+                    self._needless(f"{record.transaction} is aborted with {record.code}")
+            elif isinstance(record, Ended):
+                self._open.discard(record.transaction)
+            elif isinstance(record, Staged) and record.wait is not None:
+                # Its callers poll from now on
+                self._waiting.add((record.transaction, ""))
+                self._slow.add((record.transaction, ""))
+
+    def _commands(self, body: bytes) -> None:
+        for command in COMMANDS.decode(body).commands:
+            step = (command.transaction, command.step)
+            queued_ms = self._now_ms() - self._queued_ms.pop(step, self._now_ms())
+            if queued_ms > SILENCE_MS_MAX:
+                self._needless(f"{command.kind.name} of {step} was queued for {queued_ms} ms")
+            if self._slow and step in self._locked_out:
+                # Behind a slow holder, the same attempt is repeated after each timeout
+                continue
+            attempt = command.attempt if step in self._slow else 0
+            more = self._rereads if command.kind is Kind.COMMIT else 0
+            execution = (command.execution,) if command.execution else ()
+            self._once((command.kind.name, *step, attempt, *execution), more)
+
+    def _replies(self, body: bytes) -> None:
+        for reply in REPLIES.decode(body).replies:
+            step, status = (reply.transaction, reply.step), reply.status
+            self._messages += 1
+            if status in _FAILURES or (status is Status.NO and reply.kind is not Kind.PREPARE):
+                self.disturbed = True
+            elif reply.lock is not None:
+                # No excuse by itself: the holder's end or a wound ends this wait, without a timer
+                self._locked_out.add(step)
+            elif status in (Status.NOT_YET, Status.WORKING):
+                self._waiting.add(step)
+                self._slow.add(step)
+            elif status is Status.ACK or reply.kind is Kind.PREPARE:
+                self._waiting.discard(step)
+
+    def _once(self, message: Hashable, more: int = 0) -> None:
+        self._messages += 1
+        self._sent[message] += 1
+        if self._sent[message] > 1 + more:
+            self._needless(f"{message} was sent twice")
+
+    def _progress(self, what: str) -> None:
+        now_ms = self._now_ms()
+        silent_ms, self._progress_ms = now_ms - self._progress_ms, now_ms
+        if silent_ms > SILENCE_MS_MAX and (self._callers or self._open) and not self._waiting:
+            self._needless(f"work was left undone for {silent_ms} ms, until {what}")
+
+    def _needless(self, text: str) -> None:
+        if not self.disturbed:
+            self._report(f"without any fault, {text}")
+
+
+class Deadlocks:
+    """Finds cycles of lock waits that outlast the faults, which a deadline would hide."""
+
+    def __init__(self) -> None:
+        # By waiter, its execution and the holder: when that wait was first and last reported
+        self._waits: dict[tuple[str, int, str], tuple[int, int]] = {}
+
+    def waits(self, reply: Reply, now_ms: int) -> list[str]:
+        """Note that a step waits for a lock; return the transactions of a lasting cycle, if any."""
+        assert reply.lock is not None
+        wait = (reply.transaction, reply.execution, reply.lock.holder)
+        self._waits[wait] = (self._waits.get(wait, (now_ms,))[0], now_ms)
+        graph: TopologicalSorter[str] = TopologicalSorter()
+        for (waiter, _, holder), (first_ms, last_ms) in self._waits.items():
+            if last_ms - first_ms > DEADLOCK_MS_MAX and now_ms - last_ms < DEADLOCK_MS_MAX / 2:
+                graph.add(waiter, holder)
+        try:
+            graph.prepare()
+        except CycleError as error:
+            return list(error.args[1])
+        return []

@@ -1,0 +1,158 @@
+"""A whole simulated deployment: the log, the shards, the services and a client."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.wire.records import Decided, Parked
+from raytx.testing.contract.flows import await_advice
+from raytx.testing.simulation.client import SimulatedClient
+from raytx.testing.simulation.log import SimulatedLog
+from raytx.testing.simulation.process import Network, SimulatedProcess
+from raytx.testing.simulation.service import SimulatedService
+from raytx.testing.simulation.shard import SimulatedShard
+from raytx.testing.simulation.world import ViolationError
+
+BOOT_MS = 20
+LEAD_UP_EVENTS = 30
+# Errors that abort a flow unless it has waited
+_AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
+
+
+class SimulatedCluster(Network):
+    """Everything that a schedule can act on."""
+
+    # Actions of callers that are scheduled and have not happened yet
+    planned = 0
+    # Simulated time in which everything only waited for such an action
+    idle_ms = 0
+
+    @property
+    def client(self) -> Any:
+        """The process that submits, a `SimulatedClient`; None while there is none."""
+        return self.roles.get("client")
+
+    @property
+    def log(self) -> Any:
+        """The process of the transaction log, a `SimulatedLog`; None while there is none."""
+        return self.roles.get("log")
+
+    @property
+    def shard_roles(self) -> list[str]:
+        return [f"shard-{index}" for index in range(self.shards)]
+
+    def plan(self, after_ms: int, action: Callable[[], None]) -> None:
+        """Schedule an action of a caller, whose process may have to be started first."""
+        self.planned += 1
+
+        def act() -> None:
+            if self.client is None:
+                self.after(100, None, act)
+                return
+            self.planned -= 1
+            self.run_as(self.client, action)
+
+        self.after(after_ms, None, act)
+
+    def plan_faults(self, kind: str, count: int, fault: Callable[[], None]) -> None:
+        """Schedule faults at random times; shrinking may leave out each of them."""
+        for _ in range(count):
+            at_ms = self.rng.between(kind, 0, self.options.phase_ms)
+            if self.rng.planned(kind):
+                self.after(at_ms, None, partial(self.while_faulty, fault))
+
+    def while_faulty(self, fault: Callable[[], None]) -> None:
+        if self.faulty:
+            fault()
+
+    def skip_to(self, wall_ms: int) -> None:
+        """Let days pass at once: only the wall clock, by which flows sleep, moves forward."""
+        if wall_ms > self.wall_ms:
+            self.note("clock", f"skips {wall_ms - self.wall_ms} ms")
+            self.jumped_ms += wall_ms - self.wall_ms
+
+    def has_requests_under_way(self) -> bool:
+        """Whether the clock has to wait for a caller; in a random schedule it never does."""
+        return False
+
+    def served_log(self) -> LogContents | None:
+        log = self.log
+        return log.contents if log is not None and log.serving else None
+
+    def app_errors(self) -> list[str]:
+        """Return the errors that the app's code has had, and those of parked steps and flows."""
+        log = self.served_log()
+        held = log.held().values() if log else ()
+        parked = [describe_error(one) for stored in held for one in stored.parked if one.code]
+        return list(dict.fromkeys([*self.mistakes, *parked]))
+
+    def explained(self, failure: str) -> str:
+        """Put the app's own errors before a failure, which is usually just their consequence."""
+        return "\n".join([*self.app_errors(), failure])
+
+    def verdict(self, error: ViolationError) -> tuple[str, str]:
+        """Return the broken guarantee and its text, with the app's errors.
+
+        They come first if something did not end, which they are likely to have caused.
+        """
+        if error.guarantee == "L":
+            return error.guarantee, self.explained(error.text)
+        return error.guarantee, "\n".join([error.text, *self.app_errors()])
+
+    def lead_up(self, guarantee: str = "") -> list[tuple[int, str, str]]:
+        """Return the few events that led to the app's errors or to a failure; [] without errors."""
+        if not self.app_errors():
+            return []
+        # After its error, a transaction that never ends adds only retries and polls to the trace
+        end = max(self.mistakes.values(), default=None) if guarantee == "L" else None
+        return self.trace[:end][-LEAD_UP_EVENTS:]
+
+    def start_all(self) -> None:
+        for role in (*self.stores.names, *self.shard_roles, "client"):
+            if role not in self.roles:
+                self.start(role)
+
+    def boot(self) -> None:
+        """Start all processes, and wait until they serve."""
+        self.start_all()
+        self.run_until(BOOT_MS)
+
+    def stop(self) -> None:
+        """Stop all processes, dead ones included; the stores can still be read."""
+        # A killed process may have coroutines that it will never await
+        with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+            for process in self._all_processes:
+                process.stop()
+
+    def dismantle(self) -> None:
+        """Remove all references between the parts, which the garbage collector finds slowly."""
+        self.stop()
+        for process in self._all_processes:
+            if process.actor is not None:
+                vars(process.actor).clear()
+            vars(process).clear()
+        vars(self.coverage).clear()
+        vars(self).clear()
+
+    def _make_process(self, role: str, number: int) -> SimulatedProcess:
+        if role == "log":
+            return SimulatedLog(self, role, number)
+        if role == "client":
+            return SimulatedClient(self, role, number)
+        if role.startswith("shard-"):
+            return SimulatedShard(self, role, number)
+        return SimulatedService(self, role, number)
+
+
+def describe_error(record: Decided | Parked) -> str:
+    text = f"{record.code}: {record.message}"
+    if record.code == ErrorCode.FLOW_FAILED:
+        text += await_advice(record.message)
+    if isinstance(record, Parked) and not record.step and record.code in _AFTER_A_WAIT:
+        text += "\nthe flow has already waited, so it is parked instead of aborted"
+    return text

@@ -1,0 +1,508 @@
+"""The crash sweep: a crash at every point, at pairs of points, and a fault of every message.
+
+No choice is random. The run without faults is deterministic, so its points and messages can be
+counted, and each trial has a fault at one or two of them. Whatever the outcome of the transaction
+is then, the guarantees must hold.
+
+A flow takes different paths. The sweep finds them by changing one thing at a time in a run that it
+has seen: the example, a refused step, or an event's body or timing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import isqrt
+from typing import NamedTuple
+
+from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.memory.journal import Point
+from raytx.orchestrator.wire.records import Begun, Staged
+from raytx.testing.contract.events import bodies_of
+from raytx.testing.contract.report import short
+from raytx.testing.contract.side_effects import collector_paused
+from raytx.testing.simulation.failure_catalogue import Marks
+from raytx.testing.simulation.scripted_cluster import (
+    EVERY_ROLE,
+    MESSAGE_FAULTS,
+    Crash,
+    Fault,
+    MessageFault,
+    Milestone,
+    ScriptedCluster,
+)
+from raytx.testing.simulation.storage import InitialState
+from raytx.testing.simulation.workload import Signal, Workload
+from raytx.testing.simulation.world import ViolationError
+
+KEY = "swept"
+EXAMPLES = 16
+CASES_MAX = 48
+# A flow may wait in a loop for an event that no sample body resembles; it is then cancelled
+WAITS_MAX = 32
+# Long enough to send a prepare, and then to log a cancel
+CANCEL_MS = 100
+ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
+
+
+class Delivery(NamedTuple):
+    """How the event of a flow's wait arrives; waits are counted from 0."""
+
+    wait: int
+    event: str
+    item: str
+    timing: str
+    body: bytes
+
+    def __str__(self) -> str:
+        body = "" if self.timing == NEVER else f" with {short(decode_plain(self.body))}"
+        return f"{self.event} {f'for {self.item!r} ' if self.item else ''}comes {self.timing}{body}"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """The input of a run, and the behaviour of services and senders, apart from faults."""
+
+    example: int = 0
+    # Steps that their services refuse
+    refused: tuple[str, ...] = ()
+    # Events that do not come on time with their first sample body
+    deliveries: tuple[Delivery, ...] = ()
+    # Whether the next example is submitted at the same time, to compete for locks
+    rival: bool = False
+    # A step during whose prepare the caller cancels
+    cancelled: str = ""
+
+    def described(self) -> list[str]:
+        return [
+            *([f"example {self.example}"] if self.example else ()),
+            *(f"step {step} is refused" for step in self.refused),
+            *map(str, self.deliveries),
+            *([f"example {self.example + 1} runs at the same time"] if self.rival else ()),
+            *([f"cancelled at step {self.cancelled}"] if self.cancelled else ()),
+        ]
+
+
+class Reached(NamedTuple):
+    """A step, or with no service a wait, that a flow has asked for."""
+
+    # Of the step or event; "" for a timer
+    name: str
+    service: str
+    # The operation, or the event's item
+    detail: str
+    # Where the run stood when the step was logged or the wait began; 0 for a locking step
+    points: int = 0
+    messages: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """The faults of one run.
+
+    Attributes:
+        refusing: a service that refuses to prepare; "" = none.
+        crashes: points at which the running process crashes, counted from 1.
+        power: whether a crash loses what was not synced.
+        messages: number (from 1) and fault of messages.
+        case: input, refused steps and events.
+        restart: a role, or "*" for all, that crashes when the log has stored a flow's n-th stage
+            or wake, counted from 1.
+    """
+
+    refusing: str = ""
+    crashes: tuple[int, ...] = ()
+    power: bool = False
+    messages: tuple[tuple[int, str], ...] = ()
+    case: Case = Case()
+    restart: tuple[str, int] | None = None
+
+    def __str__(self) -> str:
+        faults = [
+            f"crash at point {point}{' with loss of power' if self.power else ''}"
+            for point in self.crashes
+        ]
+        faults += [f"message {number}: {fault}" for number, fault in self.messages]
+        if self.restart:
+            role, number = self.restart
+            who = "every process" if role == EVERY_ROLE else role
+            faults.append(f"crash of {who} at stage or wake {number}")
+        faults += self.case.described()
+        if self.refusing:
+            faults.append(f"{self.refusing} refuses")
+        return ", ".join(faults) or "no faults"
+
+    def faults(self) -> list[Fault]:
+        # Latest first: a point at which one crash happens is not counted for those behind it
+        crashes = [Crash("", "", point, "", self.power) for point in reversed(self.crashes)]
+        return [*crashes, *(MessageFault(fault, "", "", nth) for nth, fault in self.messages)]
+
+
+@dataclass(frozen=True, slots=True)
+class TrialResult:
+    """The result of one trial.
+
+    Attributes:
+        trial: its faults.
+        points: names of all points that were passed, in order.
+        messages: the number of messages sent.
+        outcome: status and code that the caller got.
+        trace: (simulated ms, what, who), in order.
+        violation: guarantee and text; None where all guarantees held.
+        marks: rows of the failure catalogue that occurred.
+        reached: the steps and waits of a flow, in order.
+        milestones: how many stages and wakes the log has stored.
+        lead_up: a short part of the trace, if there is a violation and the app's code has failed.
+    """
+
+    trial: Trial
+    points: list[str]
+    messages: int
+    outcome: str
+    trace: list[tuple[int, str, str]]
+    violation: tuple[str, str] | None
+    marks: Marks = field(default_factory=Marks)
+    reached: Sequence[Reached] = ()
+    milestones: int = 0
+    lead_up: Sequence[tuple[int, str, str]] = ()
+
+
+@dataclass(slots=True)
+class SweepReport:
+    """The results of a crash sweep.
+
+    Attributes:
+        trials: the number of runs of each kind.
+        outcomes: how often callers got each outcome.
+        violation: the first run that broke a guarantee, or None if all held.
+        marks: how often each row of the failure catalogue occurred.
+    """
+
+    trials: dict[str, int] = field(default_factory=dict)
+    outcomes: dict[str, int] = field(default_factory=dict)
+    violation: TrialResult | None = None
+    marks: Marks = field(default_factory=Marks)
+
+
+class Sweep:
+    """Sweeps one case of a saga, in which the service `refusing`, if any, refuses to prepare.
+
+    Points and messages before the step or wait `since` are skipped: another sweep covers them.
+    """
+
+    def __init__(
+        self,
+        workload: Workload,
+        initial: InitialState,
+        refusing: str = "",
+        case: Case | None = None,
+        since: Reached | None = None,
+    ) -> None:
+        self._workload, self._initial = workload, initial
+        self._undisturbed = Trial(refusing, case=case or Case())
+        self._skipped_points = since.points if since else 0
+        self._skipped_messages = since.messages if since else 0
+        self.base = self.run(self._undisturbed)
+
+    def singles(self) -> Iterator[Trial]:
+        """Yield a crash at every point; between write and sync also one with a loss of power."""
+        skipped = self._skipped_points
+        for number, name in enumerate(self.base.points[skipped:], skipped + 1):
+            for power in _powers(name):
+                yield replace(self._undisturbed, crashes=(number,), power=power)
+
+    def restarts(self) -> Iterator[Trial]:
+        """Yield a crash of the shard, and one of everything, at each stage and wake of a flow."""
+        for number in range(1, self.base.milestones + 1):
+            yield replace(self._undisturbed, restart=("shard-0", number))
+            yield replace(self._undisturbed, restart=(EVERY_ROLE, number), power=True)
+
+    def pairs(self, count_max: int | None = None) -> Iterator[Trial]:
+        """Yield each single crash with a second one at each later point, or an even sample."""
+        side = None if count_max is None else isqrt(count_max)
+        for first in _spread(list(self.singles()), side):
+            points = self.run(first).points
+            seconds = [
+                replace(first, crashes=(*first.crashes, number), power=power)
+                for number, name in enumerate(points[first.crashes[0] :], first.crashes[0] + 1)
+                for power in ((first.power,) if first.power else _powers(name))
+            ]
+            yield from _spread(seconds, side)
+
+    def messages(self) -> Iterator[Trial]:
+        """Yield each fault of each message: lost, doubled, overtaken, later than every timeout."""
+        for number in range(self._skipped_messages + 1, self.base.messages + 1):
+            for fault in MESSAGE_FAULTS:
+                yield replace(self._undisturbed, messages=((number, fault),))
+
+    @collector_paused()
+    def run(self, trial: Trial) -> TrialResult:
+        refusing = [trial.refusing] if trial.refusing else []
+        refusals = dict.fromkeys(trial.case.refused, SIMULATED_DECLINE)
+        cluster = ScriptedCluster(self._initial, trial.faults(), refusing, refusals)
+        follower = _Follower(cluster, self._workload, trial)
+        violation, lead_up = None, []
+        try:
+            cluster.boot()
+            keys = (KEY, "rival") if trial.case.rival else (KEY,)
+            for number, key in enumerate(keys, trial.case.example):
+                submit = partial(cluster.client.submit, self._workload.saga.name, key)
+                cluster.run_as(cluster.client, submit, self._workload.payload(number), 0)
+            cluster.finish()
+            follower.check_decision()
+        except ViolationError as error:
+            violation, lead_up = cluster.verdict(error), cluster.lead_up(error.guarantee)
+        cluster.stores.close()
+        outcomes = [answer.outcome for answer in cluster.answers if answer.key == KEY]
+        outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
+        result = TrialResult(
+            trial,
+            cluster.points,
+            cluster.messages,
+            outcome,
+            cluster.trace,
+            violation,
+            cluster.coverage.marks,
+            follower.reached,
+            follower.milestones,
+            lead_up,
+        )
+        cluster.dismantle()
+        return result
+
+
+class _Follower:
+    """Sends a trial's events, crashes at its stage or wake, and notes what the flow reaches."""
+
+    def __init__(self, cluster: ScriptedCluster, workload: Workload, trial: Trial) -> None:
+        self.reached: list[Reached] = []
+        self.milestones = 0
+        self._cluster, self._flow, self._trial = cluster, workload.saga, trial
+        self._deliveries = {one.wait: one for one in trial.case.deliveries}
+        self._transaction = ""
+        self._waits = 0
+        self._late: Signal | None = None
+        if isinstance(self._flow, Flow):
+            cluster.on_milestone.append(self._stored)
+
+    def check_decision(self) -> None:
+        """Add the locking steps, which only the decision names, and report a faulty function."""
+        decided = self._cluster.decisions.get(self._transaction)
+        if decided is None or decided.flow is None:
+            return
+        self.reached += [Reached(s.name, s.service, s.operation) for s in decided.flow.locking]
+        if decided.code == ErrorCode.FLOW_FAILED:
+            self._cluster.violation("bug", decided.message)
+
+    def _stored(self, key: str, record: Milestone) -> None:
+        cluster = self._cluster
+        if key != KEY:
+            if isinstance(record, Staged) and record.wait and record.wait.event:
+                self._send(record.transaction, self._on_time(record.wait.event, record.wait.item))
+            return
+        self._transaction = record.transaction
+        if isinstance(record, Begun):
+            for delivery in self._deliveries.values():
+                if delivery.timing == EARLY:
+                    self._send(record.transaction, delivery)
+            return
+        self.milestones += 1
+        if self._trial.restart and self._trial.restart[1] == self.milestones:
+            cluster.kill(self._trial.restart[0], power=self._trial.power)
+        if isinstance(record, Staged):
+            self._staged(record)
+        elif self._late is not None:
+            cluster.send_event(self._late)
+            self._late = None
+
+    def _staged(self, stage: Staged) -> None:
+        cluster, wait = self._cluster, stage.wait
+        at = len(cluster.points), cluster.messages
+        self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
+        for step in stage.steps:
+            if step.name == self._trial.case.cancelled:
+                self._cancel_during(step.service)
+        if wait is None:
+            return
+        self.reached.append(Reached(wait.event, "", wait.item, *at))
+        number, self._waits = self._waits, self._waits + 1
+        if number >= WAITS_MAX:
+            cluster.plan(0, lambda: cluster.client.cancel(KEY))
+        elif wait.event:
+            delivery = self._deliveries.get(number)
+            # After a fault, the flow may take another path than the one that the case is for
+            if delivery is None or delivery.event != wait.event:
+                delivery = self._on_time(wait.event, wait.item)
+            delivery = delivery._replace(item=wait.item)
+            if delivery.timing == LATE:
+                self._late = Signal(stage.transaction, wait.event, wait.item, delivery.body)
+            elif delivery.timing == ON_TIME:
+                self._send(stage.transaction, delivery)
+
+    def _cancel_during(self, service: str) -> None:
+        """Cancel between a prepare and its vote, which is delayed by stopping the service."""
+        cluster = self._cluster
+        if process := cluster.roles.get(service):
+            cluster.freeze(process, CANCEL_MS)
+        cluster.plan(CANCEL_MS // 2, lambda: cluster.client.cancel(KEY))
+
+    def _on_time(self, event: str, item: str) -> Delivery:
+        assert isinstance(self._flow, Flow)
+        return Delivery(0, event, item, ON_TIME, bodies_of(self._flow.by_event[event])[0])
+
+    def _send(self, transaction: str, delivery: Delivery) -> None:
+        self._cluster.send_event(Signal(transaction, delivery.event, delivery.item, delivery.body))
+
+
+def sweep(
+    workload: Workload,
+    books: InitialState,
+    *,
+    pairs_max: int | None = None,
+    refusing: Iterable[str] | None = None,
+    progress: Callable[[int, int, int], None] = lambda _runs, _case, _cases: None,
+) -> SweepReport:
+    """Sweep a saga or flow: all single crashes, pairs of crashes and message faults.
+
+    This is done with every service agreeing, and with each service refusing. Locking steps also
+    run beside a second transaction. A flow runs with each example that reaches another operation
+    or event, with each step refused, and with each event early, late, never and with each sample
+    body. It is also cancelled at the end of each path, and crashes at each stage and wake.
+
+    Args:
+        workload: the saga or flow to test.
+        books: the state to begin with: `Simulator(workload).books`.
+        pairs_max: roughly how many pairs of crashes to try for each outcome; None tries all.
+        refusing: the services that refuse, one at a time; by default, all that prepare a step.
+        progress: called after each run with faults, with the number of runs so far, the number
+            of the current case (from 1), and the number of cases.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION: an event needs sample bodies.
+    """
+    report = SweepReport()
+    services = None if refusing is None else list(refusing)
+    find = _flow_sweeps if isinstance(workload.saga, Flow) else _saga_sweeps
+    sweeps = list(find(workload, books, services))
+    # A bug that needs no fault is the easiest to understand
+    if not all(_count(report, "undisturbed", one.base) for one in sweeps):
+        return report
+    if pairs_max is not None and isinstance(workload.saga, Flow):
+        pairs_max = pairs_max * len(report.outcomes) // len(sweeps)
+    for number, one in enumerate(sweeps, 1):
+        for kind, trials in (
+            ("crashes at stages and wakes", one.restarts()),
+            ("single crashes", one.singles()),
+            ("messages", one.messages()),
+            ("pairs of crashes", one.pairs(pairs_max)),
+        ):
+            for trial in trials:
+                if not _count(report, kind, one.run(trial)):
+                    return report
+                progress(sum(report.trials.values()), number, len(sweeps))
+    return report
+
+
+def _saga_sweeps(
+    workload: Workload, books: InitialState, refusing: list[str] | None
+) -> Iterator[Sweep]:
+    prepares = workload.saga.prepares
+    locking = [step for step in prepares if step.service in workload.app.serializable]
+    if refusing is None:
+        refusing = list(dict.fromkeys(step.service for step in prepares if step not in locking))
+        cases = [Case(refused=(step.name,)) for step in locking]
+    else:
+        cases = []
+    for service in ("", *refusing):
+        yield Sweep(workload, books, service)
+    for case in [*cases, Case(rival=True)] if locking else ():
+        yield Sweep(workload, books, case=case)
+
+
+def _flow_sweeps(
+    workload: Workload, books: InitialState, refusing: list[str] | None
+) -> Iterator[Sweep]:
+    """Yield the examples that reach something new, then the variations of each new step or wait."""
+    waiting: deque[tuple[Case, Reached | None]] = deque((Case(n), None) for n in range(EXAMPLES))
+    # Further steps of one operation come last, so that a long loop does not crowd out a fallback
+    repeats: deque[tuple[Case, Reached | None]] = deque()
+    kinds: set[Hashable] = set()
+    varied: set[Hashable] = set()
+    count = 0
+    while (waiting or repeats) and count < CASES_MAX:
+        case, since = (waiting or repeats).popleft()
+        one = Sweep(workload, books, case=case, since=since)
+        reached = one.base.reached
+        found = {(at.service, at.detail) if at.service else at.name for at in reached}
+        is_example = case == Case(case.example)
+        if is_example and case.example and found <= kinds and one.base.violation is None:
+            continue
+        kinds |= found
+        count += 1
+        yield one
+        for changed, at in _variations(workload, case, reached, varied, refusing):
+            is_repeat = at is not None and any(
+                (other.service, other.detail) == (at.service, at.detail)
+                for other in reached[: reached.index(at)]
+                if other.service
+            )
+            (repeats if is_repeat else waiting).append((changed, at))
+
+
+def _variations(
+    workload: Workload,
+    case: Case,
+    reached: Sequence[Reached],
+    varied: set[Hashable],
+    refusing: list[str] | None,
+) -> Iterator[tuple[Case, Reached | None]]:
+    """Yield the cases that differ at one step or wait which no earlier case has varied."""
+    flow, waits = workload.saga, [at for at in reached if not at.service]
+    assert isinstance(flow, Flow)
+    new = [at for at in reached if at.service and (at.name, at.service) not in varied]
+    if compensating := [at for at in new if at.service not in workload.app.serializable]:
+        # Nothing else may roll back a fallback, or the last step
+        yield replace(case, cancelled=compensating[-1].name), compensating[-1]
+    for at in reached:
+        name = (at.name, at.service)
+        if name in varied or not at.name:
+            continue
+        varied.add(name)
+        if at.service in workload.app.serializable and "rival" not in varied:
+            varied.add("rival")
+            yield replace(case, rival=True), None
+        if not at.service:
+            first, *others = bodies_of(flow.by_event[at.name])
+            ways = [(timing, first) for timing in (EARLY, LATE, NEVER)]
+            for timing, body in [*ways, *((ON_TIME, body) for body in others)]:
+                delivery = Delivery(waits.index(at), at.name, at.detail, timing, body)
+                changed = replace(case, deliveries=(*case.deliveries, delivery))
+                yield changed, None if timing == EARLY else at
+        elif refusing is None or at.service in refusing:
+            yield replace(case, refused=(*case.refused, at.name)), at
+
+
+def _count(report: SweepReport, kind: str, result: TrialResult) -> bool:
+    """Add the result of a trial to the report; return whether every guarantee held."""
+    report.trials[kind] = report.trials.get(kind, 0) + 1
+    report.outcomes[result.outcome] = report.outcomes.get(result.outcome, 0) + 1
+    report.marks.add(result.marks.counts)
+    if result.violation is not None:
+        report.violation = result
+    return result.violation is None
+
+
+def _spread(trials: Sequence[Trial], count_max: int | None) -> Sequence[Trial]:
+    """Return an even sample of at most `count_max` trials."""
+    if count_max is None or len(trials) <= count_max:
+        return trials
+    return [trials[number * len(trials) // count_max] for number in range(count_max)]
+
+
+def _powers(point: str) -> tuple[bool, ...]:
+    return (False, True) if Point.SYNC.value in point else (False,)

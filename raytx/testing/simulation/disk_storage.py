@@ -1,0 +1,98 @@
+"""The real databases of log and services under the simulator, each on a simulated disk.
+
+Slower than journals, and more precise: the disk loses any part of what was not synced, tears
+writes, fills up in the middle of a transaction, and fails at any of SQLite's calls; the product
+has to recover from what survives.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
+from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
+from raytx.testing.disk.device import Operation
+from raytx.testing.disk.simulated_disk import SimulatedDisk
+from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.storage import InitialState, SqlStores, Stores
+from raytx.testing.simulation.world import Crashed, World
+
+# Few pages, so that a schedule has several checkpoints.
+WAL_PAGES = 30
+# A nearly full disk has at most so much room left.
+ROOM_BYTES_MAX = 40_000
+
+
+def empty_disks(app: App) -> InitialState:
+    disks = {name: SimulatedDisk(name) for name in ("log", *app.by_service)}
+    create_log(_path("log"), disks["log"].files)
+    for name in app.by_service:
+        create_store(_path(name), name, disks[name].files)
+    return InitialState(app, partial(DiskStores, disks))
+
+
+class DiskStores(SqlStores):
+    """The databases of one cluster."""
+
+    def __init__(self, disks: Mapping[str, SimulatedDisk], world: World) -> None:
+        super().__init__(world)
+        seed = world.rng.between("disks", 0, 1 << 30)
+        self.disks = {name: disk.fork(f"{name}/{seed}") for name, disk in disks.items()}
+        for name, disk in self.disks.items():
+            disk.files.wal_pages = WAL_PAGES
+            disk.on_point = partial(self._at, name)
+
+    def open_log(self) -> LogTables:
+        return SqliteLogTables(_path("log"), self._world.run, files=self.disks["log"].files)
+
+    def open_service(self, name: str) -> ServiceTables:
+        return SqliteServiceTables(_path(name), name, self._world.run, files=self.disks[name].files)
+
+    def close(self) -> None:
+        for name, disk in self.disks.items():
+            disk.on_point = None
+            disk.process_kill(_path(name))
+
+    def save(self) -> Callable[[World], Stores]:
+        return partial(DiskStores, self.disks)
+
+    def died(self, role: str) -> None:
+        if self._loses_power() or self._world.power_fails:
+            self.disks[role].power_loss()
+        else:
+            self.disks[role].process_kill(_path(role))
+
+    def fill(self, name: str) -> None:
+        """Leave little room; a process finds that out by writing."""
+        disk = self.disks[name]
+        disk.capacity = disk.used + self._world.rng.between("room", 0, ROOM_BYTES_MAX)
+
+    def make_room(self, name: str) -> None:
+        self.disks[name].capacity = None
+
+    def _read(self, name: str) -> Snapshot:
+        kind = SqliteLogSnapshot if name == "log" else SqliteServiceSnapshot
+        return kind(_path(name), self.disks[name].files)
+
+    def _at(self, name: str, _path_of: str, operation: Operation) -> None:
+        """Let the process crash, or the disk fail, before a change of the disk."""
+        try:
+            self._world.point(f"before a {operation}", name)
+        except Crashed:
+            # SQLite must not see `Crashed`: the disk makes its calls fail instead.
+            self.disks[name].process_kill(_path(name))
+            return
+        if operation in {"sync", "write"} and self._has_disk_error(points_per_commit=4):
+            self.disks[name].fail(operation, errno.EIO)
+            if operation == "sync":
+                self._world.coverage.fire(Failure.FAILED_SYNC)
+
+
+def _path(name: str) -> Path:
+    return Path("/data/log/log.sqlite") if name == "log" else Path(f"/data/services/{name}.sqlite")

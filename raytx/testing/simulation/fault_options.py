@@ -1,0 +1,250 @@
+"""Which faults a schedule may have: every seed chooses its own combination (swarm testing)."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, replace
+
+from raytx.testing.simulation.seeded_random import SeededRandom
+
+OPEN_MAX = 4_096
+# How many different sample inputs the schedules with contention begin with
+EXAMPLES = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """One combination of load and faults.
+
+    Times are in ms of the simulated clock; probabilities are between 0 and 1.
+
+    Attributes:
+        shards: the number of shards.
+        transactions: the number of transactions that are submitted.
+        spread_ms: the period within which they are submitted.
+        phase_ms: the period during which faults may happen.
+        deadline_ms: the deadline of each transaction; 0 uses the saga's own.
+        in_doubt_after_ms: how long a service waits before it asks about a prepared step.
+        retention_ms: how long ended transactions are kept.
+        repeat: the probability that several callers submit the same key.
+        other_payload: the probability that such a caller sends a different input.
+        cancel: the probability that a transaction is cancelled by its key.
+        lose: the probability that a message is lost.
+        double: the probability that a message arrives twice.
+        delay_ms: the longest delay of an ordinary message.
+        late: the probability that a message is late.
+        late_ms: the delay of a late message.
+        crash: the probability of a crash at each point where a process may crash.
+        power: the probability that a crash is a power loss, which drops unsynced data.
+        disk_error: the probability that a commit fails with an unknown result.
+        disk_full_ms: how long the disk of one role is full.
+        slow_disk_ms: the longest time that a commit takes.
+        decline: the probability that a service refuses a step.
+        transient: the probability that a handler fails temporarily.
+        hang: the probability that an external call hangs, or is late, lost or duplicated.
+        kills: the number of processes that are killed.
+        freezes: the number of processes that are stopped for a while.
+        zombies: how often a successor starts while the old process is still alive.
+        cuts: the number of connections that are cut for a while, in one direction or both.
+        deployments: how often all processes are killed at once.
+        driver_dies: whether the process of the callers is killed.
+        clock_jump_ms: how far the wall clock jumps, forward or backward.
+        reshard: whether the number of shards changes when all processes restart.
+        acts: the number of operator actions at random times: retry, cancel, resolve, pause.
+        resolve: the probability that an operator resolves a parked step.
+        breaker_failures: the failures that open a service's circuit breaker; 0 disables it.
+        attempts_max: the attempts after which a step fails or is parked; 0 uses its own policy.
+        open_max: the number of open transactions that a shard admits.
+        wait_ms: how long a submit waits in the client while its shard is full.
+        lookup: the probability that callers look up a transaction by its key.
+        reloads: how often the deployment is drained and restarted while its client keeps running.
+        calm: the number of transactions that run after all faults; none may need a retry.
+        apply_wait_ms: how long an outcome waits for the services to apply it.
+        first_example: the number of the first transaction's sample input.
+        mix: the probability that a transaction runs any of the app's sagas, not the tested one.
+        snapshots: the number of snapshots at random times; one more follows each commit.
+        followers: the number of transactions that are submitted right after another's commit.
+        small_limits: whether batches, pages, caches and undo logs hold only one or two entries.
+        signal: the probability that a waiting flow gets an event or is cancelled.
+        skips: how often the wall clock skips to the next timeout of a flow during the faults.
+        linger_ms: how long flows sleep after the faults before the clock skips to their timeouts.
+        bad_release: "changed" or "missing" deploys changed or no code for the flows for a while.
+    """
+
+    shards: int = 1
+    transactions: int = 1
+    spread_ms: int = 0
+    phase_ms: int = 3_000
+    deadline_ms: int = 0
+    in_doubt_after_ms: int = 5_000
+    retention_ms: int = 7 * 24 * 3_600_000
+    repeat: float = 0.0
+    other_payload: float = 0.0
+    cancel: float = 0.0
+    lose: float = 0.0
+    double: float = 0.0
+    delay_ms: int = 1
+    late: float = 0.0
+    late_ms: int = 0
+    crash: float = 0.0
+    power: float = 0.0
+    disk_error: float = 0.0
+    disk_full_ms: int = 0
+    slow_disk_ms: int = 0
+    decline: float = 0.0
+    transient: float = 0.0
+    hang: float = 0.0
+    kills: int = 0
+    freezes: int = 0
+    zombies: int = 0
+    cuts: int = 0
+    deployments: int = 0
+    driver_dies: bool = False
+    clock_jump_ms: int = 0
+    reshard: bool = False
+    acts: int = 0
+    resolve: float = 0.0
+    breaker_failures: int = 0
+    attempts_max: int = 0
+    open_max: int = OPEN_MAX
+    wait_ms: int = 0
+    lookup: float = 0.0
+    reloads: int = 0
+    calm: int = 0
+    apply_wait_ms: int = 1_000
+    first_example: int = 0
+    mix: float = 0.0
+    snapshots: int = 0
+    followers: int = 0
+    small_limits: bool = False
+    signal: float = 0.0
+    skips: int = 0
+    linger_ms: int = 0
+    bad_release: str = ""
+
+    def __str__(self) -> str:
+        base = asdict(Options())
+        changed = [
+            f"{name}={value!r}" for name, value in asdict(self).items() if value != base[name]
+        ]
+        return " ".join(changed) or "no faults"
+
+
+# Every schedule has at least one of these.
+_FAULTS = (
+    "lose",
+    "double",
+    "late",
+    "crash",
+    "disk_error",
+    "disk_full_ms",
+    "kills",
+    "freezes",
+    "zombies",
+    "cuts",
+    "deployments",
+    "clock_jump_ms",
+    "reloads",
+)
+
+
+def draw(rng: SeededRandom) -> Options:
+    """Choose the options of one schedule.
+
+    Most kinds of faults are off in most schedules, so that each is seen together with few others.
+    """
+
+    def maybe(name: str, share: float, *values: float) -> float:
+        if rng.between("whether " + name, 1, 1_000) > share * 1_000:
+            return 0
+        return rng.pick("how much " + name, values)
+
+    def number(name: str, *values: int) -> int:
+        return rng.pick("how much " + name, values)
+
+    drawn = Options(
+        shards=number("shards", 1, 1, 1, 1, 1, 2, 3),
+        transactions=number("transactions", *(1,) * 12, 2, 3),
+        spread_ms=number("spread", 0, 0, 200, 2_000),
+        phase_ms=number("phase", 500, 1_500, 3_000, 8_000),
+        deadline_ms=number("deadline", 0, 0, 300, 1_500, 5_000),
+        in_doubt_after_ms=number("doubt", 400, 2_000, 5_000),
+        retention_ms=number("retention", 7 * 24 * 3_600_000, 7 * 24 * 3_600_000, 1_000, 4_000),
+        repeat=maybe("repeat", 0.12, 0.3, 1.0),
+        other_payload=maybe("payload", 0.15, 0.5),
+        cancel=maybe("cancel", 0.2, 0.3, 1.0),
+        lose=maybe("lose", 0.3, 0.02, 0.1, 0.3),
+        double=maybe("double", 0.3, 0.02, 0.1, 0.4),
+        delay_ms=number("delay", 1, 3, 30, 300),
+        late=maybe("late", 0.25, 0.01, 0.05),
+        late_ms=number("late_ms", 1_200, 4_000, 12_000),
+        crash=maybe("crash", 0.4, 0.003, 0.01, 0.03),
+        power=maybe("power", 0.5, 0.3, 1.0),
+        disk_error=maybe("disk_error", 0.15, 0.02, 0.1),
+        disk_full_ms=number("disk_full", 0, 0, 0, 0, 0, 800, 3_000),
+        slow_disk_ms=number("slow_disk", 0, 0, 0, 5, 100, 1_500),
+        decline=maybe("decline", 0.3, 0.1, 0.4),
+        transient=maybe("transient", 0.3, 0.1, 0.5),
+        hang=maybe("hang", 0.3, 0.1, 0.5),
+        kills=number("kills", 0, 0, 0, 1, 1, 2),
+        freezes=number("freezes", 0, 0, 0, 0, 1, 2),
+        zombies=number("zombies", 0, 0, 0, 0, 1, 2),
+        cuts=number("cuts", 0, 0, 0, 0, 1, 2),
+        deployments=number("deployments", 0, 0, 0, 0, 0, 0, 0, 0, 0, 1),
+        driver_dies=bool(maybe("driver", 0.1, 1)),
+        clock_jump_ms=number("clock", 0, 0, 0, 0, 5_000, 3_600_000),
+        reshard=bool(maybe("reshard", 0.5, 1)),
+        acts=number("acts", 0, 0, 0, 0, 0, 1, 4),
+        resolve=maybe("resolve", 0.25, 0.5, 1.0),
+        breaker_failures=number("breaker", 0, 0, 1, 1, 2),
+        attempts_max=number("attempts", 0, 0, 0, 0, 1, 2),
+        lookup=maybe("lookup", 0.1, 1.0),
+        reloads=int(maybe("reloads", 0.06, 1)),
+        calm=int(maybe("calm", 0.08, 1, 2, 4)),
+        apply_wait_ms=number("apply_wait", 1_000, 1_000, 1_000, 0, 20),
+    )
+    if maybe("overload", 0.05, 1):
+        wait_ms = number("wait", 0, 0, 300, 5_000)
+        drawn = replace(drawn, transactions=3, open_max=1, wait_ms=wait_ms, calm=0)
+    return drawn if any(getattr(drawn, name) for name in _FAULTS) else replace(drawn, kills=1)
+
+
+def with_contention(options: Options, rng: SeededRandom) -> Options:
+    """Add several transactions at once, as locks and flows need them, and snapshots."""
+    return replace(
+        options,
+        shards=rng.pick("contending shards", (1, 1, 2, 3)),
+        transactions=rng.pick("contenders", (2, 3, 4, 6, 6)),
+        small_limits=rng.pick("small limits", (False, False, False, True)),
+        followers=rng.pick("followers", (0, 0, 1, 2)),
+        spread_ms=rng.pick("contended for", (0, 0, 0, 10, 200, 2_000)),
+        deadline_ms=rng.pick("patient", (0, options.deadline_ms)),
+        first_example=rng.between("first example", 0, EXAMPLES),
+        mix=rng.pick("mixed", (0.0, 0.5)),
+        snapshots=rng.pick("snapshots", (0, 0, 3, 8)),
+        # A quarter of the slots is the quota for flows that have woken
+        open_max=options.open_max if options.open_max == OPEN_MAX else rng.pick("slots", (1, 4)),
+        calm=options.calm and options.calm + 2,
+    )
+
+
+def with_extras(options: Options, rng: SeededRandom) -> Options:
+    """Add snapshots and small limits to some schedules of an app without locks and flows."""
+    if rng.between("extras", 0, 4):
+        return options
+    return replace(
+        options,
+        snapshots=2,
+        followers=rng.pick("followers", (0, 1)),
+        small_limits=rng.pick("small limits", (False, True)),
+    )
+
+
+def with_waits(options: Options, rng: SeededRandom) -> Options:
+    """Add events, days that pass, and releases that change a sleeper's code."""
+    return replace(
+        options,
+        signal=rng.pick("signals", (0.0, 0.6, 1.0, 1.0)),
+        skips=rng.pick("skips", (0, 0, 1, 3)),
+        linger_ms=rng.pick("linger", (*(0,) * 9, 15_000)),
+        bad_release=rng.pick("release", (*("",) * 8, "changed", "missing")),
+    )

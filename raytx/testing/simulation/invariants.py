@@ -1,0 +1,270 @@
+"""The invariants at the end of a schedule, judged from durable data and the answers to callers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
+
+from raytx.orchestrator.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
+from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.values.codec import to_plain
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.orchestrator.wire.records import Begun, LoggedStep, State, StoredTransaction
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.isolation import anomalies, differences_from_serial_run
+from raytx.testing.simulation.outside import row_of
+from raytx.testing.simulation.waits import wrong_events
+from raytx.testing.simulation.workload import Answer, flows_of
+
+_FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
+# Until its decision, a locking step has a lock row instead
+_FIRST_LOCKING = frozenset({"COMMITTED", "ROLLED_BACK"})
+_NEXT = {
+    ("PREPARED", "COMMITTED"),
+    ("PREPARED", "ROLLED_BACK"),
+    ("ASKED", "PREPARED"),
+    ("ASKED", "REFUSED"),
+    ("ASKED", "ROLLED_BACK"),
+}
+# The guarantee's letter, and what is wrong.
+Finding = tuple[str, str]
+# By service, every state of every step in the order of writing.
+Histories = Mapping[str, list[StepState]]
+
+
+def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
+    log = cluster.stores.read_log()
+    readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
+    try:
+        yield from (("R", text) for text in cluster.stores.damages())
+        # Only journals show earlier states, and the rows that were purged
+        services = cluster.app.by_service if cluster.stores.log_journal else ()
+        histories = {name: list(cluster.stores.history_of(name)) for name in services}
+        yield from _transitions(cluster, histories)
+        yield from _atomicity(cluster, log, readers)
+        if histories:
+            yield from _purged(cluster, log, histories)
+        for name, reader in readers.items():
+            if name in cluster.worked:
+                yield from (("C", f"{name}: {text}") for text in reader.audit().violations)
+        yield from _answers(cluster, log)
+        yield from _definite_errors(cluster, log)
+        yield from _contents(cluster, log, readers)
+        yield from _needless_aborts(cluster)
+        if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
+            yield from _isolation_and_waits(cluster, log, readers)
+        yield from (("H", text) for text in cluster.outside.left(readers, log.watermark_ms))
+        yield from (("H", text) for text in cluster.outside.wrong_holds(cluster.decisions))
+        yield from (("H", text) for text in cluster.outside.early_voids())
+    finally:
+        for reader in readers.values():
+            reader.close()
+
+
+def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Finding]:
+    """M, X: every step follows the ledger's table, and takes each transition once."""
+    for name, history in histories.items():
+        now: dict[tuple[str, str], str] = {}
+        first = _FIRST_LOCKING if name in cluster.app.serializable else _FIRST
+        for row in history:
+            key = (row.transaction, row.step)
+            before = now.get(key)
+            if before in ("REFUSED", "ROLLED_BACK") and _may_be_purged(cluster, row, before):
+                before = None
+            legal = row.state in first if before is None else (before, row.state) in _NEXT
+            if not legal:
+                yield "M", f"{name}: {row.transaction} {row.step} went from {before} to {row.state}"
+            if before is None and row.state == "ROLLED_BACK":
+                cluster.coverage.fire(Failure.TOMBSTONE)
+            now[key] = row.state
+
+
+def _may_be_purged(cluster: SimulatedCluster, row: StepState, state: str) -> bool:
+    """Whether a step's refusal or early rollback may have expired while its flow slept."""
+    stored = cluster.ended.get(row.transaction)
+    if stored is None or stored.flow is None or not stored.flow.wakes:
+        return False
+    return state == "REFUSED" or row.step in stored.flow.abandoned()
+
+
+def _atomicity(
+    cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
+) -> Iterator[Finding]:
+    """A, D, H: rows and decisions agree, and no hold or lock remains."""
+    oldest = oldest_id(log.watermark_ms)
+    rows: dict[str, list[Found]] = {}
+    for name, reader in readers.items():
+        for found in rows_of(name, reader):
+            rows.setdefault(found.row.transaction, []).append(found)
+    for txn, stored in log.transactions.items():
+        yield from _judge(cluster, stored, rows.pop(txn, []), purged=txn < oldest)
+        if stored.state not in (State.COMMITTED, State.ABORTED):
+            yield "L", f"{txn} is {stored.state.name} at rest"
+    for txn, unknown in rows.items():
+        yield from (("H", one.text) for one in judge_unknown(txn, unknown, purged=txn < oldest))
+
+
+def _judge(
+    cluster: SimulatedCluster, stored: StoredTransaction, rows: list[Found], *, purged: bool
+) -> Iterator[Finding]:
+    verdict = judge(
+        stored.begun.transaction,
+        stored.state,
+        plan_of(cluster.app, stored),
+        rows,
+        earlier=lambda: stored.state,
+        purged=purged,
+        resolved={one.step for one in stored.resolved},
+        execution=stored.decided.execution if stored.decided else 0,
+    )
+    yield from (("A", f"{one.transaction}: {one.text}") for one in verdict.violations)
+
+
+def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -> Iterator[Finding]:
+    """A, H: old transactions had ended as decided, by the last state of each purged row."""
+    oldest = oldest_id(log.watermark_ms)
+    last: dict[str, dict[tuple[str, str], Found]] = {
+        txn: {} for txn in cluster.ended if txn < oldest
+    }
+    for name, history in histories.items():
+        for row in history:
+            if row.transaction < oldest:
+                last.setdefault(row.transaction, {})[name, row.step] = Found(name, row)
+    for txn, found in last.items():
+        stored = log.transactions.get(txn) or cluster.ended.get(txn)
+        if stored is None:
+            yield "A", f"{txn} was forgotten before its end"
+        else:
+            yield from _judge(cluster, stored, list(found.values()), purged=False)
+
+
+def _isolation_and_waits(
+    cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
+) -> Iterator[Finding]:
+    """I, W: transactions and snapshots are strictly serializable, and no event is lost."""
+    records = cluster.stores.read_records()
+    yield from (("W", text) for text in wrong_events(records, cluster.signals))
+    # A replay needs the whole history, and a database no longer has what was purged
+    if len(records) == log.meta["last_record"]:
+        states = {
+            name: cluster.stores.read_state(name) for name in sorted(cluster.app.serializable)
+        }
+        found = chain(
+            differences_from_serial_run(cluster, records, readers, states),
+            anomalies(cluster, records, states, log.transactions),
+        )
+        yield from (("I", text) for text in found)
+
+
+def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
+    """L: codes that only a mistake of the protocol gives to an open transaction."""
+    for txn, decided in cluster.decisions.items():
+        if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
+            decided.code == ErrorCode.REPLAY and not cluster.options.bad_release
+        ):
+            yield "L", f"{txn} was aborted with {decided.code}: {decided.message}"
+
+
+def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
+    """K: all callers with the same key got the same answer, and it is true."""
+    first_answers: dict[str, Answer] = {}
+    for answer in cluster.answers:
+        outcome = answer.outcome
+        if outcome.status is OutcomeStatus.REJECTED:
+            continue
+        cluster.check_outcome(outcome)
+        before = first_answers.setdefault(answer.key, answer)
+        first, then = before.outcome.transaction, outcome.transaction
+        # After the retention period a key begins a new transaction, while the outcome of the old
+        # one may still be on its way.
+        if first != then and first in log.transactions and then in log.transactions:
+            yield "K", f"{answer.key} got the outcome of {first}, then of {then}"
+
+
+def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
+    """K: a key does not commit if every submit with it got a definite error."""
+    rejected = Counter(
+        answer.key
+        for answer in cluster.answers
+        if answer.outcome.status is OutcomeStatus.REJECTED and not answer.cancel
+    )
+    for key, times in rejected.items():
+        stored = log.by_key(key)
+        submits = sum(one.key == key for one in cluster.submits)
+        if times == submits and stored and stored.state is State.COMMITTED:
+            yield "K", f"{key} got a definite error, but {stored.begun.transaction} committed"
+
+
+def _contents(
+    cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
+) -> Iterator[Finding]:
+    """K, R: answers fit requests and stored votes, and recovery repeated the same requests."""
+    oldest = oldest_id(log.watermark_ms)
+    committed: set[str] = set()
+    for answer in cluster.answers:
+        outcome = answer.outcome
+        entry = log.transactions.get(outcome.transaction)
+        if outcome.status is OutcomeStatus.REJECTED or entry is None:
+            continue
+        if not answer.cancel and entry.begun.fingerprint and entry.begun.input != answer.input:
+            yield "K", f"{answer.key} got the outcome of {outcome.transaction}, with another input"
+        if outcome.status is OutcomeStatus.COMMITTED and outcome.transaction >= oldest:
+            yield from _results(cluster, entry, answer, readers)
+            committed.add(outcome.transaction)
+    for transaction in committed:
+        if log.transactions[transaction].recoveries and not log.transactions[transaction].flow:
+            yield from _requests(cluster, log.transactions[transaction].begun, readers)
+
+
+def _results(
+    cluster: SimulatedCluster,
+    entry: StoredTransaction,
+    answer: Answer,
+    readers: Mapping[str, LedgerReader],
+) -> Iterator[Finding]:
+    results = {result.step: decode_plain(result.result) for result in answer.outcome.results}
+    steps: Sequence[Step | LoggedStep] = cluster.sagas[
+        entry.begun.saga, entry.begun.version
+    ].prepares
+    if entry.flow and entry.decided and entry.decided.flow:
+        if answer.outcome.value != entry.decided.flow.value:
+            yield "K", f"{answer.key} got another value than its flow has returned"
+        logged = chain(*(stage.steps for stage in entry.flow.stages), entry.decided.flow.locking)
+        steps = [step for step in logged if step.name in (entry.decided.commits or ())]
+    for step in steps:
+        if step.name not in results and (entry.begun.transaction, step.name) in cluster.parked:
+            # A caller does not wait for a parked step.
+            continue
+        stored = row_of(readers[step.service], entry.begun.transaction, step.name)
+        if stored is None or results.get(step.name) != to_plain(stored.result):
+            got = f"{answer.key} got {results.get(step.name)!r} from step {step.name!r}"
+            yield "K", f"{got}, but the ledger has {stored}"
+
+
+def _requests(
+    cluster: SimulatedCluster, begun: Begun, readers: Mapping[str, LedgerReader]
+) -> Iterator[Finding]:
+    saga = cluster.sagas[begun.saga, begun.version]
+    rows = {
+        step.name: row_of(readers[step.service], begun.transaction, step.name)
+        for step in saga.steps
+    }
+    data = saga.decode_input(begun.input)
+    for name, row in rows.items():
+        if row is None:
+            continue
+        results = {
+            other: to_plain(found.result)
+            for other in sorted(saga.ancestors[name])
+            if (found := rows[other]) is not None
+        }
+        asked = decode_plain(saga.by_name[name].build(Context(begun.transaction, data, results)))
+        if row.request != asked:
+            ran = f"{begun.transaction} {name} ran with {row.request!r}"
+            yield "R", f"{ran}, but its request builder makes {asked!r}"

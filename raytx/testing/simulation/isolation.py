@@ -1,0 +1,121 @@
+"""Guarantee I: serial replay in the log's order, and the black-box check of list appends."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any
+
+from raytx.checkers import list_append
+from raytx.checkers.list_append import Observed, Operations, Read
+from raytx.checkers.serial_replay import replay_serially
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
+from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.orchestrator.wire.records import Begun, Decision
+from raytx.testing.simulation.workload import Submit, is_commuting
+from raytx.testing.simulation.world import World
+
+States = Mapping[str, Mapping[str, Any]]
+
+_LIKELY_CAUSE = (
+    "; the likely cause is nondeterminism in the app: a flow, request builder or handler uses the "
+    "clock, random numbers or a global variable. In a flow, use tx.now, and get other such values "
+    "from a step. `raytx test MODULE:APP --only contract` looks for the line"
+)
+
+
+def differences_from_serial_run(
+    world: World,
+    records: Sequence[StoredRecord],
+    readers: Mapping[str, LedgerReader],
+    states: States,
+) -> Iterator[str]:
+    """Replay the whole log; `states` are those of the serializable services, at rest."""
+
+    def rows_of(transactions: Sequence[str]) -> Iterator[LedgerRow]:
+        return chain(*(reader.rows(one) for reader in readers.values() for one in transactions))
+
+    snapshots = [one.taken for one in world.snapshots]
+    replays = [
+        replay_serially(world.app, lambda: records, rows_of, states=states, snapshots=snapshots)
+    ]
+    commuting = {one.name for one in world.app.services if is_commuting(one)}
+    if commuting and snapshots:
+        services = {*commuting, *states}
+        replays.append(
+            replay_serially(
+                world.app,
+                lambda: records,
+                rows_of,
+                snapshots=snapshots,
+                services=services,
+                refusing=(),
+            )
+        )
+    for replay in replays:
+        for one in replay.differences:
+            cause = _LIKELY_CAUSE if one.kind in ("result", "refusal", "state") else ""
+            yield f"{one.kind} of {one.about}: {one.text}{cause}"
+    world.replayed = replays[0].counts + Counter(stopped=bool(replays[0].stopped))
+
+
+def anomalies(
+    world: World, records: Sequence[StoredRecord], states: States, kept: Container[str]
+) -> Iterator[str]:
+    """Check the transactions of the list-append workload, in an app that has it."""
+    names = {saga.name for saga in world.app.sagas if issubclass(saga.input, Operations)}
+    begun = [one.record for one in records if isinstance(one.record, Begun)]
+    commits = [one for one in begun if world.decisions[one.transaction].decision is Decision.COMMIT]
+    # An input that commits under two keys, or again after its key expired, repeats its values
+    if not names or len({one.input for one in commits}) < len(commits):
+        return
+    by_input: dict[bytes, list[Submit]] = {}
+    for submit in world.submits:
+        if submit.saga in names:
+            by_input.setdefault(submit.input, []).append(submit)
+    # After a purge, a late or repeated submit begins another transaction with the same key
+    uses = Counter(one.key for one in begun)
+    purged = {one.input for one in commits if one.transaction not in kept or uses[one.key] > 1}
+    history = [
+        _observed(world, submits, is_purged=data in purged) for data, submits in by_input.items()
+    ]
+    keys = {operation.key for one in history for operation in one.operations}
+
+    def reads(lists: Sequence[Mapping[str, Any]]) -> list[Read]:
+        return [
+            Read(key, next((one[key] for one in lists if key in one), [])) for key in sorted(keys)
+        ]
+
+    for number, (began, ended, taken) in enumerate(world.snapshots):
+        lists = [
+            one.answer["lists"]
+            for one in taken.answers
+            if one.service in list_append.SIDES and not one.request
+        ]
+        if len(lists) == len(list_append.SIDES):
+            history.append(Observed(f"snapshot {number}", reads(lists), True, began, ended))
+    final = [states[side] for side in list_append.SIDES]
+    history.append(Observed("the final state", reads(final), True, len(world.trace) + 1))
+    yield from (f"{found.anomaly}: {found.text}" for found in list_append.check_appends(history))
+
+
+def _observed(world: World, submits: Sequence[Submit], *, is_purged: bool) -> Observed:
+    """Merge all submits of one input, from the first request to the first COMMITTED."""
+    first = submits[0]
+    name, data = f"{first.key} ({first.began})", decode_plain(first.input)
+    answers = [one for one in world.answers if one.input == first.input]
+    committed = next(
+        (one for one in answers if one.outcome.status is OutcomeStatus.COMMITTED), None
+    )
+    if committed is None:
+        operations = list_append.operations_of(data, {})
+        has_aborted = len(answers) == len(submits) and not is_purged
+        return Observed(name, operations, False if has_aborted else None, first.began)
+    results = {one.step: decode_plain(one.result) for one in committed.outcome.results}
+    lists = {step: result for step, result in results.items() if "lists" in result}
+    return Observed(
+        name, list_append.operations_of(data, lists), True, first.began, committed.ended
+    )

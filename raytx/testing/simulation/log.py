@@ -1,0 +1,144 @@
+"""The process of the transaction log: the production actor, and a record of its decisions."""
+
+# ruff: noqa: SLF001 - observers read the actor's state
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+
+from raytx.orchestrator.storage.log_rows import LogLookups
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.storage.tables import Owner, StoreFullError
+from raytx.orchestrator.transaction_log.actor import (
+    PURGE_LIMIT,
+    LogProcess,
+    LogSpec,
+    TransactionLog,
+)
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.records import (
+    AppendReply,
+    AppendStatus,
+    StoredTransaction,
+    TakeRequest,
+)
+from raytx.testing.simulation.calm_phase import APPEND, APPENDED
+from raytx.testing.simulation.failure_coverage import SLOW_MS, Failure
+from raytx.testing.simulation.process import Call, Message, SimulatedProcess
+
+_NO_OWNER = Owner(-1, 0, "")
+_TAKE = msgspec.msgpack.Decoder(TakeRequest)
+
+
+class SimulatedLog(SimulatedProcess, LogProcess):
+    """One process of the transaction log."""
+
+    actor: TransactionLog
+    # The store after the last write transaction, once the process serves
+    contents: LogContents
+    # The last record of `contents`
+    _position = 0
+
+    def boot(self) -> None:
+        # By append, which of its records had a superseded epoch when it first arrived
+        self._superseded: dict[Call, list[bool]] = {}
+        self.actor = TransactionLog(LogSpec("", "", self.cluster.run, self.settings()), self)
+
+    def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
+        cluster = self.cluster
+        cluster.stores.check_room(self.role)
+        tables = cluster.stores.open_log()
+        cluster.log_epoch = tables.epoch
+        # A jump of the clock counts as time that has passed, so that more expires in a schedule
+        self._store = LogStore(tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms)
+        self.wrote()
+        return self._store
+
+    def read_log(self, _spec: LogSpec) -> LogLookups:
+        cluster, tables = self.cluster, self._store.tables
+        if cluster.log_epoch == tables.epoch:
+            return cluster.stores.log_lookups(tables)
+        # The reply may have decisions of a successor that died before it could report them
+        self._note_decisions(cluster.stores.read_log().transactions.values())
+        return cluster.stores.log_lookups(None)
+
+    def owner(self, partition: int) -> Owner:
+        """Return the owner of a partition; shard -1 where it has none."""
+        return self._store.owner(partition) or _NO_OWNER
+
+    def commit_ms(self) -> int:
+        delay_ms = super().commit_ms()
+        if delay_ms >= SLOW_MS:
+            self.cluster.coverage.fire(Failure.SLOW_LOG)
+        return delay_ms
+
+    def wrote(self) -> None:
+        self.contents = self.cluster.stores.read_log(self._store.tables)
+        self._note_decisions(self.contents.transactions.values())
+        self._position = self.contents.meta["last_record"]
+
+    def dying(self, when: str) -> None:
+        cluster = self.cluster
+        appending = self.serving and any(
+            call.method == "append" for one in cluster.processes.values() for call in one.calls
+        )
+        cluster.coverage.log_dying(cluster.stores.log_journal, when, appending=appending)
+
+    def arrived(self, request: Message) -> None:
+        if request.method == "append" and request.call not in self._superseded:
+            self._superseded[request.call] = [
+                self.serving
+                and item.epoch < self.owner(partition_of(item.record.transaction)).epoch
+                for item in APPEND.decode(request.body).records
+            ]
+        if not self.serving:
+            return
+        if request.method == "take":
+            self.cluster.coverage.taking(_TAKE.decode(request.body), self.contents, self.owner)
+        if self.contents.expired(self.wall_ms() - self.cluster.options.retention_ms):
+            self.loop.run(self.actor._writer.call, self._purge)
+
+    def answering(self, request: Message, answer: bytes) -> str:
+        if request.method == "append":
+            append, reply = APPEND.decode(request.body), APPENDED.decode(answer)
+            from_zombie = self.cluster.is_zombie(append.incarnation)
+            self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
+            if not reply.dropped:
+                self._check_fence(request.call, reply)
+                # A reply that would be too large answers only the first records
+                records = [item.record for item in append.records]
+                answered = list(zip(records, reply.results, strict=False))
+                for observe in self.cluster.on_stored:
+                    observe(answered)
+                if self.cluster.calm is not None:
+                    held = [
+                        one for one, got in answered if got.status is AppendStatus.BETWEEN_WAITS
+                    ]
+                    self.cluster.calm.unanswered([*held, *records[len(answered) :]])
+        return "answer"
+
+    def _check_fence(self, call: Call, reply: AppendReply) -> None:
+        for superseded, result in zip(self._superseded[call], reply.results, strict=False):
+            if superseded and result.status is not AppendStatus.FENCED:
+                self.cluster.violation(
+                    "F", f"the log accepts a record of {call.caller} with a superseded epoch"
+                )
+
+    def _purge(self, store: LogStore) -> None:
+        """Purge earlier than the actor would: the protocol must not rely on a delay."""
+        with suppress(StoreFullError):
+            # The first call makes the watermark durable by which the second one deletes
+            store.purge(self.wall_ms(), PURGE_LIMIT)
+            store.purge(self.wall_ms(), PURGE_LIMIT)
+
+    def _note_decisions(self, transactions: Iterable[StoredTransaction]) -> None:
+        for stored in transactions:
+            if stored.decided is not None:
+                self.cluster.undecided_at.setdefault(stored.begun.transaction, self._position)
+                self.cluster.decided(stored.begun.transaction, stored.decided)
+            if stored.ended_ms:
+                self.cluster.ended[stored.begun.transaction] = stored

@@ -1,0 +1,123 @@
+"""A simulated operator: retries, cancels, resolves parked and other steps, pauses and resumes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import (
+    Act,
+    AppendResult,
+    AppendStatus,
+    LoggedStep,
+    Parked,
+    Record,
+    Resolved,
+)
+from raytx.testing.simulation.cluster import SimulatedCluster
+
+WHO, WHY = "operator", "because"
+# Longer than any message can be delayed.
+LATER_MS = 15_000
+_ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
+
+
+class Operator:
+    """The operator actions of one cluster, and what must hold for them."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        # Steps that are resolved in the log, until their ledgers agree.
+        self._resolved: set[tuple[str, str]] = set()
+        # Stored Parked records; a repeated append contains them again.
+        self._stored_parked: set[Parked] = set()
+        self._paused: set[tuple[str, str]] = set()
+        cluster.on_stored.append(self.stored)
+        cluster.plan_faults("act", cluster.options.acts, self._act)
+
+    def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        """Check appended records: no resolution contradicts the decision, and none is lost."""
+        for record, result in records:
+            if result.status is not AppendStatus.STORED:
+                continue
+            if isinstance(record, Resolved):
+                self._check(record)
+            elif isinstance(record, Parked) and not record.is_wait:
+                self._parked(record)
+
+    def _parked(self, record: Parked) -> None:
+        cluster, step = self._cluster, (record.transaction, record.step)
+        if not record.code:
+            self._resolved.discard(step)
+        elif step not in self._resolved:
+            self._stored_parked.add(record)
+            if cluster.rng.hits("resolve", cluster.options.resolve):
+                resolve = partial(self._ask, ActKind.RESOLVE, *step)
+                cluster.after(cluster.rng.between("resolved", 1, 800), None, resolve)
+        elif record not in self._stored_parked:
+            cluster.violation("R", f"{' '.join(step)} is parked after it was resolved")
+
+    def resume_all(self) -> None:
+        """End all pauses, once no more faults happen."""
+        for saga, service in sorted(self._paused):
+            # A pause whose answer was lost may still be retried.
+            for later_ms in (0, LATER_MS, 2 * LATER_MS):
+                self._resume_after(later_ms, saga, service)
+
+    def _resume_after(self, delay_ms: int, saga: str, service: str) -> None:
+        self._cluster.after(delay_ms, None, partial(self._change, ActKind.RESUME, saga, service))
+
+    def _check(self, record: Resolved) -> None:
+        cluster = self._cluster
+        decided = cluster.decisions.get(record.transaction)
+        resolved = f"{record.transaction} {record.step} is resolved as {record.decision.name}"
+        if decided is None or decided.decision is not record.decision:
+            found = decided.decision.name if decided else "missing"
+            cluster.violation("D", f"{resolved}, but the decision is {found}")
+        if (record.transaction, record.step) not in cluster.parked:
+            cluster.violation("D", f"{resolved}, but was never parked")
+        if record.awaited:
+            self._resolved.add((record.transaction, record.step))
+
+    def _act(self) -> None:
+        cluster = self._cluster
+        log = cluster.served_log()
+        if log is None:
+            return
+        kind = cluster.rng.pick("kind of act", _ACTIONS)
+        stored = [
+            one
+            for one in log.transactions.values()
+            if (one.begun.saga, one.begun.version) in cluster.sagas
+        ]
+        if not stored:
+            return
+        target = cluster.rng.pick("acted on", stored)
+        chosen, stages = target.begun, target.flow.stages if target.flow else []
+        steps: list[Step | LoggedStep] = [*cluster.sagas[chosen.saga, chosen.version].steps]
+        steps += [step for stage in stages for step in stage.steps]
+        step = cluster.rng.pick(
+            "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, "")]
+        )
+        if kind is not ActKind.PAUSE:
+            self._ask(kind, chosen.transaction, step.name)
+            return
+        what = cluster.rng.pick("paused", ((chosen.saga, ""), ("", step.service)))
+        self._paused.add(what)
+        self._change(kind, *what)
+        self._resume_after(cluster.rng.between("paused for", 50, 3_000), *what)
+
+    def _ask(self, kind: ActKind, transaction: str, step: str) -> None:
+        client = self._cluster.client
+        if client is not None:
+            self._cluster.run_as(client, partial(client.act, kind, transaction, step, WHO, WHY))
+
+    def _change(self, kind: ActKind, saga: str, service: str) -> None:
+        client = self._cluster.client
+        if client is None:
+            self._cluster.after(100, None, partial(self._change, kind, saga, service))
+        else:
+            act = Act("", kind, WHO, WHY, self._cluster.wall_ms, "", saga, service)
+            self._cluster.run_as(client, partial(client.pause, act))

@@ -1,0 +1,243 @@
+"""External systems: they keep the effect of a call even if its caller dies before the answer.
+
+A fake provider outlives a simulated run, and the next run has the same ids, so each run has its own
+`ProviderBooks`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+from raytx.actors.runtime.operation import Call
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.records import Decided, Decision
+
+
+class HoldState(StrEnum):
+    IGNORED = "ignored as a repeat of another request's idempotency key"
+    HELD = auto()
+    CAPTURED = auto()
+    RELEASED = auto()
+
+
+@dataclass(slots=True)
+class Hold:
+    """Something that a provider was to hold, and the step whose handler asked for it."""
+
+    transaction: str
+    step: str
+    state: HoldState
+
+
+class ProviderBooks:
+    """The holds at one service's provider during one run.
+
+    A request does nothing if an earlier one, of any kind, had its `idempotency_key`.
+
+    Attributes:
+        holds: the holds, by the names that the fake provider gave them.
+    """
+
+    def __init__(self) -> None:
+        self.holds: dict[str, Hold] = {}
+        self._keys: set[str] = set()
+        self._step = ("", "")
+
+    def hold(self, name: str, idempotency_key: str = "") -> None:
+        """Record an authorization or reservation; a name is held only once."""
+        hold = self.holds.setdefault(name, Hold(*self._step, HoldState.IGNORED))
+        if self._admit(idempotency_key) and hold.state is HoldState.IGNORED:
+            self.holds[name] = Hold(*self._step, HoldState.HELD)
+
+    def capture(self, name: str, idempotency_key: str = "") -> None:
+        """Make the hold with this name final, if there is one."""
+        hold = self.holds.get(name)
+        if self._admit(idempotency_key) and hold and hold.state is HoldState.HELD:
+            hold.state = HoldState.CAPTURED
+
+    def release(self, name: str, idempotency_key: str = "") -> None:
+        """Undo the hold or capture with this name, if there is one."""
+        hold = self.holds.get(name)
+        if self._admit(idempotency_key) and hold and hold.state is not HoldState.IGNORED:
+            hold.state = HoldState.RELEASED
+
+    @contextmanager
+    def opened_for(self, transaction: str, step: str) -> Iterator[None]:
+        """Let `provider_books` return these books while a handler of the step runs."""
+        self._step = transaction, step
+        token = _opened.set(self)
+        try:
+            yield
+        finally:
+            _opened.reset(token)
+
+    def _admit(self, idempotency_key: str) -> bool:
+        is_new = not idempotency_key or idempotency_key not in self._keys
+        self._keys.add(idempotency_key)
+        return is_new
+
+
+def provider_books() -> ProviderBooks:
+    """Return the books in which a fake provider records the current request's effect.
+
+    Outside a simulated run, and in an `ask_x`, they are temporary and are not checked.
+    """
+    return _opened.get(None) or ProviderBooks()
+
+
+_opened: ContextVar[ProviderBooks] = ContextVar("provider_books")
+
+
+class Effect(NamedTuple):
+    """The possible external effect of a prepare."""
+
+    service: str
+    transaction: str
+    step: str
+
+
+class Outside:
+    """All systems that the services call.
+
+    Attributes:
+        effects: the request of the first call for each step, which every retry must repeat.
+        held: the authorizations of `async def` handlers and whether each is captured, assuming
+            that each handler does what its name says.
+        books: by service, the real effects of the handlers, where a fake provider records them.
+    """
+
+    def __init__(self) -> None:
+        self.effects: dict[Effect, bytes] = {}
+        self.held: dict[Effect, bool] = {}
+        self.books: defaultdict[str, ProviderBooks] = defaultdict(ProviderBooks)
+        # Idempotency keys that providers have seen: a request with the same one does nothing again
+        self._keys: set[str] = set()
+        self._step_keys: dict[Effect, str] = {}
+        # When an unanswered prepare may arrive at the latest, and when the last void was sent
+        self._arrives_ms: dict[Effect, int] = {}
+        self._voided_ms: dict[Effect, int] = {}
+        self._by_hand: set[Effect] = set()
+
+    def did(self, service: str, kind: Kind, call: Call) -> str:
+        """Apply the request of an `async def` handler at its provider; return any problem.
+
+        The provider does not remember voids: an authorization that comes after its void holds the
+        money.
+        """
+        effect = Effect(service, call.transaction, call.step)
+        if self._step_keys.setdefault(effect, call.key) != call.key:
+            return f"{service} changed the key of {effect.transaction} {effect.step}"
+        if call.request_key in self._keys:
+            return ""
+        self._keys.add(call.request_key)
+        if kind is Kind.PREPARE:
+            self.held[effect] = False
+        elif kind is Kind.COMMIT:
+            if effect not in self.held:
+                return f"{service} captured what is not held for {effect.transaction} {effect.step}"
+            self.held[effect] = True
+        elif kind is Kind.ROLLBACK and self.held.pop(effect, False):
+            return f"{service} undid what was captured for {effect.transaction} {effect.step}"
+        return ""
+
+    def sent(self, service: str, command: Command, now_ms: int, call_ms_max: int) -> None:
+        """Note the request of an `async def` handler, which may take `call_ms_max` to arrive."""
+        effect = Effect(service, command.transaction, command.step)
+        if command.kind is Kind.PREPARE:
+            self._arrives_ms[effect] = now_ms + call_ms_max
+        elif command.kind is Kind.ROLLBACK:
+            self._voided_ms[effect] = now_ms
+
+    def answered(self, service: str, command: Command) -> None:
+        """Note that a service has the result of a prepare, so any copy of it is now ignored."""
+        self._arrives_ms.pop(Effect(service, command.transaction, command.step), None)
+
+    def early_voids(self) -> Iterator[str]:
+        """Yield the steps whose prepare could have arrived after their last void."""
+        for effect, voided_ms in self._voided_ms.items():
+            early_ms = self._arrives_ms.get(effect, 0) - voided_ms
+            if early_ms > 0 and effect not in self._by_hand:
+                yield (
+                    f"{effect.service} sent its last void of {effect.transaction} {effect.step} "
+                    f"{early_ms} ms before an unanswered prepare had to have arrived"
+                )
+
+    def resolved(self, service: str, command: Command) -> None:
+        """Note that an operator has carried out this commit or rollback by hand."""
+        self._by_hand.add(Effect(service, command.transaction, command.step))
+
+    def called(self, service: str, command: Command) -> str:
+        """Record an external call; return its problem, or ""."""
+        if command.kind is not Kind.PREPARE:
+            # A step after the commit is never undone.
+            return ""
+        effect = Effect(service, command.transaction, command.step)
+        if self.effects.setdefault(effect, command.request) == command.request:
+            return ""
+        return (
+            f"{service} repeated its external call for {command.transaction} {command.step} "
+            "with another request"
+        )
+
+    def left(self, readers: Mapping[str, LedgerReader], watermark_ms: int) -> Iterator[str]:
+        """Yield effects that are left over at rest: they belong to no committed step."""
+        oldest = oldest_id(watermark_ms)
+        for effect, captured in self.held.items():
+            if effect in self._by_hand or effect.transaction < oldest:
+                continue
+            row = row_of(readers[effect.service], effect.transaction, effect.step)
+            if not captured or row is None or row.state != "COMMITTED":
+                what = "captured" if captured else "held"
+                yield (
+                    f"the provider of {effect.service} has {what} for {effect.transaction} "
+                    f"{effect.step}: {_describe(row)}"
+                )
+        for effect, request in self.effects.items():
+            if effect.transaction < oldest:
+                # Its row may have been purged.
+                continue
+            row = row_of(readers[effect.service], effect.transaction, effect.step)
+            if row is None or row.state not in _SETTLED or row.request != decode_plain(request):
+                where = (
+                    f"{effect.service} made an external call for {effect.transaction} {effect.step}"
+                )
+                yield f"{where}, and nothing undid it: {_describe(row)}"
+
+    def wrong_holds(self, decisions: Mapping[str, Decided]) -> Iterator[str]:
+        """Yield the holds at fake providers that contradict their transaction's decision."""
+        for service, books in self.books.items():
+            for name, hold in books.holds.items():
+                decided = decisions[hold.transaction]
+                is_abandoned = decided.commits is not None and hold.step not in decided.commits
+                decision = Decision.ABORT if is_abandoned else decided.decision
+                if hold.state is HoldState.IGNORED and decision is not Decision.COMMIT:
+                    continue
+                due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
+                effect = Effect(service, hold.transaction, hold.step)
+                if hold.state is not due and effect not in self._by_hand:
+                    yield (
+                        f"the provider of {service} has {name!r} {hold.state}, not {due}: step "
+                        f"{hold.step} of {hold.transaction}, whose decision is {decision.name}"
+                    )
+
+
+def row_of(reader: LedgerReader, transaction: str, step: str) -> LedgerRow | None:
+    return next((row for row in reader.rows(transaction) if row.step == step), None)
+
+
+_SETTLED = frozenset({"COMMITTED", "ROLLED_BACK", "REFUSED"})
+
+
+def _describe(row: LedgerRow | None) -> str:
+    if row is None:
+        return "there is no row"
+    return f"its row is {row.state} with request {row.request!r}"

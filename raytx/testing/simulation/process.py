@@ -1,0 +1,612 @@
+"""Production actors in simulated processes, and the faulty network between them."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import traceback
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Coroutine, Mapping
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+
+from raytx.actors.runtime.blocked_connections import blocked_in_thread
+from raytx.orchestrator.definitions.settings import (
+    FaultSettings,
+    LogLevel,
+    Transport,
+    make_settings,
+)
+from raytx.orchestrator.errors import IndefiniteError, InvariantViolation, unreachable_error
+from raytx.orchestrator.rpc.transport import CALL_S_MAX, ActorPort, MakePort
+from raytx.orchestrator.runtime.actor import Process
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.storage.writer_thread import Job, Writer
+from raytx.orchestrator.telemetry.watchdog import Watchdog
+from raytx.orchestrator.transaction_log.store import StaleMemoryError
+from raytx.orchestrator.wire.records import AppendResult, Record
+from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
+from raytx.testing.simulation.event_loop import SimulatedLoop
+from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.storage import InitialState
+from raytx.testing.simulation.workload import released, with_few_attempts
+from raytx.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
+
+# How long it may take to notice that a call has failed
+BROKEN_MS = 400
+RESTART_MS = (60, 900)
+# Short, since a schedule lasts seconds
+BREAKER_SILENT_MS = 500
+RETENTION_MS_MIN = 1_000
+PROVIDER_FAULTS = ("late", "twice", "never", "lost")
+_CALL_MS_MAX = round(CALL_S_MAX * 1_000)
+
+
+class Call(msgspec.Struct, eq=False):
+    """A call of an actor's method; `answer` fails when the caller gives up."""
+
+    caller: SimulatedProcess
+    role: str
+    method: str
+    answer: asyncio.Future[bytes]
+
+
+class Message(msgspec.Struct):
+    """The request or the answer of a call.
+
+    Attributes:
+        target: a role's name (for the process that has the role on arrival), or one process.
+        method: its name in traces and scenarios; "poll" and "nothing" where a batch is empty.
+        body: the payload, or the error that the method raised.
+    """
+
+    source: SimulatedProcess
+    target: str | SimulatedProcess
+    method: str
+    call: Call
+    body: Any
+
+    @property
+    def target_role(self) -> str:
+        return self.target if isinstance(self.target, str) else self.target.role
+
+
+class Network(World):
+    """The processes of a cluster, the messages between them, and the queue of all events."""
+
+    # By step name, the code with which a test has the step's service refuse it
+    refusals: Mapping[str, str] = {}
+    _running: SimulatedProcess | None = None
+    # The point at which the running process is crashing
+    _crashed_when = ""
+    _order = 0
+
+    def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
+        super().__init__(initial.app, options, rng, initial.decisions)
+        self.initial, self.shards = initial, options.shards
+        self.service_faults = self._choose_service_faults()
+        # The current process of each role, and a predecessor that is still alive
+        self.roles: dict[str, SimulatedProcess] = {}
+        self.zombies: dict[str, SimulatedProcess] = {}
+        # All processes that are alive, by name
+        self.processes: dict[str, SimulatedProcess] = {}
+        self.cuts: set[tuple[str, str]] = set()
+        # Called with the records of every append that the log has answered, and their results
+        self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
+        # Refused steps of `refusals`
+        self.refused: set[str] = set()
+        self.stores = initial.stores(self)
+        # Time, order, process, and an action or a message
+        self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
+        self._numbers: dict[str, int] = {}
+        self._all_processes: list[SimulatedProcess] = []
+        self._may_overtake = options.delay_ms > 1 or options.late > 0
+
+    @abstractmethod
+    def _make_process(self, role: str, number: int) -> SimulatedProcess: ...
+
+    @property
+    def wall_ms(self) -> int:
+        """The time of the wall clock, in Unix ms."""
+        return WALL_MS + self.initial.ended_ms + self.now_ms + self.jumped_ms
+
+    def start(self, role: str) -> None:
+        """Start a process in a role; one that still runs there goes on as a zombie."""
+        number = self._numbers[role] = self._numbers.get(role, 0) + 1
+        process = self._make_process(role, number)
+        previous = self.roles.get(role)
+        if previous is not None and previous.alive:
+            self.zombies[role] = previous
+        self.roles[role] = self.processes[process.name] = process
+        self._all_processes.append(process)
+        self.note("start", process.name)
+        self.run_as(process, process.loop.run, process.boot)
+
+    def crash(self, process: SimulatedProcess, why: str = "killed") -> None:
+        """Kill a process; its successor starts after a while."""
+        if not process.alive:
+            return
+        self.note(why, process.name)
+        self.calm = None
+        when, self._crashed_when = self._crashed_when, ""
+        if why == "superseded":
+            self.coverage.superseded(process.role)
+        else:
+            process.dying(when)
+        process.alive = False
+        self.processes.pop(process.name, None)
+        for call in process.received:
+            call.caller.fail_after(1, call)
+        if self.zombies.get(process.role) is process:
+            del self.zombies[process.role]
+        if process.role in self.stores.names:
+            self.stores.died(process.role)
+        if self.roles.get(process.role) is process:
+            del self.roles[process.role]
+            delay_ms = self.rng.between("restart", *RESTART_MS) if self.faulty else RESTART_MS[0]
+            self.after(delay_ms, None, lambda: self.start_missing(process.role))
+
+    def run_as(
+        self, process: SimulatedProcess | None, action: Callable[..., None], *arguments: Any
+    ) -> None:
+        """Run an action as one process, which crashes if the action says so."""
+        before, self._running = self._running, process
+        try:
+            action(*arguments)
+        except Crashed:
+            if process is not None:
+                self.crash(process, "crashed")
+        except SupersededError:
+            assert process is not None
+            self.crash(process, "superseded")
+        except StaleMemoryError:
+            assert process is not None
+            self.crash(process, "could not read its store")
+        except OSError as error:
+            assert process is not None
+            self.crash(process, f"died of {error.strerror or error}")
+        except ViolationError:
+            raise
+        except InvariantViolation as error:
+            self.violation("M", f"{process}: {error}")
+        # The product must not raise anything here, so everything is a bug.
+        except Exception as error:  # noqa: BLE001
+            where = "".join(traceback.format_exception(error)[-3:])
+            self.violation("bug", f"{process} raised {type(error).__name__}: {error}\n{where}")
+        finally:
+            self._running = before
+
+    def freeze(self, process: SimulatedProcess, for_ms: int | None = None) -> None:
+        """Stop a process as SIGSTOP does, for a time or until `thaw`; its events wait."""
+        if process.alive:
+            self.note("stopped", process.name)
+            process.frozen = True
+        if for_ms is not None:
+            self.after(for_ms, None, partial(self.thaw, process))
+
+    def thaw(self, process: SimulatedProcess) -> None:
+        """Continue a stopped process; its waiting events happen in random order."""
+        if not process.frozen:
+            return
+        self.note("continued", process.name)
+        process.frozen, process.continued_ms = False, self.now_ms
+        held, process.held = process.held, []
+        if self.faulty:
+            held = self.rng.shuffled("thaw", held)
+        for action in held:
+            self.after(0, process, action)
+
+    def _choose_service_faults(self) -> Mapping[str, FaultSettings]:
+        if not self.options.decline and not self.options.transient:
+            return {}
+        faults = FaultSettings(
+            seed=self.rng.between("service", 1, 1 << 30),
+            decline=self.options.decline,
+            transient=self.options.transient,
+        )
+        return {service.name: faults for service in self.app.services}
+
+    def start_missing(self, role: str) -> None:
+        """Start a role that has no process, unless it is no longer wanted."""
+        wanted = not role.startswith("shard-") or int(role[6:]) < self.shards
+        if role not in self.roles and wanted:
+            self.start(role)
+
+    def after(
+        self, delay_ms: int, process: SimulatedProcess | None, action: Callable[[], None]
+    ) -> None:
+        """Schedule an action, for a process if it is still alive then."""
+        self._order += 1
+        heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, process, action))
+
+    def run_until(self, end_ms: int) -> None:
+        with blocked_in_thread():
+            self._run_events(end_ms)
+
+    def _run_events(self, end_ms: int) -> None:
+        events = self._events
+        while events and events[0][0] <= end_ms:
+            at_ms, order, process, action = heapq.heappop(events)
+            self.now_ms = at_ms
+            if process is None:
+                if type(action) is Message:
+                    self._arrive(action, order)
+                else:
+                    action()
+            elif process.frozen:
+                process.held.append(action)
+            elif process.alive:
+                self.run_as(process, action)
+        self.now_ms = end_ms
+
+    def send(self, message: Message) -> None:
+        self.point("before sending", message.method)
+        if self.calm is not None:
+            self.calm.sent(message.method, message.body)
+        self._transmit(message)
+
+    def _transmit(self, message: Message) -> None:
+        """Deliver a message, unless random faults lose, duplicate or delay it."""
+        if not self.faulty:
+            self._deliver_after(1, message)
+            return
+        options, rng, target = self.options, self.rng, message.target_role
+        if self.cuts and (message.source.role, target) in self.cuts:
+            self.note("cut", f"{message.method} to {target}")
+            if (target, message.source.role) not in self.cuts:
+                self.coverage.fire(Failure.ONE_WAY_CUT)
+            self._break(message)
+            return
+        if options.lose and rng.hits("lose", options.lose):
+            self.note("lost", f"{message.method} to {target}")
+            self.coverage.lost(message.method)
+            self._break(message)
+            return
+        delay_ms = self._delay_ms()
+        self._deliver_after(delay_ms, message)
+        if delay_ms == options.late_ms and rng.between("gives up", 0, 1):
+            self._break(message)
+        if options.double and rng.hits("double", options.double):
+            self.note("doubled", f"{message.method} to {target}")
+            self._deliver_after(self._delay_ms(), message)
+
+    def _break(self, message: Message) -> None:
+        """Fail the call of a message; whether it has run, or will, the caller cannot know."""
+        delay_ms = self.rng.between("broken", 1, BROKEN_MS) if self.faulty else BROKEN_MS
+        message.call.caller.fail_after(delay_ms, message.call)
+
+    def _delay_ms(self) -> int:
+        options, rng = self.options, self.rng
+        if options.late and rng.hits("late", options.late):
+            return options.late_ms
+        return 1 if options.delay_ms <= 1 else rng.between("delay", 1, options.delay_ms)
+
+    def _deliver_after(self, delay_ms: int, message: Message) -> None:
+        self._order += 1
+        heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, None, message))
+
+    def _arrive(self, message: Message, order: int, *, late: bool = False) -> None:
+        target = message.target
+        process = self._process_of(target) if isinstance(target, str) else target
+        if process is None or not process.alive:
+            self._break(message)
+            return
+        if isinstance(target, str):
+            process.received.setdefault(message.call)
+        if self._may_overtake:
+            self.coverage.arrived(message.source.name, process.name, order, late=late)
+        if process.frozen:
+            process.held.append(lambda: self._receive(process, message))
+        else:
+            self.run_as(process, self._receive, process, message)
+
+    def _receive(self, process: SimulatedProcess, message: Message) -> None:
+        self.note(message.method, process.name)
+        self.point("on receiving", message.method)
+        process.handle(message)
+        self.point("after handling", message.method)
+
+    def _process_of(self, role: str) -> SimulatedProcess | None:
+        zombie = self.zombies.get(role)
+        if zombie is not None and self.rng.hits("to zombie", 0.4):
+            return zombie
+        return self.roles.get(role)
+
+    def point(self, when: str, what: str) -> None:
+        process = self._running
+        if not self.watched or process is None or process.role == "client":
+            return
+        if self._crashes_at(process.role, when, what):
+            self.note("crashes", f"{process.name} {when} ({what})")
+            self._crashed_when = when
+            raise Crashed
+
+    def _crashes_at(self, role: str, when: str, what: str) -> bool:  # noqa: ARG002 - for scripts
+        return self.faulty and self.rng.hits("crash", self.options.crash)
+
+    def provider_fault(self, service: str, call_ms_max: int) -> tuple[str, int]:  # noqa: ARG002 - for scripts
+        """Return the fault of a request to a provider, or "", and the delay of a late arrival."""
+        if not self.faulty or not self.rng.hits("hang", self.options.hang):
+            return "", 0
+        return self.rng.pick("provider", PROVIDER_FAULTS), self.rng.between("ask", 1, call_ms_max)
+
+    def check_applied(self, transaction: str) -> None:
+        """Check that every ledger has a transaction that is reported as applied."""
+        decided = self.decisions[transaction]
+        states: dict[str, str] = {}
+        for name in self.app.by_service:
+            last = {row.step: row.state for row in self.stores.history_of(name, transaction)}
+            # Another execution of a flow may have left a tombstone of that name at another service
+            states |= {step: state for step, state in last.items() if state != "ROLLED_BACK"}
+        wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
+        # Only a journal still has the rows that were purged
+        if self.stores.log_journal is not None:
+            steps = decided.commits or [one.partition("@")[0] for one in decided.outline.split()]
+            wrong |= {
+                step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
+            }
+        if wrong:
+            self.violation("K", f"{transaction} is reported as applied, but ledgers have {wrong}")
+
+    def is_zombie(self, name: str) -> bool:
+        process = self.processes.get(name)
+        return process is not None and self.roles.get(process.role) is not process
+
+
+class SimulatedProcess(Process):
+    """Runs until it crashes, and may be stopped for a while; subclasses observe their actors.
+
+    Its `role` is "log", "shard-0", a service's name or "client". `number` counts the processes that
+    have had this role, from 1.
+    """
+
+    actor: Any = None
+
+    def __init__(self, cluster: Network, role: str, number: int) -> None:
+        self.cluster = cluster
+        self.role = role
+        self.name = f"{role}/{number}"
+        self.alive = True
+        self.frozen = self.serving = False
+        # When it was last continued
+        self.continued_ms = 0
+        # Events that have become due while it was stopped
+        self.held: list[Callable[[], None]] = []
+        # It has what actors and their services need, and raises NotImplementedError for the rest
+        self.loop = SimulatedLoop(self)  # type: ignore[abstract]
+        self.monotonic_s = self.loop.time
+        # Unanswered calls that it has made, and that it has received; ordered sets
+        self.calls: dict[Call, None] = {}
+        self.received: dict[Call, None] = {}
+        self._ids = itertools.count()
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def now_ms(self) -> int:
+        return self.cluster.now_ms
+
+    def boot(self) -> None:
+        """Start the actor, on the loop; may crash."""
+        raise NotImplementedError
+
+    def stop(self) -> None:
+        self.loop.cancel_all()
+
+    def after(self, delay_ms: int, action: Callable[[], None]) -> None:
+        """Run an action later, if this process is still alive then."""
+        self.cluster.after(delay_ms, self, action)
+
+    def commit_ms(self) -> int:
+        cluster, slow_ms = self.cluster, self.cluster.options.slow_disk_ms
+        is_slow = cluster.faulty and slow_ms and self.role in cluster.stores.names
+        return cluster.rng.between("slow", 1, slow_ms) if is_slow else 1
+
+    def settings(self) -> bytes:
+        options = self.cluster.options
+        return _settings(
+            tuple(self.cluster.service_faults.items()),
+            in_doubt_after_ms=options.in_doubt_after_ms,
+            retention_ms=max(options.retention_ms, RETENTION_MS_MIN),
+            breaker_failures=options.breaker_failures,
+            open_transactions_max=options.open_max,
+            apply_wait_ms=options.apply_wait_ms,
+        )
+
+    async def call(self, role: str, method: str, payload: Any) -> bytes:
+        """Call the process that has a role, once."""
+        call = Call(self, role, method, self.loop.create_future())
+        request = Message(self, role, _request_name(call, payload), call, payload)
+        self.calls[call] = None
+        # Not sent from here: a crash has to reach the loop, and a task would keep it
+        self.loop.call_soon(self.cluster.send, request)
+        self.fail_after(_CALL_MS_MAX, call)
+        try:
+            return await call.answer
+        finally:
+            del self.calls[call]
+
+    def fail_after(self, delay_ms: int, call: Call) -> None:
+        self.cluster.after(delay_ms, self, partial(self._give_up, call))
+
+    def _give_up(self, call: Call) -> None:
+        if not call.answer.done():
+            error = unreachable_error(f"{call.role} did not answer")
+            self.loop.run(call.answer.set_exception, error)
+
+    def handle(self, message: Message) -> None:
+        if message.call.caller is self:
+            self.loop.run(self._answered, message)
+        else:
+            self.arrived(message)
+            self.loop.run(self._serve, message)
+
+    def dying(self, when: str) -> None:
+        """Observe this process's crash at a point; "" = between two events."""
+
+    def arrived(self, request: Message) -> None:
+        """Observe a request before the actor gets it."""
+
+    def answering(self, request: Message, answer: bytes) -> str:  # noqa: ARG002 - for subclasses
+        """Observe the actor's answer before it leaves, and return its name."""
+        return "answer"
+
+    def _serve(self, request: Message) -> None:
+        self.received[request.call] = None
+        task = self.loop.create_task(getattr(self.actor, request.call.method)(request.body))
+        task.add_done_callback(partial(self._served, request))
+
+    def _served(self, request: Message, task: asyncio.Task[bytes]) -> None:
+        if task.cancelled():
+            return
+        call, error = request.call, task.exception()
+        if isinstance(error, IndefiniteError):
+            self.cluster.send(Message(self, call.caller, "answer", call, error))
+        else:
+            name = self.answering(request, task.result())
+            self.cluster.send(Message(self, call.caller, name, call, task.result()))
+        self.received.pop(call, None)
+
+    def _answered(self, message: Message) -> None:
+        answer = message.call.answer
+        if not answer.done():
+            failed = isinstance(message.body, IndefiniteError)
+            (answer.set_exception if failed else answer.set_result)(message.body)
+
+    def wall_ms(self) -> int:
+        return self.cluster.wall_ms
+
+    def new_id(self) -> str:
+        """Return the process's name first, so that traces name an incarnation by it."""
+        number = next(self._ids)
+        return f"{self.name}#{number}" if number else self.name
+
+    def load_app(self, _path: str) -> App:
+        app = with_few_attempts(self.cluster.app, self.cluster.options.attempts_max)
+        return released(app, self.cluster.bad_release)
+
+    def is_shared(self, _data: str) -> bool:
+        return False
+
+    def port_maker(
+        self, _deployment: str, _transport: Transport, _refused: Counter[str]
+    ) -> MakePort:
+        return Ports(self)
+
+    def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
+        """Leave the logging of this process as it is."""
+
+    def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
+        return _SimulatedWriter(name, failed, self)
+
+    def make_watchdog(self, _stuck_after_ms: int) -> Watchdog:
+        return _NO_WATCHDOG
+
+    def start_serving(self) -> None:
+        self.serving = True
+
+    def wrote(self) -> None:
+        """Observe the store after a job of its writer."""
+
+    def end(self, error: BaseException) -> NoReturn:
+        raise error
+
+
+class Ports(NamedTuple):
+    """The simulated `MakePort`."""
+
+    process: SimulatedProcess
+
+    def __call__(self, actor: str, method: str) -> ActorPort:
+        return _Port(partial(self.process.call, actor.removeprefix("service-"), method))
+
+    def close(self) -> None:
+        """Do nothing: these ports keep no connection."""
+
+
+class _Port(NamedTuple):
+    call: Callable[[Any], Coroutine[Any, Any, bytes]]
+
+
+class _SimulatedWriter(Writer):
+    """Has no thread: a job takes as long as a commit, and its result comes at once then."""
+
+    def __init__(
+        self, name: str, failed: Callable[[BaseException], None], process: SimulatedProcess
+    ) -> None:
+        self._process = process
+        super().__init__(name, failed)
+
+    def run(
+        self,
+        work: Callable[[], Any],
+        done: Callable[[Any], None],
+        *,
+        short: bool = False,
+        writes: bool = True,
+    ) -> None:
+        """Queue a job; which ones run on the loop depends on real time, so none does."""
+        del short, writes
+        super().run(work, done)
+
+    def _timed(self, job: Job) -> Any:
+        value = job.work()
+        self._process.wrote()
+        return value
+
+    def _start_thread(self, name: str) -> Callable[[Job | None], None]:
+        del name
+        return self._run_later
+
+    def _run_later(self, job: Job | None) -> None:
+        if job is None:
+            return
+        process = self._process
+        if process.serving:
+            delay_s = process.commit_ms() / 1_000
+            process.loop.call_later(delay_s, self._run_on_loop, job)
+        else:
+            process.loop.call_soon(self._run_on_loop, job)
+
+
+class _NoWatchdog(Watchdog):
+    """Nothing is stuck where only simulated time passes."""
+
+    def __init__(self) -> None: ...
+
+    def watch(
+        self, what: str, progress: Callable[[], object], thread: Callable[[], int]
+    ) -> None: ...
+
+    def start(self) -> None: ...
+
+
+_NO_WATCHDOG = _NoWatchdog()
+
+
+def _request_name(call: Call, payload: Any) -> str:
+    if call.method != "exchange":
+        return call.method
+    if call.caller.role == "client":
+        return "poll" if REQUESTS.decode(payload).empty else "exchange"
+    return "commands" if COMMANDS.decode(payload).commands else "poll"
+
+
+@lru_cache(maxsize=1_024)
+def _settings(faults: tuple[tuple[str, FaultSettings], ...], **values: int) -> bytes:
+    return make_settings(
+        breaker_silent_ms=BREAKER_SILENT_MS,
+        quarantine_after=1_000,
+        log_level=LogLevel.OFF,
+        metrics_ms=0,
+        faults=dict(faults),
+        **values,
+    ).pack()

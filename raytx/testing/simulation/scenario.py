@@ -1,0 +1,444 @@
+"""Single scenarios: the submitted transactions, the faults, and the expected result.
+
+given(app).submitted("place_order", order)
+    .crash("payment", "between write and sync").expect("COMMITTED")
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from itertools import chain
+from typing import Any
+
+from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.actors.runtime.operation import Refused
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, decode_plain
+from raytx.orchestrator.definitions.tx import Event, check_item
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.records import Begun, Staged
+from raytx.testing.simulation.process import PROVIDER_FAULTS
+from raytx.testing.simulation.scripted_cluster import (
+    EVERY_ROLE,
+    MESSAGE_FAULTS,
+    Crash,
+    Fault,
+    MessageFault,
+    Milestone,
+    ProviderFault,
+    ScriptedCluster,
+)
+from raytx.testing.simulation.simulator import run_opening, tell
+from raytx.testing.simulation.workload import Signal
+from raytx.testing.simulation.world import ViolationError
+
+AT_A_STAGE, AT_A_WAKE = "at a stage", "at a wake"
+POINTS = (
+    "before sending",
+    "on receiving",
+    "after handling",
+    "before the write",
+    "between write and sync",
+    "after the sync",
+    AT_A_STAGE,
+    AT_A_WAKE,
+)
+_AT_ONCE = timedelta()
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """A transaction to submit."""
+
+    saga: str
+    key: str
+    payload: bytes
+    deadline_ms: int
+    cancelled_ms: int | None
+    after_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SentEvent:
+    """An event to send to the flow with a key."""
+
+    key: str
+    event: str
+    item: str
+    body: bytes
+    after_ms: int
+    early: bool
+
+    def __str__(self) -> str:
+        item = f" ({self.item!r})" if self.item else ""
+        return f"a wait of {self.key} for {self.event}{item}"
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """A scenario; every method returns a longer one, and `run` or `expect` runs it."""
+
+    app: App
+    submissions: tuple[Submission, ...] = ()
+    crashes: tuple[Crash, ...] = ()
+    message_faults: tuple[MessageFault, ...] = ()
+    provider_faults: tuple[ProviderFault, ...] = ()
+    refusing: tuple[str, ...] = ()
+    shards: int = 1
+    events: tuple[SentEvent, ...] = ()
+    # Step and code
+    refusals: tuple[tuple[str, str], ...] = ()
+
+    def submitted(
+        self,
+        saga: str | Saga,
+        data: Any,
+        *,
+        key: str = "",
+        deadline_ms: int = 0,
+        cancelled_ms: int | None = None,
+        after: timedelta = _AT_ONCE,
+    ) -> Scenario:
+        """Submit a transaction.
+
+        Args:
+            saga: a `Flow` or `Saga` of the app, or its name.
+            data: the input, as a model or plain data.
+            key: the idempotency key; by default, a new one.
+            deadline_ms: the transaction's deadline; 0 uses the saga's own.
+            cancelled_ms: if given, cancel the transaction this many simulated ms after the submit.
+            after: the time from the start of the scenario to the submit.
+
+        Raises:
+            DefiniteError: E_UNKNOWN_SAGA or E_INVALID_INPUT.
+        """
+        key = key or f"transaction-{len(self.submissions)}"
+        name = saga if isinstance(saga, str) else saga.name
+        newest = self.app.saga(name)
+        if not isinstance(saga, str) and saga.version != newest.version:
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_SAGA,
+                f"saga: the app runs new transactions of {name} with version {newest.version}, "
+                f"not {saga.version}",
+            )
+        payload = newest.encode_input(data)
+        added = Submission(name, key, payload, deadline_ms, cancelled_ms, _delay_ms(after))
+        return replace(self, submissions=(*self.submissions, added))
+
+    def signalled(
+        self,
+        event: str | Event[Any],
+        body: Any,
+        *,
+        key: str = "",
+        item: str = "",
+        after: timedelta = _AT_ONCE,
+        early: bool = False,
+    ) -> Scenario:
+        """Send an event once the flow waits for it. A wait that gets no event times out.
+
+        Days pass in milliseconds. `Ended.signals` says whether the event was accepted.
+
+        Args:
+            event: one of the flow's `events`, or its name.
+            body: the event's body, as a model or plain data.
+            key: the key of the transaction; by default, the one that was submitted last.
+            item: the item that the flow passes to `tx.wait`.
+            after: the time from the start of the wait to the event; it may exceed the timeout.
+            early: whether to count `after` from the start of the transaction instead.
+
+        Raises:
+            DefiniteError: E_UNKNOWN_EVENT or E_INVALID_INPUT.
+        """
+        if not self.submissions:
+            raise invalid_input("call submitted(...) before signalled(...)")
+        key = key or self.submissions[-1].key
+        flow = self._saga_of(key)
+        if not isinstance(flow, Flow):
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_EVENT, f"event: {flow.name} is a Saga; only a Flow has events"
+            )
+        if problem := check_item(item):
+            raise invalid_input(problem)
+        known = flow.event_named(event if isinstance(event, str) else event.name)
+        added = SentEvent(key, known.name, item, known.encode(body), _delay_ms(after), early)
+        return replace(self, events=(*self.events, added))
+
+    def crash(
+        self, role: str, when: str, *, nth: int = 1, what: str = "", power: bool = False
+    ) -> Scenario:
+        """Crash a process at its n-th point of a kind; it is started again.
+
+        Args:
+            role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
+            when: one of `POINTS`. "at a stage" and "at a wake" are the moments when the log has
+                stored a flow's next compensating steps or wait, or the end of a wait.
+            nth: which of the matching points to crash at, counted from 1.
+            what: if given, only points of this message match: "commands", "replies", "append", ...
+            power: whether power fails too, so that unsynced data is lost.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT: there is no such role or kind of point.
+        """
+        every = (EVERY_ROLE,) if when in (AT_A_STAGE, AT_A_WAKE) else ()
+        _check("role", role, (*self._roles(), *every))
+        _check("when", when, POINTS)
+        return replace(self, crashes=(*self.crashes, Crash(role, when, nth, what, power)))
+
+    def message(self, fault: str, method: str, *, to: str = "", nth: int = 1) -> Scenario:
+        """Add a fault of the n-th message of a kind.
+
+        Args:
+            fault: "lose", "double", "swap" (later ones overtake it) or "late" (later than every
+                timeout).
+            method: the kind of message: "exchange", "commands", "replies", "append", "answer",
+                "outcomes", "take", "load", "owner", "inquire".
+            to: if given, only messages to this role match.
+            nth: which of the matching messages has the fault, counted from 1.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT: there is no such fault.
+        """
+        _check("fault", fault, MESSAGE_FAULTS)
+        added = MessageFault(fault, method, to, nth)
+        return replace(self, message_faults=(*self.message_faults, added))
+
+    def provider(
+        self, service: str, fault: str, *, nth: int = 1, after_ms: int = 1_000
+    ) -> Scenario:
+        """Add a fault of the n-th request that `async def` handlers send to their provider.
+
+        Args:
+            service: the name of the service.
+            fault: "late" (done after `after_ms`, and never answered), "twice" (done again after
+                `after_ms`), "never" (not done, not answered) or "lost" (done, not answered).
+            nth: which request has the fault, counted from 1.
+            after_ms: the delay of a late or duplicated request. A real request arrives at most the
+                service's `call_ms_max` after it was sent.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT: there is no such service or fault.
+        """
+        _check("service", service, tuple(self.app.by_service))
+        _check("fault", fault, PROVIDER_FAULTS)
+        added = ProviderFault(service, fault, nth, after_ms)
+        return replace(self, provider_faults=(*self.provider_faults, added))
+
+    def refused_by(self, service: str) -> Scenario:
+        """Have a service refuse every prepare.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT: there is no such service.
+        """
+        _check("service", service, tuple(self.app.by_service))
+        return replace(self, refusing=(*self.refusing, service))
+
+    def refused_at(self, step: str, code: str = SIMULATED_DECLINE) -> Scenario:
+        """Have the service of one step refuse it, without running its handler.
+
+        Args:
+            step: the step's name. A flow names its steps after their operation: "book", "book.2".
+            code: the code of the refusal.
+
+        Raises:
+            ValueError: the code is not one that `Refused` takes.
+        """
+        return replace(self, refusals=(*self.refusals, (step, Refused(code).code)))
+
+    def run(self) -> Ended:
+        """Run it until everything has ended, and check every guarantee.
+
+        Raises:
+            AssertionError: a guarantee was broken, or a fault of the scenario never happened. The
+                message has the errors of the app's code first, and then the trace.
+        """
+        faults: list[Fault] = [*self.crashes, *self.message_faults, *self.provider_faults]
+        cluster = ScriptedCluster(
+            run_opening(self.app), faults, self.refusing, dict(self.refusals), self.shards
+        )
+        unsent = list(self.events)
+        cluster.on_milestone.append(partial(_at_milestone, cluster, unsent))
+        try:
+            cluster.boot()
+            for one in self.submissions:
+                _submit(cluster, one)
+            cluster.finish()
+        except ViolationError as error:
+            cluster.stop()
+            raise _failure(cluster, str(error), error.guarantee) from None
+        ended = Ended(cluster, self)
+        unmet = [fault for fault, left in cluster.pending.items() if left]
+        steps = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
+        if missed := ", ".join(map(str, [*unmet, *unsent, *steps])):
+            raise _failure(cluster, f"never happened: {missed}\n{ended!r}")
+        return ended
+
+    def expect(self, status: str, code: str = "", **states: str) -> Ended:
+        """Run it, and check the outcome of its first transaction.
+
+        Args:
+            status: "COMMITTED", "ABORTED" or "REJECTED".
+            code: if given, the code with which it must have aborted.
+            states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
+                "DONE", or "" if it has no row. A refused locking step is "ROLLED_BACK". Give a
+                numbered step of a flow as `**{"book.2": "COMMITTED"}`.
+
+        Raises:
+            AssertionError: the outcome differs. The message includes the trace.
+        """
+        ended = self.run()
+        ended.expect(self.submissions[0].key, status, code, **states)
+        return ended
+
+    def _roles(self) -> tuple[str, ...]:
+        return ("log", *self.app.by_service, *(f"shard-{index}" for index in range(self.shards)))
+
+    def _saga_of(self, key: str) -> Saga:
+        names = {one.key: one.saga for one in reversed(self.submissions)}
+        _check("key", key, tuple(reversed(names)))
+        return self.app.saga(names[key])
+
+
+class Ended:
+    """A scenario that has ended without breaking a guarantee.
+
+    Where a key is optional, it defaults to that of the first transaction.
+    """
+
+    def __init__(self, cluster: ScriptedCluster, scenario: Scenario) -> None:
+        cluster.stop()
+        self._cluster, self._scenario = cluster, scenario
+        self._outcomes = {one.key: one.outcome for one in cluster.answers if not one.cancel}
+
+    def __repr__(self) -> str:
+        outcomes = (f"{key}: {outcome.status.name}" for key, outcome in self._outcomes.items())
+        return f"Ended({', '.join(outcomes)})"
+
+    @property
+    def story(self) -> str:
+        """The trace, line by line."""
+        return tell(self._cluster.trace)
+
+    @property
+    def signals(self) -> list[str]:
+        """For each event in the order of the answers, "ACCEPTED" or a code such as "E_TOO_LATE"."""
+        return [str(code) or "ACCEPTED" for _, code in self._cluster.signals]
+
+    def expect(self, key: str, status: str, code: str = "", **states: str) -> None:
+        """Check the outcome of any of its transactions; see `Scenario.expect`.
+
+        Raises:
+            AssertionError: the outcome differs. The message includes the trace.
+        """
+        outcome = self._outcomes[key]
+        found = {step: self.state(key, step) for step in states}
+        if outcome.status.name != status or (code and outcome.code != code) or found != states:
+            failure = (
+                f"{key}: {outcome.status.name} {outcome.code} {found}, "
+                f"expected {status} {code} {states}\n"
+                f"message: {outcome.message!r}, steps: {self.steps(key)}"
+            )
+            raise _failure(self._cluster, failure)
+
+    def outcome(self, key: str = "") -> str:
+        """Return the status of a transaction's outcome: "COMMITTED", "ABORTED" or "REJECTED"."""
+        return self._outcome(key).status.name
+
+    def state(self, key: str, step: str) -> str:
+        """Return the state of a step in its service's ledger; "" where it has no row."""
+        return self.steps(key).get(step, "")
+
+    def steps(self, key: str = "") -> dict[str, str]:
+        """Return the last state of every step that has had a ledger row, by step name."""
+        transaction, cluster = self._outcome(key).transaction, self._cluster
+        # After a long wait, the ledgers may have purged the rows already
+        rows = (cluster.stores.history_of(name, transaction) for name in cluster.app.by_service)
+        return {row.step: row.state for row in chain(*rows)}
+
+    def results(self, key: str = "") -> dict[str, Any]:
+        """Return the results of the steps, by step, as the caller got them."""
+        return {result.step: decode_plain(result.result) for result in self._outcome(key).results}
+
+    def value(self, key: str = "") -> Any:
+        """Return the value of a flow's function, as its annotated type; None for a `Saga`.
+
+        Raises:
+            AssertionError: the transaction has not committed.
+        """
+        key = key or self._scenario.submissions[0].key
+        outcome, saga = self._outcomes[key], self._scenario._saga_of(key)  # noqa: SLF001 - same module
+        if outcome.status is not OutcomeStatus.COMMITTED:
+            failure = f"{key} has no value: {outcome.status.name} {outcome.code} {outcome.message}"
+            raise AssertionError(self._cluster.explained(failure))
+        return saga.read_value(outcome.value) if isinstance(saga, Flow) else None
+
+    def stored(self, service: str) -> dict[str, Any]:
+        """Return the keys and values of a service's state."""
+        _check("service", service, tuple(self._cluster.app.by_service))
+        return self._cluster.stores.read_state(service)
+
+    def totals(self, service: str) -> dict[str, int]:
+        """Return the totals of a service's own audit."""
+        return self._cluster.stores.read_service(service).audit().totals
+
+    def _outcome(self, key: str) -> OutcomeMessage:
+        return self._outcomes[key or self._scenario.submissions[0].key]
+
+
+def given(app: App, *, shards: int = 1) -> Scenario:
+    """Begin a scenario: a deployment of the app after its opening transactions.
+
+    Args:
+        app: the app to deploy.
+        shards: the number of shards.
+    """
+    return Scenario(app, shards=shards)
+
+
+def _failure(cluster: ScriptedCluster, text: str, guarantee: str = "") -> AssertionError:
+    story = tell(cluster.lead_up(guarantee) or cluster.trace)
+    return AssertionError(cluster.explained(f"{text}\n{story}"))
+
+
+def _at_milestone(
+    cluster: ScriptedCluster, unsent: list[SentEvent], key: str, record: Milestone
+) -> None:
+    wait = record.wait if isinstance(record, Staged) else None
+    for one in [one for one in unsent if one.key == key]:
+        if one.early or (wait and (wait.event, wait.item) == (one.event, one.item)):
+            unsent.remove(one)
+            signal = Signal(record.transaction, one.event, one.item, one.body)
+            cluster.send_event(signal, one.after_ms)
+    if not isinstance(record, Begun):
+        when = AT_A_STAGE if isinstance(record, Staged) else AT_A_WAKE
+        for crash in cluster.due(Crash, lambda one: one.when == when):
+            cluster.kill(crash.role, power=crash.power)
+
+
+def _submit(cluster: ScriptedCluster, one: Submission) -> None:
+    client = cluster.client
+
+    def submit() -> None:
+        client.submit(one.saga, one.key, one.payload, one.deadline_ms)
+        if one.cancelled_ms is not None:
+            cluster.plan_by_wall_clock(one.cancelled_ms, lambda: client.cancel(one.key))
+
+    if one.after_ms:
+        cluster.plan_by_wall_clock(one.after_ms, submit)
+    else:
+        cluster.run_as(client, submit)
+
+
+def _delay_ms(after: timedelta) -> int:
+    if not isinstance(after, timedelta) or after < _AT_ONCE:
+        raise invalid_input(f"after: must be a timedelta of 0 or more; got {after!r}")
+    return after // timedelta(milliseconds=1)
+
+
+def _check(field: str, value: str, known: tuple[str, ...]) -> None:
+    if value not in known:
+        raise invalid_input(f"{field}: there is no {value!r}; choose from {', '.join(known)}")

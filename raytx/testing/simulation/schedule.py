@@ -1,0 +1,518 @@
+"""One schedule: load and faults for a while; then no more faults, and everything must end well."""
+
+from __future__ import annotations
+
+import hashlib
+import marshal
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from math import inf
+from types import ModuleType
+
+from raytx.actors.runtime import actor, locks, query_server, store, views
+from raytx.orchestrator.core import recovery
+from raytx.orchestrator.core.flows import resident_flows, wake_quota
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.rpc import batching
+from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.shard import log_append, log_load
+from raytx.orchestrator.transaction_log import actor as log_actor
+from raytx.orchestrator.transaction_log import store as log_store
+from raytx.orchestrator.transaction_log import watermark
+from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    Decided,
+    Decision,
+    Record,
+    StoredTransaction,
+)
+from raytx.testing.contract.side_effects import collector_paused
+from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
+from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
+from raytx.testing.simulation.failure_catalogue import Marks
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.invariants import findings
+from raytx.testing.simulation.operator import LATER_MS, Operator
+from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
+from raytx.testing.simulation.seeded_random import Draw, SeededRandom
+from raytx.testing.simulation.shard import SimulatedShard
+from raytx.testing.simulation.storage import InitialState
+from raytx.testing.simulation.waits import EventSender
+from raytx.testing.simulation.workload import (
+    Workload,
+    flows_of,
+    queries_for_snapshots,
+    snapshot_queries,
+)
+from raytx.testing.simulation.world import ViolationError
+
+# Simulated time: a transaction that has not ended by then never will.
+HEAL_MS = 400_000
+SLICE_MS = 500
+# About how many messages follow each other until a transaction is decided
+HOPS = 12
+# Longer than a server holds a call that its caller has given up
+IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
+# About as long as a transaction takes, so that their messages meet in every order
+CALM_SPREAD_MS = 25
+# Requests and inputs whose values a snapshot's queries may use
+RECENT_MAX = 4
+# Real time must not decide how many queries one job answers
+_USUAL_LIMITS = ((query_server, "TURN_S", inf),)
+# With these, a few transactions reach the code that otherwise only thousands do
+_SMALL_LIMITS = (
+    (batching, "BATCH_MAX", 2),
+    (log_append, "BATCH_MAX", 2),
+    (log_load, "BATCH_MAX", 1),
+    (recovery, "BATCH_MAX", 1),
+    (wake_quota, "BATCH_MAX", 1),
+    (resident_flows, "STAGES_MIN", 0),
+    (resident_flows, "FLOWS_MAX", 2),
+    (log_store, "REPLY_BYTES_MAX", 1),
+    (log_actor, "REPLY_BYTES_MAX", 1),
+    (watermark, "ENDED_EXEMPT_MAX", 0),
+    (actor, "INQUIRIES_MAX", 2),
+    (actor, "RECOVERED_MAX", 1),
+    (locks, "SETBACKS_MIN", 0),
+    (store, "STATE_ENTRIES_MAX", 2),
+    (store, "PREPARED_ROWS_MAX", 1),
+    (store, "NEW_IDS_MAX", 2),
+    (views, "UNDO_MS", 20),
+    (query_server, "TURN_S", 0),
+    (query_server, "PART_QUERIES_MAX", 2),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """The result of one schedule.
+
+    Attributes:
+        seed: the schedule follows from this and the options alone.
+        options: which faults could happen.
+        fired: faults that happened.
+        committed, aborted: how many callers got these outcomes.
+        worked: whether any service did something for a transaction.
+        trace: (simulated ms, what, who), in order.
+        violation: guarantee and text; None where all guarantees held.
+        marks: rows of the failure catalogue that occurred.
+        lead_up: a short part of the trace, if there is a violation and the app's code has failed.
+    """
+
+    seed: int
+    options: Options
+    fired: list[Draw]
+    committed: int
+    aborted: int
+    worked: bool
+    trace: list[tuple[int, str, str]]
+    violation: tuple[str, str] | None
+    marks: Marks = field(default_factory=Marks)
+    lead_up: Sequence[tuple[int, str, str]] = ()
+
+    @property
+    def digest(self) -> bytes:
+        """A hash of the trace; the same seed and options always give the same."""
+        # Version 2 of the format has no references, which would differ between equal traces.
+        return hashlib.blake2b(marshal.dumps(self.trace, 2), digest_size=8).digest()
+
+
+# One collection after a schedule costs less than many during it, which find most objects alive
+@collector_paused()
+def run_schedule(
+    workload: Workload,
+    initial: InitialState,
+    seed: int,
+    options: Options | None = None,
+    without: Collection[Draw] = (),
+) -> Run:
+    rng = SeededRandom(seed, without)
+    options = options or workload.draw(rng)
+    cluster = SimulatedCluster(initial, options, rng)
+    violation, lead_up = None, []
+    try:
+        with _limits(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS):
+            _run(cluster, workload)
+    except ViolationError as error:
+        violation, lead_up = cluster.verdict(error), cluster.lead_up(error.guarantee)
+    cluster.stores.close()
+    statuses = [answer.outcome.status for answer in cluster.answers]
+    run = Run(
+        seed,
+        options,
+        rng.fired,
+        statuses.count(OutcomeStatus.COMMITTED),
+        statuses.count(OutcomeStatus.ABORTED),
+        bool(cluster.worked),
+        cluster.trace,
+        violation,
+        cluster.coverage.marks,
+        lead_up,
+    )
+    cluster.dismantle()
+    return run
+
+
+@contextmanager
+def _limits(limits: Sequence[tuple[ModuleType, str, float]]) -> Iterator[None]:
+    before = [getattr(module, name) for module, name, _ in limits]
+    for module, name, value in limits:
+        setattr(module, name, value)
+    try:
+        yield
+    finally:
+        for (module, name, _), value in zip(limits, before, strict=True):
+            setattr(module, name, value)
+
+
+def _run(cluster: SimulatedCluster, workload: Workload) -> None:
+    cluster.boot()
+    cluster.faulty = True
+    cluster.watched = cluster.options.crash > 0
+    _plan_load(cluster, workload)
+    _plan_faults(cluster)
+    operator = Operator(cluster)
+    if cluster.options.signal:
+        EventSender(cluster)
+    cluster.run_until(BOOT_MS + cluster.options.phase_ms)
+    heal(cluster)
+    operator.resume_all()
+    settle(cluster)
+    if cluster.options.calm:
+        _run_calm_phase(cluster, workload)
+
+
+def heal(cluster: SimulatedCluster) -> None:
+    """End all faults: continue stopped processes, repair connections, start what is down."""
+    cluster.faulty = cluster.watched = False
+    cluster.cuts.clear()
+    for role in cluster.stores.names:
+        cluster.stores.make_room(role)
+    for process in list(cluster.processes.values()):
+        cluster.thaw(process)
+    if cluster.bad_release:
+        cluster.bad_release = ""
+        _deployment(cluster, spared="client")
+        cluster.plan(0, partial(_follow, cluster))
+
+
+def settle(cluster: SimulatedCluster) -> None:
+    """Run until every transaction has ended, then check every guarantee."""
+    end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
+    while not at_rest(cluster):
+        asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
+        if asleep_ms > SLICE_MS + cluster.options.linger_ms:
+            _check_asleep(cluster)
+            _skip(cluster)
+            end_ms, asleep_ms = end_ms + asleep_ms, 0
+        if cluster.now_ms - cluster.idle_ms >= end_ms:
+            cluster.violation(
+                "L", f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}"
+            )
+        cluster.run_until(cluster.now_ms + SLICE_MS)
+    for guarantee, text in findings(cluster):
+        cluster.violation(guarantee, text)
+
+
+def at_rest(cluster: SimulatedCluster) -> bool:
+    """Return whether every caller is answered and every transaction has ended."""
+    log, client = cluster.log, cluster.client
+    if log is None or not log.serving or client is None or client.waiting or cluster.planned:
+        return False
+    return not _held(cluster) and not _locks(cluster)
+
+
+def _held(cluster: SimulatedCluster) -> list[StoredTransaction]:
+    # Where two processes of the log are alive, the older one may have opened the file last. The
+    # other one learns what it has stored only when it writes.
+    contents = None if "log" in cluster.zombies else cluster.served_log()
+    return list((contents or cluster.stores.read_log()).held().values())
+
+
+def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
+    """A late prepare can leave a lock row after its transaction's end, until an inquiry."""
+    found = []
+    for name in sorted(cluster.app.serializable):
+        with closing(cluster.stores.read_service(name)) as reader:
+            found += [(name, one.row.transaction, one.row.step) for one in reader.locks()]
+    return found
+
+
+def _wakes_ms(held: Iterable[StoredTransaction]) -> list[int]:
+    """When each transaction is due; 0 for one that does not sleep."""
+    return [(one.flow.wake_ms or 0) if one.flow else 0 for one in held]
+
+
+def _only_sleepers(cluster: SimulatedCluster) -> bool:
+    if cluster.planned or not flows_of(cluster.app) or cluster.has_requests_under_way():
+        return False
+    return min(_wakes_ms(_held(cluster)), default=0) > cluster.wall_ms
+
+
+def _check_asleep(cluster: SimulatedCluster) -> None:
+    """Before their timeouts hide it: the sleepers have no reason to wake, and take no memory."""
+    shards = [one for one in cluster.roles.values() if isinstance(one, SimulatedShard)]
+    in_memory = {txn.id for shard in shards for txn in shard.open}
+    for stored in _held(cluster):
+        txn, flow = stored.begun.transaction, stored.flow
+        assert flow is not None
+        assert flow.wait is not None
+        if stored.decided or flow.event(flow.wait.event, flow.wait.item):
+            cluster.violation("W", f"{txn} has its event or was cancelled, but is not due")
+        if cluster.options.linger_ms > cluster.options.late_ms and txn in in_memory:
+            cluster.violation("W", f"{txn} sleeps, but its shard still holds it")
+
+
+def _skip(cluster: SimulatedCluster) -> None:
+    later = [wake_ms for wake_ms in _wakes_ms(_held(cluster)) if wake_ms > cluster.wall_ms]
+    cluster.skip_to(min(later, default=0))
+
+
+def _unfinished(cluster: SimulatedCluster) -> str:
+    log = cluster.served_log()
+    if log is None:
+        return "the log does not serve"
+    held = [f"{txn} {[one.step for one in entry.parked]}" for txn, entry in log.held().items()]
+    waiting = bool(cluster.client and cluster.client.waiting)
+    return f"open: {held}; locks: {_locks(cluster)}; callers waiting: {waiting}"
+
+
+def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
+    """Run more transactions on the recovered cluster, and count their messages."""
+    options = cluster.options
+    policies = [
+        one for step in workload.saga.steps for one in (step.prepare_retry, step.finish_retry)
+    ]
+    if any(policy.attempt_timeout_ms <= SILENCE_MS_MAX for policy in policies):
+        return
+    for zombie in list(cluster.zombies.values()):
+        cluster.crash(zombie)
+    # Late messages arrive and pauses end meanwhile, and a short retention period passes
+    idle_ms = options.late_ms + IDLE_MS + (2 * LATER_MS if options.acts else 0)
+    cluster.run_until(cluster.now_ms + idle_ms)
+    if _has_missed_outcomes(cluster):
+        cluster.crash(cluster.client)
+        cluster.run_until(cluster.now_ms + RESTART_MS[0])
+    cluster.note("calm", f"{options.calm} transactions")
+    cluster.calm = CalmPhase(
+        lambda: cluster.now_ms,
+        partial(cluster.violation, "E"),
+        locks=bool(cluster.app.serializable),
+    )
+    # The first key has been used before
+    for number in (0, *range(options.transactions, options.transactions + options.calm)):
+        at_ms = cluster.rng.between("calm", 0, CALM_SPREAD_MS)
+        _plan_key(cluster, workload, number, at_ms)
+    settle(cluster)
+
+
+def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
+    """Whether a shard has produced more outcomes for the client than the client has counted.
+
+    Lost and late messages, zombies and reloads all cause that. The next exchanges then rightly
+    repeat requests or outcomes.
+    """
+    client = cluster.client
+    for index, caller in enumerate(client.connection._clients):  # noqa: SLF001 - only read
+        shard = cluster.roles.get(f"shard-{index}")
+        if isinstance(shard, SimulatedShard):
+            server, tally = shard.actor._clients, caller._tally  # noqa: SLF001
+            is_same = tally.session_id == server.session_id(client.name)
+            peer = server._peers.get(client.name)  # noqa: SLF001
+            if peer and peer.sent + len(peer.ready) > (tally.received if is_same else 0):
+                return True
+    return False
+
+
+def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
+    rng, options = cluster.rng, cluster.options
+    for number in range(options.transactions):
+        at_ms = rng.between("load", 0, options.spread_ms)
+        _plan_key(cluster, workload, number, at_ms)
+    if options.snapshots or options.followers:
+        _plan_bystanders(cluster, workload)
+    if options.driver_dies:
+        at_ms = rng.between("driver", 0, options.phase_ms)
+        cluster.plan(at_ms, lambda: _driver_dies(cluster, workload))
+
+
+def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
+    """Schedule snapshots and more submits, many of them while a commit is being applied."""
+    rng, options = cluster.rng, cluster.options
+    has_snapshots = bool(options.snapshots and queries_for_snapshots(cluster.app))
+    # The inputs before these belong to the first transactions and the calm phase
+    followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
+    seen: set[str] = set()
+
+    def snapshot() -> None:
+        inputs = [one.input for one in cluster.submits] or [workload.payload(options.first_example)]
+        recent = [*islice(reversed(cluster.requests), RECENT_MAX), *inputs[-RECENT_MAX:]]
+        if queries := snapshot_queries(cluster.app, recent):
+            cluster.client.snapshot(queries)
+
+    def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, _ in records:
+            is_commit = isinstance(record, Decided) and record.decision is Decision.COMMIT
+            if not is_commit or not cluster.faulty or record.transaction in seen:
+                continue
+            seen.add(record.transaction)
+            if has_snapshots:
+                cluster.plan(0, snapshot)
+            if followers:
+                number = followers.pop()
+                _plan_key(cluster, workload, number, 0)
+
+    cluster.on_stored.append(stored)
+    busy_ms = options.spread_ms + HOPS * options.delay_ms
+    for number in range(options.snapshots if has_snapshots else 0):
+        # A service can go back to a position only after its first snapshot
+        cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
+
+
+def _plan_key(cluster: SimulatedCluster, workload: Workload, number: int, at_ms: int) -> None:
+    """Schedule a submit, and the requests of other callers with the same key."""
+    rng, options = cluster.rng, cluster.options
+    key, saga = f"{rng.seed}-{number}", workload.draw_saga(rng, options.mix)
+    cluster.plan(at_ms, _submit(cluster, workload, saga, key, number))
+    if rng.hits("repeat", options.repeat):
+        for _ in range(rng.between("repeats", 1, 4)):
+            other = number + 1 if rng.hits("other payload", options.other_payload) else number
+            later_ms = at_ms + rng.between("repeated", 0, 1_500)
+            cluster.plan(later_ms, _submit(cluster, workload, saga, key, other))
+    if rng.hits("cancel", options.cancel):
+        later_ms = max(at_ms + rng.between("cancelled", -5, 600), 0)
+        cluster.plan(later_ms, lambda: cluster.client.cancel(key))
+    if rng.hits("lookup", options.lookup):
+        later_ms = at_ms + rng.pick("looked up", (0, 5, 300, 1_500))
+        for _ in range(rng.between("lookups", 1, 2)):
+            cluster.plan(later_ms, lambda: cluster.client.look_up(key))
+
+
+def _submit(
+    cluster: SimulatedCluster, workload: Workload, saga: Saga, key: str, number: int
+) -> Callable[[], None]:
+    payload = workload.payload(cluster.options.first_example + number, saga)
+    return lambda: cluster.client.submit(saga.name, key, payload, cluster.options.deadline_ms)
+
+
+def _driver_dies(cluster: SimulatedCluster, workload: Workload) -> None:
+    """Kill the process of all callers; a new one asks again under some of the keys."""
+    if not cluster.rng.planned("driver dies"):
+        return
+    cluster.crash(cluster.client)
+    for number in range(cluster.options.transactions):
+        if cluster.rng.between("again", 0, 1):
+            key = f"{cluster.rng.seed}-{number}"
+            cluster.plan(1_000, _submit(cluster, workload, workload.saga, key, number))
+
+
+def _plan_faults(cluster: SimulatedCluster) -> None:
+    options = cluster.options
+    for kind, count, fault in (
+        ("kill", options.kills, _kill),
+        ("freeze", options.freezes, _freeze),
+        ("zombie", options.zombies, _zombie),
+        ("cut", options.cuts, _cut),
+        ("deployment", options.deployments, _deployment),
+        ("reload", options.reloads, _reload),
+        ("skip", options.skips, _skip),
+        ("release", int(bool(options.bad_release)), _release),
+        ("full", int(options.disk_full_ms > 0), _full),
+        ("clock", int(options.clock_jump_ms > 0), _clock),
+    ):
+        cluster.plan_faults(kind, count, partial(fault, cluster))
+
+
+def _someone(cluster: SimulatedCluster, kind: str) -> SimulatedProcess | None:
+    processes = [process for process in cluster.roles.values() if process.role != "client"]
+    return cluster.rng.pick(kind, processes) if processes else None
+
+
+def _kill(cluster: SimulatedCluster) -> None:
+    if process := _someone(cluster, "killed"):
+        cluster.crash(process)
+
+
+def _freeze(cluster: SimulatedCluster) -> None:
+    if process := _someone(cluster, "frozen"):
+        cluster.freeze(process, cluster.rng.between("frozen for", 50, 6_000))
+
+
+def _zombie(cluster: SimulatedCluster) -> None:
+    """Start a successor while the old process is alive, stopped for a while or not."""
+    process = _someone(cluster, "zombie of")
+    if process is None or process.role in cluster.zombies:
+        return
+    if cluster.rng.between("zombie frozen", 0, 1):
+        cluster.freeze(process, cluster.rng.between("zombie for", 50, 4_000))
+    cluster.start(process.role)
+
+
+def _cut(cluster: SimulatedCluster) -> None:
+    """Cut the connection between two roles, in one direction or both."""
+    roles = ["client", *cluster.stores.names, *cluster.shard_roles]
+    one, other = cluster.rng.pick("cut from", roles), cluster.rng.pick("cut to", roles)
+    cut = {(one, other)} | ({(other, one)} if cluster.rng.between("both ways", 0, 1) else set())
+    cluster.note("cut", f"{one} to {other}, {len(cut)} ways")
+    cluster.cuts |= cut
+    repair = partial(cluster.cuts.difference_update, cut)
+    cluster.after(cluster.rng.between("cut for", 100, 4_000), None, repair)
+
+
+def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
+    """Kill everything at once, except for one role, and start it as another run."""
+    cluster.run = f"run-{cluster.now_ms}"
+    if cluster.options.reshard:
+        cluster.shards = cluster.rng.between("shards", 1, 3)
+    cluster.coverage.everything_dies()
+    for process in list(cluster.processes.values()):
+        if process.role != spared:
+            cluster.crash(process)
+    for role in cluster.shard_roles:
+        start = partial(cluster.start_missing, role)
+        cluster.after(cluster.rng.between("restart", *RESTART_MS), None, start)
+
+
+def _reload(cluster: SimulatedCluster) -> None:
+    """Drain for a while, then restart the deployment under a client that follows it."""
+
+    def restart() -> None:
+        cluster.planned -= 1
+        _deployment(cluster, spared="client")
+        cluster.plan(cluster.rng.between("follow", *RESTART_MS), partial(_follow, cluster))
+
+    drain_ms = cluster.rng.pick("drain", (1, 50, 1_000))
+    cluster.note("reload", f"drains for {drain_ms} ms")
+    cluster.plan(0, lambda: cluster.client.drain(drain_ms))
+    cluster.planned += 1
+    cluster.after(drain_ms, None, restart)
+
+
+def _follow(cluster: SimulatedCluster) -> None:
+    cluster.client.follow()
+
+
+def _release(cluster: SimulatedCluster) -> None:
+    """Deploy a release that breaks the flows, and let a sleeper meet it; `heal` takes it back."""
+    cluster.bad_release = cluster.options.bad_release
+    cluster.note("release", f"flows {cluster.bad_release}")
+    _reload(cluster)
+    cluster.after(RESTART_MS[1], None, partial(cluster.while_faulty, partial(_skip, cluster)))
+
+
+def _full(cluster: SimulatedCluster) -> None:
+    role = cluster.rng.pick("full", sorted(cluster.stores.names))
+    cluster.note("disk full", role)
+    cluster.stores.fill(role)
+    cluster.after(cluster.options.disk_full_ms, None, lambda: cluster.stores.make_room(role))
+
+
+def _clock(cluster: SimulatedCluster) -> None:
+    direction = 1 if cluster.rng.between("clock way", 0, 1) else -1
+    cluster.jumped_ms += direction * cluster.options.clock_jump_ms
+    cluster.coverage.clock_jumped(cluster.options.clock_jump_ms)
+    cluster.note("clock", f"jumped by {cluster.jumped_ms} ms")

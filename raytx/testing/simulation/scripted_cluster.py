@@ -1,0 +1,237 @@
+"""A cluster without random faults, in which a scenario or the crash sweep decides what happens."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from operator import itemgetter
+from typing import TypeVar
+
+from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    AppendStatus,
+    Begun,
+    Decided,
+    Parked,
+    Record,
+    Staged,
+    Woken,
+)
+from raytx.testing.simulation.cluster import SimulatedCluster, describe_error
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.process import Message
+from raytx.testing.simulation.schedule import SLICE_MS, settle
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.storage import InitialState
+from raytx.testing.simulation.workload import Signal
+
+EVERY_ROLE = "*"
+MESSAGE_FAULTS = ("lose", "double", "swap", "late")
+# Longer than every timeout
+LATE_MS = 60_000
+# Shorter delays pass in simulated time, with all their timers and polls
+_SKIP_MS_MIN = 120_000
+_MISTAKES = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.BUILDER_FAILED)
+
+Milestone = Begun | Staged | Woken
+
+
+@dataclass(frozen=True, slots=True)
+class Crash:
+    """A crash at the n-th point that matches; an empty field matches every point."""
+
+    role: str
+    when: str
+    nth: int
+    what: str
+    power: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MessageFault:
+    """A fault of the n-th message that matches; an empty field matches every message."""
+
+    fault: str
+    method: str
+    to: str
+    nth: int
+
+
+@dataclass(frozen=True, slots=True)
+class ProviderFault:
+    """A fault of the n-th request that a service's `async def` handlers send."""
+
+    service: str
+    fault: str
+    nth: int
+    after_ms: int
+
+
+Fault = Crash | MessageFault | ProviderFault
+F = TypeVar("F", bound=Fault)
+
+
+class ScriptedCluster(SimulatedCluster):
+    """Injects the given faults and refusals, and reports each durable start, stage and wake.
+
+    Attributes:
+        pending: for each fault, how many more matches it needs.
+        points: the names of the crash points that were passed since the boot.
+        messages: how many were sent since the boot.
+        on_milestone: observers, which get the transaction's key and the record.
+    """
+
+    def __init__(
+        self,
+        initial: InitialState,
+        faults: Sequence[Fault],
+        refusing: Iterable[str],
+        refusals: Mapping[str, str],
+        shards: int = 1,
+    ) -> None:
+        super().__init__(initial, Options(shards=shards, in_doubt_after_ms=2_000), SeededRandom(1))
+        self.service_faults = dict.fromkeys(refusing, FaultSettings(decline=1.0))
+        self.refusals = refusals
+        self.pending = {fault: fault.nth for fault in faults}
+        self.points: list[str] = []
+        self.messages = 0
+        self.on_milestone: list[Callable[[str, Milestone], None]] = []
+        self._reported: set[tuple[str, type, int]] = set()
+        # Actions by their wall-clock time, in order
+        self._alarms: list[tuple[int, Callable[[], None]]] = []
+        self._ticks = 0
+        self.on_stored.append(self._report_milestones)
+        self.on_stored.append(self._note_mistakes)
+
+    def boot(self) -> None:
+        super().boot()
+        self.watched = True
+
+    def finish(self) -> None:
+        """Run until everything has ended, also after late messages, and check every guarantee."""
+        settle(self)
+        if any(isinstance(one, MessageFault) and one.fault == "late" for one in self.pending):
+            self.run_until(self.now_ms + LATE_MS)
+            settle(self)
+
+    def due(self, kind: type[F], matches: Callable[[F], bool]) -> Iterator[F]:
+        """Count a match for each pending fault of a kind, and yield those that happen now."""
+        for fault, left in self.pending.items():
+            if left and isinstance(fault, kind) and matches(fault):
+                self.pending[fault] = left - 1
+                if left == 1:
+                    yield fault
+
+    def provider_fault(self, service: str, _call_ms_max: int) -> tuple[str, int]:
+        found = next(self.due(ProviderFault, lambda one: one.service == service), None)
+        return (found.fault, found.after_ms) if found else ("", 0)
+
+    def send_event(self, signal: Signal, after_ms: int = 0) -> None:
+        self.plan_by_wall_clock(after_ms, lambda: self.client.signal(signal))
+
+    def plan_by_wall_clock(self, after_ms: int, action: Callable[[], None]) -> None:
+        """Like `plan`, but a long delay is skipped while no transaction is awake."""
+        if not after_ms:
+            self.plan(0, action)
+            return
+        insort(self._alarms, (self.wall_ms + after_ms, action), key=itemgetter(0))
+        self._plan_tick()
+
+    def has_requests_under_way(self) -> bool:
+        log = self.served_log()
+        keys = {one.begun.key for one in log.held().values()} if log else set()
+        return bool(self.client.waiting > sum(one.key in keys for one in self.submits))
+
+    def kill(self, role: str, *, power: bool) -> None:
+        """Crash a role, or the whole deployment, as soon as the running process has finished."""
+
+        def crash() -> None:
+            for process in list(self.roles.values()):
+                if process.role != "client" and role in (process.role, EVERY_ROLE):
+                    self.crash(process, "crashed")
+
+        self.power_fails = power
+        self.after(0, None, crash)
+
+    def _crashes_at(self, role: str, when: str, what: str) -> bool:
+        def matches(one: Crash) -> bool:
+            return one.role in ("", role) and one.when in ("", when) and one.what in ("", what)
+
+        self.points.append(f"{role} {when} ({what})")
+        crash = next(self.due(Crash, matches), None)
+        if crash is not None:
+            self.power_fails = crash.power
+        return crash is not None
+
+    def _transmit(self, message: Message) -> None:
+        def matches(one: MessageFault) -> bool:
+            return one.method in ("", message.method) and one.to in ("", message.target_role)
+
+        self.messages += self.watched
+        found = next(self.due(MessageFault, matches), None) if self.watched else None
+        if found is None:
+            super()._transmit(message)
+            return
+        self.note(found.fault, f"{message.method} from {message.source.name}")
+        self._may_overtake = True
+        if found.fault == "double":
+            self._deliver_after(1, message)
+            self._deliver_after(3, message)
+        elif found.fault == "late":
+            self._break(message)
+            self.after(LATE_MS, None, partial(self._arrive, message, self._order + 1, late=True))
+        elif found.fault == "swap":
+            self._deliver_after(25, message)
+        else:
+            self.coverage.lost(message.method)
+            self._break(message)
+
+    def _note_mistakes(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, _ in records:
+            if isinstance(record, Decided | Parked) and record.code in _MISTAKES:
+                self.note_mistake(describe_error(record))
+
+    def _plan_tick(self) -> None:
+        """Look at the alarms again soon; this replaces the tick that was planned before."""
+        self._ticks += 1
+        after_ms = min(max(self._alarms[0][0] - self.wall_ms, 0), SLICE_MS)
+        self.plan(after_ms, partial(self._tick, self._ticks, after_ms))
+
+    def _tick(self, number: int, passed_ms: int) -> None:
+        """Run the alarms that are due; skip no further than to the next alarm or wake."""
+        if number != self._ticks:
+            return
+        due_ms, wake_ms = self._alarms[0][0], self._next_wake_ms()
+        if wake_ms > self.wall_ms:
+            self.idle_ms += passed_ms
+            if due_ms - self.wall_ms >= _SKIP_MS_MIN:
+                self.skip_to(int(min(due_ms, wake_ms)))
+        while self._alarms and self._alarms[0][0] <= self.wall_ms:
+            self.plan(0, self._alarms.pop(0)[1])
+        if self._alarms:
+            self._plan_tick()
+
+    def _next_wake_ms(self) -> float:
+        """Return when a transaction is due next; 0 if one is awake or a request is under way."""
+        log = self.served_log()
+        if log is None or self.has_requests_under_way():
+            return 0
+        held = log.held().values()
+        return min(((one.flow and one.flow.wake_ms) or 0 for one in held), default=inf)
+
+    def _report_milestones(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, result in records:
+            if result.status is not AppendStatus.STORED or not isinstance(record, Milestone):
+                continue
+            number = record.stage if isinstance(record, Woken) else getattr(record, "number", 0)
+            # A retried append has the same result
+            if (name := (record.transaction, type(record), number)) not in self._reported:
+                self._reported.add(name)
+                key = self.log.contents.transactions[record.transaction].begun.key
+                for observe in self.on_milestone:
+                    observe(key, record)

@@ -1,0 +1,466 @@
+"""The process of a service: the production actor, on a simulated event loop, clock and disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel
+
+from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
+from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
+from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
+from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.state import State
+from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import CALL_MS_MAX
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
+from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
+from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
+from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.process import Message, Network, SimulatedProcess
+from raytx.testing.simulation.shard import SimulatedShard
+from raytx.testing.simulation.step_checks import StepChecks
+
+# How long a service waits for the answers to its inquiries about prepared steps
+INQUIRE_MS_MAX = 2_000
+# A sender gets a reply within this time of each slow stage: the previous batch, the command's own
+# batch, an external call, and the batch after that
+SILENT_MS_MAX = 2 * REPORT_AFTER_MS
+DELAYS_MS = 50
+# One is needed; a shard that is still recovering answers the others with nothing
+INQUIRIES_ASLEEP_MAX = 4
+_REPORTED = float("inf")
+# Replies that a service may give to a shard that has lost its partition
+_UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
+_FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
+
+
+class SimulatedService(SimulatedProcess, ServiceProcess):
+    """One process of a service, with checks of the commands that it gets and of its replies."""
+
+    def __init__(self, cluster: Network, role: str, number: int) -> None:
+        super().__init__(cluster, role, number)
+        # By running external call, the transaction and step that wait for it
+        self._external_calls: dict[asyncio.Task[Any], tuple[str, str]] = {}
+        self._senders: dict[str, _Sender] = {}
+        self._serving_ms = 0
+        # Flows that a shard has reported as asleep; the service must stop asking about them
+        self._asleep: set[str] = set()
+        self._asked_asleep: Counter[Hashable] = Counter()
+        # Prepared steps that it has not asked about, and when their last message was answered
+        self._held: dict[tuple[str, str], int] = {}
+        self.step_checks: StepChecks
+        # The `async def` handlers that have run for the request that is arriving at the provider
+        self.handled: list[tuple[Kind, Call]] = []
+
+    def boot(self) -> None:
+        spec = ParticipantSpec(self.role, "", "", "", self.cluster.run, self.settings())
+        self.actor = ServiceActor(spec, None, self)
+        server = self.actor._server  # noqa: SLF001
+        server.put = partial(self._put, server.put)
+
+    def load_service(self, spec: ParticipantSpec) -> Participant:
+        return self.cluster.app.by_service[spec.name]
+
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        operations = dict(super().load_operations(service))
+        for name, inner in operations.items():
+            if inner.asks or inner.locks or self.cluster.refusals:
+                real = self._with_observed_handlers(inner) if inner.is_async else inner
+                operations[name] = _SimulatedOperation(**inner.parts(), inner=real, service=self)
+        return operations
+
+    def _with_observed_handlers(self, operation: Operation) -> Operation:
+        """A provider acts on the handler that really runs, with the keys that it really gets."""
+
+        def observe(kind: Kind, handler: Callable[..., Any], call: Call, *arguments: Any) -> Any:
+            self.handled.append((kind, call))
+            return handler(call, *arguments)
+
+        first = Kind.PREPARE if operation.prepares else Kind.PERFORM
+        return replace(
+            operation,
+            run=partial(observe, first, operation.run),
+            commit=operation.commit and partial(observe, Kind.COMMIT, operation.commit),
+            rollback=operation.rollback and partial(observe, Kind.ROLLBACK, operation.rollback),
+        )
+
+    def open_store(self, spec: ParticipantSpec, _service: Participant) -> Store:
+        return Store(self.cluster.stores.open_service(spec.name))
+
+    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
+        """Have none: a simulated process never exits within a handler."""
+
+    def make_call_thread(self, _service: str) -> CallThread:
+        return CallsOnSameLoop()
+
+    async def call(self, role: str, method: str, payload: Any) -> bytes:
+        if method == "owner":
+            # Every inquiry begins with this call
+            self.cluster.coverage.fire(Failure.INQUIRY)
+            self._held = {
+                key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
+            }
+        answer = await super().call(role, method, payload)
+        if method == "inquire":
+            batch = COMMANDS.decode(answer)
+            commands = batch.commands
+            self._asleep.update(batch.asleep)
+            self.cluster.coverage.settled(commands)
+            self.loop.call_soon(self._check_lets_sleep, INQUIRIES.decode(payload))
+            for command in commands:
+                # Not from here: a violation has to reach the loop, and a task would keep it
+                self.loop.call_soon(self._check_decided, command)
+        return answer
+
+    def start_serving(self) -> None:
+        self.serving, self._serving_ms = True, self.cluster.now_ms
+        self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
+        runner = self.actor._runner  # noqa: SLF001
+        self.step_checks = StepChecks(self.cluster, runner, self._not_isolated)
+        runner._handle = partial(self.step_checks.handle, runner._handle)  # noqa: SLF001
+        if self.cluster.stores.has_written(self.role):
+            self.cluster.coverage.fire(Failure.SERVICE_REBUILT)
+
+    def _not_isolated(self, text: str) -> None:
+        # Not from here: the runner would take a violation for the handler's error
+        self.loop.call_soon(self.cluster.violation, "I", f"{self.role} {text}")
+
+    def dying(self, when: str) -> None:
+        batch = self.actor._batch if self.actor else ()  # noqa: SLF001
+        self.cluster.coverage.service_dying([work.command for work in batch], when)
+
+    def arrived(self, request: Message) -> None:
+        if request.call.method != "exchange":
+            return
+        batch = COMMANDS.decode(request.body)
+        self.cluster.coverage.commanded(batch.commands)
+        for command in batch.commands:
+            key = (command.transaction, command.step)
+            if command.kind is Kind.ROLLBACK and key in self._external_calls.values():
+                self.cluster.coverage.fire(Failure.ROLLBACK_DURING_EXTERNAL_CALL)
+            if command.request:
+                self.cluster.requests.setdefault(command.request)
+            if command.resolved:
+                self.cluster.outside.resolved(self.role, command)
+            self._check_decided(command)
+        peer = f"{batch.sender}/{batch.incarnation}"
+        sender = self._senders.setdefault(peer, _Sender(batch.incarnation, {}))
+        for command in batch.commands:
+            self._arrived(sender, command)
+
+    def _check_lets_sleep(self, inquiries: list[Inquiry]) -> None:
+        log = self.cluster.served_log()
+        if self.cluster.faulty or log is None:
+            return
+        for inquiry in inquiries:
+            stored = log.transactions.get(inquiry.transaction)
+            if stored and stored.flow and stored.flow.wait and not inquiry.wound:
+                key = (inquiry.transaction, inquiry.step, len(stored.flow.stages))
+                self._asked_asleep[key] += 1
+                if self._asked_asleep[key] > INQUIRIES_ASLEEP_MAX:
+                    text = f"{self.role} keeps asking about {inquiry.transaction}, which sleeps"
+                    self.cluster.violation("E", text)
+
+    def _check_decided(self, command: Command) -> None:
+        if command.kind is Kind.PREPARE:
+            return
+        decided = self.cluster.decisions.get(command.transaction)
+        if not self._follows(command, decided):
+            found = decided.decision.name if decided else "missing"
+            if decided and (decided.commits is not None or decided.execution):
+                found += f" of {decided.commits or 'all steps'}, execution {decided.execution}"
+            self.cluster.violation(
+                "A",
+                f"{self.role} got {command.kind.name} of {command.transaction} {command.step}"
+                f"{f' (execution {command.execution})' if command.execution else ''}, "
+                f"but the durable decision is {found}",
+            )
+
+    def _follows(self, command: Command, decided: Decided | None) -> bool:
+        """Return whether the durable decision allows a commit, rollback or perform."""
+        commits = decided is not None and decided.decision is Decision.COMMIT
+        if command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS:
+            ended = self.cluster.ended.get(command.transaction)
+            if ended is not None and not ended.resolved:
+                # Its commits are applied. The answer to a late inquiry may find it purged
+                return True
+            # A restart needs no decision, but must spare the execution that commits
+            return decided is None or not commits or not 0 < decided.execution <= command.execution
+        if decided is None:
+            return command.kind is Kind.ROLLBACK and self._is_abandoned(command)
+        if command.kind is Kind.PERFORM:
+            return commits or (self.role, command.step) in _after_abort(self.cluster.app)
+        if self.cluster.app.by_service[self.role].is_serializable:
+            is_due = commits and (
+                command.kind is Kind.ROLLBACK or command.execution == decided.execution
+            )
+        else:
+            is_due = commits and (decided.commits is None or command.step in decided.commits)
+        return is_due is (command.kind is Kind.COMMIT)
+
+    def _is_abandoned(self, command: Command) -> bool:
+        """Return whether a durable stage has abandoned the step of an undecided flow."""
+        stored = self.cluster.stores.read_log().transactions.get(command.transaction)
+        return bool(stored and stored.flow and command.step in stored.flow.abandoned())
+
+    def _arrived(self, sender: _Sender, command: Command) -> None:
+        """Check that the service has not ignored a command, or held a step without asking."""
+        now_ms, key = self.cluster.now_ms, (command.transaction, command.step)
+        name = f"{command.kind.name} of {command.transaction} {command.step}"
+        before = sender.unanswered.get((*key, command.kind))
+        since_ms = now_ms if before is None else before.since_ms
+        if not self.serving:
+            # The actor rejects it unless it begins to serve soon
+            since_ms = _REPORTED
+        batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
+        if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
+            self.cluster.violation("L", f"{self.role} did not answer {name} until it came again")
+        sender.unanswered[*key, command.kind] = _Unanswered(command, since_ms)
+        if command.kind in _FINISHERS:
+            held_ms = self._silent_ms(self._held.pop(key, now_ms))
+            options = self.cluster.options
+            is_asking = any(call.method in ("owner", "inquire") for call in self.calls)
+            if (
+                not is_asking
+                and command.transaction not in self._asleep
+                and held_ms
+                > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
+                # A late copy of a prepare is answered with the vote of a finished step too
+                and self.actor._runner.still_open([key])  # noqa: SLF001
+            ):
+                self.cluster.violation(
+                    "L", f"{self.role} held {key} for {held_ms} ms and did not ask until {name}"
+                )
+
+    def _silent_ms(self, since_ms: float) -> float:
+        """Return for how long the process has been able to act since then."""
+        if not self.serving:
+            return 0
+        return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
+
+    def answering(self, request: Message, answer: bytes) -> str:
+        if request.call.method != "exchange":
+            return "answer"
+        return "replies" if REPLIES.decode(answer).replies else "nothing"
+
+    def _put(
+        self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]
+    ) -> None:
+        """Check replies at the moment when the actor makes them ready."""
+        cluster, sender = self.cluster, self._senders[peer]
+        cluster.worked.add(self.role)
+        target = cluster.processes.get(sender.name)
+        for reply in replies:
+            is_new = self._replied(sender, reply)
+            cluster.coverage.replied(self.role, reply, to_zombie=cluster.is_zombie(sender.name))
+            if is_new and isinstance(target, SimulatedShard) and reply.status not in _UNFENCED:
+                self._check_fence(target, partition_of(reply.transaction))
+            if (
+                reply.lock is not None
+                and not cluster.faulty
+                and (cycle := cluster.deadlocks.waits(reply, self.now_ms))
+            ):
+                cluster.violation("L", f"a deadlock is not resolved: {' -> '.join(cycle)}")
+            if reply.status is Status.VIOLATION:
+                what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
+                cluster.violation("M", f"{self.role}: {what}: {reply.message}")
+            if reply.status is Status.ERROR:
+                self._note_error(reply)
+        put(peer, replies)
+
+    def _note_error(self, reply: Reply) -> None:
+        if reply.code != ErrorCode.DISK_FULL and reply.message != SIMULATED_FAILURE:
+            what = f"{reply.kind.name.lower()} of step {reply.step!r}"
+            self.cluster.note_mistake(
+                f"service {self.role!r} failed in the {what}: {reply.message}"
+            )
+
+    def _replied(self, sender: _Sender, reply: Reply) -> bool:
+        """Return whether a reply answers the newest message; one to an earlier may be old."""
+        key = (reply.transaction, reply.step)
+        before = sender.unanswered.get((*key, reply.kind))
+        if before is None:
+            return False
+        if ServiceChannel.settles(reply, before.command):
+            del sender.unanswered[*key, reply.kind]
+        else:
+            sender.unanswered[*key, reply.kind] = before._replace(since_ms=_REPORTED)
+        if reply.attempt != before.command.attempt:
+            return False
+        if reply.status is Status.YES:
+            # A rollback that came before the answer may be in its external call already
+            if key not in self.actor._async_calls:  # noqa: SLF001
+                self._held[key] = self.cluster.now_ms
+        elif reply.status is Status.ACK:
+            self._held.pop(key, None)
+        return True
+
+    @contextmanager
+    def external_call(self, command: Command) -> Iterator[None]:
+        """Observe an external call; the service makes no inquiry about its step meanwhile."""
+        cluster, task = self.cluster, asyncio.current_task()
+        assert task is not None
+        key = self._external_calls[task] = (command.transaction, command.step)
+        self._held.pop(key, None)
+        if cluster.calm is not None:
+            self.loop.call_soon(cluster.calm.calls_provider, key)
+        if wrong := cluster.outside.called(self.role, command):
+            self.loop.call_soon(cluster.violation, "X", wrong)
+        self.loop.blocks_connections = True
+        try:
+            yield
+        finally:
+            del self._external_calls[task]
+            self.loop.blocks_connections = bool(self._external_calls)
+
+    def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
+        """Check that after a reply to one shard no other shard of a lower epoch gets any."""
+        epoch = shard.core.epochs.get(partition)
+        if epoch is None:
+            return
+        highest, last = self.cluster.last_replies.get((self.role, partition), (0, ""))
+        if epoch < highest or (epoch == highest and last != shard.name):
+            self.cluster.violation(
+                "F",
+                f"{self.role} answers {shard.name} with epoch {epoch} of partition {partition} "
+                f"after {last} with epoch {highest}",
+            )
+        self.cluster.last_replies[self.role, partition] = (epoch, shard.name)
+
+
+class _Unanswered(NamedTuple):
+    """A command without a final reply, and since when its sender has heard nothing of it."""
+
+    command: Command
+    since_ms: float
+
+
+class _Sender(NamedTuple):
+    """A shard's process, and its commands without a final reply by transaction, step and kind."""
+
+    name: str
+    unanswered: dict[tuple[str, str, Kind], _Unanswered]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SimulatedOperation(Operation):
+    """An operation that is observed, calls out in simulated time, and may be made to refuse."""
+
+    inner: Operation
+    service: SimulatedService
+
+    async def call_external(
+        self, command: Command, request: BaseModel, result: BaseModel | None = None
+    ) -> Any:
+        # An `async def` handler has its effect here, so the refusal must come first
+        if self.is_async and (refused := self._refusal(command)):
+            return refused
+        cluster = self.service.cluster
+        with self.service.external_call(command):
+            if self.is_async:
+                return await _Request(self.service, self.inner, command, request, result).answer
+            if cluster.faulty and cluster.rng.hits("hang", cluster.options.hang):
+                await asyncio.sleep(2 * CALL_MS_MAX / 1_000)
+            await asyncio.sleep(cluster.rng.between("ask", 1, 900) / 1_000)
+            return await self.inner.call_external(command, request)
+
+    def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
+        if refused := self._refusal(command):
+            return refused
+        watched = self.service.step_checks.watched(state) if self.locks else state
+        return self.inner.start(command, watched, request, answer)
+
+    def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
+        self.inner.finish(command, state, request, result)
+
+    def _refusal(self, command: Command) -> Refused | None:
+        cluster = self.service.cluster
+        if command.kind is not Kind.PREPARE or command.step not in cluster.refusals:
+            return None
+        cluster.refused.add(command.step)
+        return Refused(cluster.refusals[command.step], "refused by the test")
+
+
+class _Request:
+    """A request of an `async def` handler to its provider.
+
+    It has its effect when it arrives, whatever has become of the process that sent it. With faults
+    it arrives late, twice or never, or its answer is lost.
+    """
+
+    def __init__(
+        self,
+        service: SimulatedService,
+        operation: Operation,
+        command: Command,
+        request: BaseModel,
+        result: BaseModel | None,
+    ) -> None:
+        self.answer: asyncio.Future[Any] = service.loop.create_future()
+        self._service, self._command = service, command
+        self._call = partial(operation.call_external, command, request, result)
+        # As at its first arrival: a duplicate has the same keys
+        self._handled: list[tuple[Kind, Call]] = []
+        cluster = service.cluster
+        cluster.outside.sent(service.role, command, cluster.now_ms, operation.call_ms_max)
+        fault, again_ms = cluster.provider_fault(service.role, operation.call_ms_max)
+        self._is_answered = fault not in ("late", "lost")
+        soon_ms = cluster.rng.between("ask", 1, min(900, operation.call_ms_max))
+        if fault != "never":
+            cluster.after(again_ms if fault == "late" else soon_ms, None, self._arrive)
+        if fault == "twice":
+            cluster.after(soon_ms + again_ms, None, self._arrive)
+
+    def _arrive(self) -> None:
+        service, error, returned = self._service, None, None
+        books = service.cluster.outside.books[service.role]
+        service.handled = []
+        try:
+            with books.opened_for(self._command.transaction, self._command.step):
+                returned = _loop().finish(self._call())
+        except Exception as raised:  # noqa: BLE001 - the handler's caller gets it
+            error = raised
+        self._handled = self._handled or service.handled
+        ran = [kind.name for kind, _ in service.handled]
+        if error is None and ran != [self._command.kind.name]:
+            what = f"{self._command.kind.name} of {self._command.transaction} {self._command.step}"
+            service.cluster.violation("X", f"{service.role} ran the handlers {ran} for {what}")
+        if error is None and not isinstance(returned, Refused | NotYet):
+            wrong = service.cluster.outside.did(service.role, *self._handled[0])
+            if wrong:
+                service.cluster.violation("X", wrong)
+        if self._is_answered:
+            service.after(0, partial(service.loop.run, self._settle, returned, error))
+
+    def _settle(self, returned: Any, error: Exception | None) -> None:
+        if self.answer.done():
+            return
+        if error is None:
+            if self._command.kind is Kind.PREPARE and not isinstance(returned, Refused | NotYet):
+                self._service.cluster.outside.answered(self._service.role, self._command)
+            self.answer.set_result(returned)
+        else:
+            self.answer.set_exception(error)
+
+
+@lru_cache(maxsize=1)
+def _loop() -> VirtualTimeLoop:
+    return VirtualTimeLoop()
+
+
+@lru_cache(maxsize=64)
+def _after_abort(app: App) -> set[tuple[str, str]]:
+    return {(step.service, step.name) for saga in app.sagas for step in saga.abort_performs}

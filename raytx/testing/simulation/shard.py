@@ -1,0 +1,173 @@
+"""The process of a shard: the production actor, and checks of what it does."""
+
+# ruff: noqa: SLF001 - observers read the actor's state, and change none of it
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from itertools import chain
+from math import inf
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.core.coordinator import Coordinator
+from raytx.orchestrator.core.effects import Effects
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
+from raytx.orchestrator.wire.messages import Inquiry, OutcomeStatus
+from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record, TakeReply
+from raytx.testing.simulation.calm_phase import (
+    APPEND,
+    APPENDED,
+    INQUIRIES,
+    OUTCOMES,
+    REPLIES,
+    REQUESTS,
+)
+from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.process import Message, SimulatedProcess
+
+_TAKEN = msgspec.msgpack.Decoder(TakeReply)
+
+
+class SimulatedShard(SimulatedProcess):
+    """One incarnation of a shard."""
+
+    actor: Shard
+    # When the coordinator has to be woken next, in simulated time
+    _due_ms: float = inf
+
+    def boot(self) -> None:
+        cluster, index = self.cluster, int(self.role.removeprefix("shard-"))
+        self.partitions = range(index, PARTITIONS, cluster.shards)
+        # Records whose append is not answered yet
+        self.appending: list[Record] = []
+        # Transactions that were undecided after their deadline when the shard took them
+        self._overdue: set[str] = set()
+        self.actor = Shard(
+            ShardSpec(index, cluster.shards, "", "", "", cluster.run, self.settings()), self
+        )
+        self.actor._apply = partial(self._observe, self.actor._apply)  # type: ignore[method-assign]
+        unknown = self.actor._unknown
+        unknown.still_unknown = partial(self._still_unknown, unknown.still_unknown)  # type: ignore[method-assign]
+
+    @property
+    def core(self) -> Coordinator:
+        return self.actor._core
+
+    @property
+    def open(self) -> Collection[Transaction]:
+        return self.core._open.by_id.values() if self.serving else ()
+
+    @property
+    def unlogged(self) -> Sequence[Record]:
+        """Records that the log has not confirmed."""
+        return [*self.appending, *self.actor._appender._queue] if self.serving else ()
+
+    async def call(self, role: str, method: str, payload: Any) -> bytes:
+        coverage, is_retry = self.cluster.coverage, bool(self.appending)
+        if method == "append":
+            self.appending = [item.record for item in APPEND.decode(payload).records]
+        answer = await super().call(role, method, payload)
+        held = self.core._open.by_id
+        if method == "exchange":
+            for reply in REPLIES.decode(answer).replies:
+                if reply.transaction in held:
+                    coverage.answered(held[reply.transaction], reply)
+        elif method == "append":
+            if is_retry:
+                results = zip(self.appending, APPENDED.decode(answer).results, strict=False)
+                coverage.appended_again(results, held, self.actor._now_ms())
+            self.appending = []
+        elif method == "take":
+            self._overdue = {
+                one.begun.transaction
+                for one in _TAKEN.decode(answer).open
+                if one.decided is None
+                and one.begun.deadline_ms <= self.wall_ms()
+                and not (one.flow and one.flow.wakes)
+            }
+        return answer
+
+    def dying(self, _when: str) -> None:
+        held = self.open if self.serving else None
+        self.cluster.coverage.shard_dying(self.role, self.partitions, held, self.unlogged)
+
+    def arrived(self, request: Message) -> None:
+        coverage = self.cluster.coverage
+        if request.method == "exchange":
+            batch = REQUESTS.decode(request.body)
+            keys = [submit.key for submit in batch.submits]
+            if not self.serving:
+                coverage.asked_early(keys)
+                return
+            if any(partition_of_key(key) not in self.core.epochs for key in keys):
+                coverage.fire(Failure.WRONG_SHARD)
+            for cancel in batch.cancels:
+                txn = self.core._open.by_key.get(cancel.key)
+                if txn is not None and txn.deciding is not None:
+                    coverage.fire(Failure.CANCEL_WHILE_DECIDING)
+        elif request.method == "inquire" and not self.serving:
+            coverage.asked_early(())
+        elif request.method == "inquire":
+            for inquiry in INQUIRIES.decode(request.body):
+                if inquiry.epoch > self.core.epochs.get(partition_of(inquiry.transaction), 0):
+                    coverage.fire(Failure.INQUIRY_ABOVE_EPOCH)
+
+    def answering(self, request: Message, answer: bytes) -> str:
+        if request.call.method != "exchange":
+            return "answer"
+        return "outcomes" if OUTCOMES.decode(answer).outcomes else "nothing"
+
+    def _observe(self, apply: Callable[[Effects], None], effects: Effects) -> None:
+        self.core.check()
+        self._check_records(effects.records)
+        for _, outcome in effects.outcomes:
+            if outcome.status in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED):
+                self.cluster.check_outcome(outcome)
+                if outcome.applied:
+                    self.cluster.check_applied(outcome.transaction)
+        if self.cluster.calm is not None:
+            self.cluster.calm.queued(chain(*effects.commands.values()))
+        self._check_punctual()
+        apply(effects)
+
+    def _check_punctual(self) -> None:
+        """Check that the coordinator was woken when it had asked to be; it would catch up later."""
+        late_ms = self.now_ms - max(self._due_ms, self.continued_ms)
+        if late_ms > 1:
+            self.cluster.violation("E", f"a timer of {self} is {late_ms} ms late")
+        due_ms = self.core.next_due_ms
+        self._due_ms = (
+            inf if due_ms is None else max(due_ms - self.actor._clock_base_ms, self.now_ms)
+        )
+
+    def _still_unknown(
+        self, judge: Callable[[Inquiry, int], bool], inquiry: Inquiry, now_ms: int
+    ) -> bool:
+        """Report the shard's alarm about a row whose transaction is not in the log.
+
+        A zombie may hold a transaction that its successor has settled and the log has purged.
+        """
+        alarm = judge(inquiry, now_ms)
+        if alarm and began_ms_of(inquiry.transaction) >= self.core.watermark_ms:
+            self.cluster.violation(
+                "D", f"a service holds {inquiry.transaction}, which is not in the log"
+            )
+        return alarm
+
+    def _check_records(self, records: Sequence[Record]) -> None:
+        for record in records:
+            if isinstance(record, Parked) and not record.is_wait:
+                self.cluster.parked.add((record.transaction, record.step))
+            elif (
+                isinstance(record, Decided)
+                and record.decision is Decision.COMMIT
+                and record.transaction in self._overdue
+            ):
+                self.cluster.violation(
+                    "L", f"{record.transaction} was undecided after its deadline, and is committed"
+                )

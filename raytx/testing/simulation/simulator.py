@@ -1,0 +1,222 @@
+"""The simulator: runs schedules by seed, one or millions, and reduces a failing one."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.failure_catalogue import Marks
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.schedule import Run, run_schedule, settle
+from raytx.testing.simulation.seeded_random import Draw, SeededRandom
+from raytx.testing.simulation.storage import InitialState, empty_journals
+from raytx.testing.simulation.workload import Workload
+from raytx.testing.simulation.world import WALL_MS
+
+_SHRINK_RUNS_MAX = 400
+LINES_MAX = 400
+_ARRIVALS = frozenset(
+    {
+        "exchange",
+        "append",
+        "answer",
+        "commands",
+        "replies",
+        "outcomes",
+        "take",
+        "load",
+        "owner",
+        "inquire",
+        "poll",
+        "nothing",
+        "register_store",
+        "due",
+        "position",
+        "query",
+    }
+)
+
+
+class OpeningError(AssertionError):
+    """An opening transaction of the app has aborted."""
+
+
+class Simulator:
+    """Runs schedules of one workload.
+
+    Args:
+        workload: the saga under test. The app's opening transactions run once first, without
+            faults.
+        on_disk: whether to use the real databases on simulated disks: slower, but with more kinds
+            of disk faults.
+        empty: empty stores of another engine, to use instead of the built-in ones.
+
+    Attributes:
+        books: the state that every schedule begins with.
+    """
+
+    def __init__(
+        self, workload: Workload, *, on_disk: bool = False, empty: InitialState | None = None
+    ) -> None:
+        self.workload, self.on_disk = workload, on_disk
+        self.books = _opened(empty) if empty else run_opening(workload.app, on_disk=on_disk)
+
+    def run(self, seed: int, options: Options | None = None, without: Iterable[Draw] = ()) -> Run:
+        """Run one schedule; the same arguments always give the same trace."""
+        return run_schedule(self.workload, self.books, seed, options, frozenset(without))
+
+    def shrink(self, run: Run) -> Run:
+        """Return a run with the same violation and as few faults as possible."""
+        assert run.violation is not None
+        best, without = run, frozenset[Draw]()
+        size = max(len(best.fired) // 2, 1)
+        runs = 0
+        while runs < _SHRINK_RUNS_MAX:
+            smaller = None
+            for start in range(0, len(best.fired), size):
+                left_out = without | set(best.fired[start : start + size])
+                runs += 1
+                found = self.run(run.seed, run.options, left_out)
+                same = found.violation is not None and found.violation[0] == run.violation[0]
+                if same and len(found.fired) < len(best.fired):
+                    smaller, without = found, left_out
+                    break
+            if smaller is not None:
+                best = smaller
+                size = max(min(size, len(best.fired) // 2), 1)
+            elif size == 1:
+                break
+            else:
+                size = max(size // 2, 1)
+        return best
+
+
+@dataclass(slots=True)
+class Explored:
+    """The results of a series of schedules.
+
+    Attributes:
+        schedules: the number of schedules in which a service did work and a fault happened.
+        idle: the number of other schedules, which do not count.
+        committed: how many callers got the outcome COMMITTED.
+        aborted: how many callers got the outcome ABORTED.
+        faults: the number of faults that happened.
+        traces: the digests of the distinct traces.
+        violation: the first failing run, or None if all guarantees held.
+        marks: how often each row of the failure catalogue occurred.
+        cpu_s: the CPU time used, in seconds.
+    """
+
+    schedules: int = 0
+    idle: int = 0
+    committed: int = 0
+    aborted: int = 0
+    faults: int = 0
+    traces: set[bytes] = field(default_factory=set)
+    violation: Run | None = None
+    marks: Marks = field(default_factory=Marks)
+    cpu_s: float = 0.0
+
+    def add(self, other: Explored) -> None:
+        """Add the results of another series."""
+        self.schedules += other.schedules
+        self.idle += other.idle
+        self.committed += other.committed
+        self.aborted += other.aborted
+        self.faults += other.faults
+        self.traces |= other.traces
+        self.marks.add(other.marks.counts)
+        self.violation = self.violation or other.violation
+        self.cpu_s += other.cpu_s
+
+
+def explore(
+    simulator: Simulator,
+    seeds: Iterable[int],
+    *,
+    until: Callable[[Explored], bool] = lambda _: False,
+) -> Explored:
+    """Run schedules until one fails, the seeds are used up, or `until` returns True.
+
+    Args:
+        simulator: the simulator of the workload to test.
+        seeds: the seeds to run, one for each schedule.
+        until: a function that gets the results so far after every schedule.
+    """
+    explored = Explored()
+    began = time.process_time()
+    for seed in seeds:
+        run = simulator.run(seed)
+        counts = run.fired and run.worked
+        explored.schedules += bool(counts)
+        explored.idle += not counts
+        explored.committed += run.committed
+        explored.aborted += run.aborted
+        explored.faults += len(run.fired)
+        explored.traces.add(run.digest)
+        explored.marks.add(run.marks.counts)
+        explored.cpu_s = time.process_time() - began
+        if run.violation is not None:
+            explored.violation = run
+            break
+        if until(explored):
+            break
+    return explored
+
+
+@lru_cache(maxsize=16)
+def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
+    """Return the state of an app after its opening transactions, which run without faults."""
+    refuse_own_tables(app.services, NOT_IN_MEMORY)
+    if not on_disk:
+        return _opened(empty_journals(app))
+    # Needs APSW, which only the extra `test` installs.
+    from raytx.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
+
+    return _opened(empty_disks(app))
+
+
+def _opened(initial: InitialState) -> InitialState:
+    app = initial.app
+    # Leaves the watermark unset: once set, it would rise too slowly for a schedule's retention
+    cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
+    # A run of its own, since the processes of every schedule have the same names as these
+    cluster.run = "opening"
+    with closing(cluster.stores) as stores:
+        _submit_opening(cluster, app)
+        return InitialState(app, stores.save(), dict(cluster.decisions), cluster.now_ms)
+
+
+def _submit_opening(cluster: SimulatedCluster, app: App) -> None:
+    cluster.boot()
+    for number, (name, data) in enumerate(app.opening):
+        payload = app.saga(name).encode_input(data)
+        cluster.run_as(cluster.client, cluster.client.submit, name, f"opening-{number}", payload, 0)
+        settle(cluster)
+        outcome = cluster.answers[-1].outcome
+        if outcome.code:
+            raise OpeningError(
+                f"opening transaction {number} ({name}) aborted: {outcome.code} {outcome.message}"
+            )
+
+
+def tell(trace: Sequence[tuple[int, str, str]], lines_max: int = LINES_MAX) -> str:
+    """Format the last lines of a trace.
+
+    Args:
+        trace: the events in order, each as (simulated ms, what, who).
+        lines_max: the most lines to show; the number of omitted lines comes first.
+    """
+    lines = [f"{at_ms:>8} ms  {_line(what, who)}" for at_ms, what, who in trace[-lines_max:]]
+    omitted = len(trace) - len(lines)
+    return "\n".join(([f"({omitted} earlier events omitted)"] if omitted else []) + lines)
+
+
+def _line(what: str, who: str) -> str:
+    return f"{who:<16} gets {what}" if what in _ARRIVALS else f"{what}: {who}"

@@ -1,0 +1,261 @@
+"""The durable data of a simulated cluster: journals in memory, or the tables of a database."""
+
+from __future__ import annotations
+
+import errno
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from raytx.actors.runtime.state import decode_value
+from raytx.actors.runtime.store_reader import SnapshotState
+from raytx.orchestrator.admin.audit import audit_snapshots
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.storage.log_rows import (
+    LogLookups,
+    SqlLookups,
+    decode_record,
+    digest_of_key,
+    load_stored,
+)
+from raytx.orchestrator.storage.memory.journal import Journal, Point
+from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
+from raytx.orchestrator.storage.tables import (
+    LogTables,
+    ServiceTables,
+    Snapshot,
+    StoreError,
+    StoreFullError,
+)
+from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
+from raytx.orchestrator.wire.records import Decided
+from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.world import World
+
+
+@dataclass(frozen=True, slots=True)
+class InitialState:
+    """The durable state of a deployment without open transactions.
+
+    Attributes:
+        app: its services and sagas.
+        stores: returns stores for one cluster that begin with this state.
+        decisions: the decisions of the transactions that led to it.
+        ended_ms: the simulated time that they took.
+    """
+
+    app: App
+    stores: Callable[[World], Stores]
+    decisions: Mapping[str, Decided] = field(default_factory=dict)
+    ended_ms: int = 0
+
+
+class Stores(ABC):
+    """The stores of the log and the services, and the faults of their disks.
+
+    `names` are the roles that have a store, and `full` those that must wait for disk space.
+    """
+
+    # None where the log is a real database
+    log_journal: Journal | None = None
+
+    def __init__(self, world: World) -> None:
+        self.names = ("log", *world.app.by_service)
+        self.full: set[str] = set()
+        self._world = world
+
+    @abstractmethod
+    def open_log(self) -> LogTables:
+        """Open the log's store as its new owner."""
+
+    @abstractmethod
+    def open_service(self, name: str) -> ServiceTables:
+        """Open a service's store as its new owner; raises `StoreError` if that fails for now."""
+
+    @abstractmethod
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
+        """Return the log's transactions, keys and watermark; its owner may have them at hand."""
+
+    @abstractmethod
+    def read_records(self) -> list[StoredRecord]:
+        """Return the log's records in order; only a journal still has those that were purged."""
+
+    @abstractmethod
+    def read_service(self, name: str) -> LedgerReader: ...
+
+    @abstractmethod
+    def read_state(self, name: str) -> dict[str, Any]: ...
+
+    @abstractmethod
+    def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
+        """Yield the states of a service's steps in order; a database has only the last of each."""
+
+    @abstractmethod
+    def save(self) -> Callable[[World], Stores]:
+        """Return the `InitialState.stores` of the current contents."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def log_lookups(self, owner: LogTables | None) -> LogLookups:
+        """Return what the log's `load` reads; see `read_log`."""
+        return self.read_log(owner)
+
+    def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it
+        """Return whether a service is known to have written anything since it first opened."""
+        return False
+
+    def damages(self) -> Iterator[str]:
+        """Yield any corruption of the stores themselves."""
+        return iter(())
+
+    def died(self, role: str) -> None:  # noqa: B027 - a server keeps what was committed
+        """Handle the death of a process, possibly with a loss of power."""
+
+    def fill(self, name: str) -> None:
+        self.full.add(name)
+
+    def make_room(self, name: str) -> None:
+        self.full.discard(name)
+
+    def check_room(self, name: str) -> None:
+        if name in self.full:
+            raise StoreFullError(errno.ENOSPC, "no space left on device")
+
+    def _loses_power(self) -> bool:
+        return self._world.faulty and self._world.rng.hits("power", self._world.options.power)
+
+    def _has_disk_error(self, points_per_commit: int) -> bool:
+        probability = self._world.options.disk_error / points_per_commit
+        return self._world.faulty and self._world.rng.hits("disk_error", probability)
+
+
+def empty_journals(app: App) -> InitialState:
+    return InitialState(app, partial(JournalStores, dict.fromkeys(("log", *app.by_service), ())))
+
+
+class JournalStores(Stores):
+    """Journals in memory: batches are written, synced, and lost."""
+
+    def __init__(self, entries: Mapping[str, Sequence[Any]], world: World) -> None:
+        super().__init__(world)
+        self.journals = {name: Journal(name, entries[name]) for name in self.names}
+        for journal in self.journals.values():
+            journal.at = self._at
+        self.log_journal = self.journals["log"]
+
+    def open_log(self) -> LogTables:
+        return MemoryLogTables(self.journals["log"], self._world.run)
+
+    def open_service(self, name: str) -> ServiceTables:
+        self.check_room(name)
+        return MemoryServiceTables(self.journals[name], self._world.run)
+
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
+        if isinstance(owner, MemoryLogTables):
+            return owner.contents
+        return LogContents.of(self.journals["log"])
+
+    def read_service(self, name: str) -> LedgerReader:
+        return self._world.app.by_service[name].local_reader(self.journals[name])
+
+    def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
+        history = self._world.app.by_service[name].local_history(self.journals[name])
+        return (row for row in history if transaction in (None, row.transaction))
+
+    def read_state(self, name: str) -> dict[str, Any]:
+        rows = ServiceContents.of(self.journals[name]).state.values()
+        return {key: decode_value(value) for key, value, _ in rows}
+
+    def read_records(self) -> list[StoredRecord]:
+        turns = [turn.changes for turn in self.journals["log"].entries if turn.changes is not None]
+        decoded = ((row[0], decode_record(bytes(row[2]))) for turn in turns for row in turn.records)
+        return [StoredRecord(sequence, one.at_ms, one.record) for sequence, one in decoded]
+
+    def has_written(self, name: str) -> bool:
+        return len(self.journals[name].entries) > len(self.journals[name].beginning) + 2
+
+    def save(self) -> Callable[[World], Stores]:
+        entries = {name: tuple(journal.entries) for name, journal in self.journals.items()}
+        return partial(JournalStores, entries)
+
+    def close(self) -> None:
+        """Remove the references to the cluster; a journal needs no closing."""
+        for journal in self.journals.values():
+            del journal.at
+
+    def died(self, role: str) -> None:
+        world, journal = self._world, self.journals[role]
+        if self._loses_power():
+            kept = world.rng.between("kept", 0, len(journal.entries) - journal.synced)
+            world.coverage.power_failed(journal, journal.lose_unsynced(kept))
+        elif world.power_fails:
+            world.coverage.power_failed(journal, journal.lose_unsynced(0))
+
+    def fill(self, name: str) -> None:
+        super().fill(name)
+        self.journals[name].is_full = True
+
+    def make_room(self, name: str) -> None:
+        super().make_room(name)
+        self.journals[name].is_full = False
+
+    def _at(self, journal: Journal, point: Point) -> None:
+        world = self._world
+        world.point(point.value, journal.name)
+        if point is Point.SYNC and self._has_disk_error(1):
+            if world.rng.between("applied", 0, 1):
+                journal.synced = len(journal.entries)
+            else:
+                del journal.entries[-1]
+            world.coverage.fire(Failure.FAILED_SYNC)
+            raise StoreError(errno.EIO, "input/output error")
+
+
+class SqlStores(Stores):
+    """Stores in a database, which are read through snapshots."""
+
+    def read_log(self, owner: LogTables | None = None) -> LogContents:  # noqa: ARG002
+        contents = LogContents()
+        with closing(self._read("log")) as sql:
+            contents.meta.update(sql.meta)
+            stored = load_stored(sql, [txn for (txn,) in sql.rows("SELECT txn FROM transactions")])
+        for one in sorted(stored, key=lambda one: one.begun.transaction):
+            contents.transactions[one.begun.transaction] = one
+            contents.keys[digest_of_key(one.begun.key)] = one.begun.transaction
+        return contents
+
+    def log_lookups(self, owner: LogTables | None) -> LogLookups:  # noqa: ARG002
+        return SqlLookups(self._read("log"))
+
+    def read_service(self, name: str) -> LedgerReader:
+        return self._world.app.by_service[name].reader(self._read(name))
+
+    def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
+        with closing(self.read_service(name)) as reader:
+            return iter([row for row in reader.states() if transaction in (None, row.transaction)])
+
+    def read_state(self, name: str) -> dict[str, Any]:
+        with closing(self._read(name)) as sql:
+            return dict(SnapshotState(sql).items())
+
+    def read_records(self) -> list[StoredRecord]:
+        with closing(LogReader(self._read("log"))) as log:
+            return list(log.records())
+
+    def damages(self) -> Iterator[str]:
+        readers = {name: self.read_service(name) for name in self._world.app.by_service}
+        with closing(LogReader(self._read("log"))) as log:
+            report = audit_snapshots(self._world.app, log, readers, log)
+        for reader in readers.values():
+            reader.close()
+        return iter([f"{found.check}: {found.text}" for found in report.examples])
+
+    @abstractmethod
+    def _read(self, name: str) -> Snapshot:
+        """Take a snapshot of a role's store."""

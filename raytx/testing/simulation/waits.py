@@ -1,0 +1,187 @@
+"""The world outside a waiting flow: events that come early, late, twice or never, and cancels."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+
+from raytx.orchestrator.core.flows.sleepers import TIMER_MS_MAX
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.values.notes import same_content
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    AppendStatus,
+    Begun,
+    Decided,
+    Record,
+    Signalled,
+    Staged,
+    Woken,
+)
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.workload import Signal, sample_bodies
+
+_REACTIONS = ("once", "once", "twice", "another body", "at the timeout", "late", "cancel")
+
+
+class EventSender:
+    """Reacts to each flow and each wait that the log stores."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._flows: dict[str, tuple[Begun, Flow]] = {}
+        self._seen: set[tuple[str, int]] = set()
+        # By transaction and stage, waits whose event is sent once they have ended
+        self._late: dict[tuple[str, int], FlowWait] = {}
+        cluster.on_stored.append(self._stored)
+
+    def _stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, result in records:
+            if result.status is not AppendStatus.STORED:
+                continue
+            txn = record.transaction
+            if isinstance(record, Begun) and record.is_flow and txn not in self._flows:
+                self._begun(record)
+            elif txn not in self._flows:
+                continue
+            elif (
+                isinstance(record, Staged)
+                and record.wait
+                and (txn, record.number) not in self._seen
+            ):
+                self._seen.add((txn, record.number))
+                self._sleeps(txn, record.number, record.wait)
+            elif isinstance(record, Woken) and (wait := self._late.pop((txn, record.stage), None)):
+                self._send(
+                    self._cluster.rng.pick("too late", (0, 5, 500)), txn, wait.event, wait.item
+                )
+
+    def _begun(self, begun: Begun) -> None:
+        cluster = self._cluster
+        flow = cluster.sagas[begun.saga, begun.version]
+        assert isinstance(flow, Flow)
+        self._flows[begun.transaction] = begun, flow
+        for event in flow.events:
+            if cluster.rng.hits("early event", cluster.options.signal / 4):
+                self._send(cluster.rng.pick("early", (0, 5, 30)), begun.transaction, event.name, "")
+
+    def _sleeps(self, txn: str, stage: int, wait: FlowWait) -> None:
+        cluster, rng = self._cluster, self._cluster.rng
+        if not rng.hits("event", cluster.options.signal):
+            return
+        reaction = rng.pick("reaction", _REACTIONS)
+        soon_ms = rng.pick("event after", (0, 3, 200, 2_500))
+        left_ms = wait.until_ms - cluster.wall_ms
+        if reaction == "cancel":
+            key = self._flows[txn][0].key
+            near_ms = max(left_ms, 0) if left_ms <= TIMER_MS_MAX else soon_ms
+            cluster.plan(
+                rng.pick("cancel after", (soon_ms, near_ms)), lambda: cluster.client.cancel(key)
+            )
+        elif reaction == "late":
+            self._late[txn, stage] = wait
+        elif reaction == "at the timeout" and left_ms <= TIMER_MS_MAX:
+            self._send(max(left_ms + rng.between("race", -10, 60), 0), txn, wait.event, wait.item)
+        else:
+            self._send(soon_ms, txn, wait.event, wait.item)
+            if reaction != "once":
+                again_ms = soon_ms + rng.pick("event again", (0, 3, 2_000))
+                self._send(again_ms, txn, wait.event, wait.item, other=reaction != "twice")
+
+    def _send(self, after_ms: int, txn: str, event: str, item: str, *, other: bool = False) -> None:
+        cluster, (_, flow) = self._cluster, self._flows[txn]
+        if event and (bodies := sample_bodies(flow.by_event[event])):
+            signal = Signal(txn, event, item, bodies[-1 if other else 0])
+            cluster.plan(after_ms, partial(self._signal, signal))
+
+    def _signal(self, signal: Signal) -> None:
+        self._cluster.client.signal(signal)
+
+
+def wrong_events(
+    records: Sequence[StoredRecord], answers: Iterable[tuple[Signal, str]]
+) -> Iterator[str]:
+    """Guarantee W: check the log, and the codes that the senders of events got ("": accepted)."""
+    flows: dict[str, _Waits] = {}
+    for stored in records:
+        record = stored.record
+        if isinstance(record, Begun) and record.is_flow:
+            flows[record.transaction] = _Waits()
+        elif record.transaction in flows and (wrong := flows[record.transaction].add(record)):
+            yield f"{record.transaction} {wrong}"
+    for signal, code in answers:
+        if signal.transaction in flows and (wrong := flows[signal.transaction].judge(signal, code)):
+            yield f"event {signal.event} {signal.item!r} of {signal.transaction} {wrong}"
+
+
+class _Waits:
+    """The waits and events of one flow, in the log's order."""
+
+    def __init__(self) -> None:
+        self._stages = 0
+        self._wait: FlowWait | None = None
+        self._decided: Decided | None = None
+        self._has_slept = False
+        self._bodies: dict[tuple[str, str], bytes] = {}
+        # Events whose last wait has timed out, and those for which any wait has
+        self._closed: set[tuple[str, str]] = set()
+        self._timed_out: set[tuple[str, str]] = set()
+
+    def add(self, record: Record) -> str:
+        if isinstance(record, Staged):
+            return self._staged(record)
+        if isinstance(record, Woken):
+            return self._woken(record)
+        if isinstance(record, Signalled):
+            name = (record.event, record.item)
+            if name in self._bodies or name in self._closed or self._decided:
+                return f"accepted {name} again, after its timeout, or after the decision"
+            wait = self._wait
+            if wait and (wait.event, wait.item) == name and record.at_ms > wait.until_ms:
+                return f"accepted {name} {record.at_ms - wait.until_ms} ms after its timeout"
+            self._bodies[name] = record.body
+        elif isinstance(record, Decided):
+            self._decided = record
+            if self._has_slept and record.code in (ErrorCode.REPLAY, ErrorCode.FLOW_FAILED):
+                return f"had slept, and was aborted with {record.code} instead of being parked"
+        return ""
+
+    def judge(self, signal: Signal, code: str) -> str:
+        name = (signal.event, signal.item)
+        body = self._bodies.get(name)
+        is_stored = body is not None and same_content(body, signal.body)
+        if not code and not is_stored:
+            return "was accepted, but the log does not have it"
+        if code == ErrorCode.EVENT_CONFLICT and (body is None or is_stored):
+            return "got a conflict, but the log has no other body"
+        if code == ErrorCode.TOO_LATE and body is not None and name not in self._timed_out:
+            return "was refused as too late, although the log has an event of that name"
+        return ""
+
+    def _staged(self, record: Staged) -> str:
+        if self._decided or self._wait or record.number != self._stages:
+            return f"has stage {record.number} out of order, while asleep, or after the decision"
+        self._stages, self._wait = self._stages + 1, record.wait
+        if record.wait:
+            self._has_slept = True
+            self._closed.discard((record.wait.event, record.wait.item))
+        return ""
+
+    def _woken(self, record: Woken) -> str:
+        wait, self._wait = self._wait, None
+        if wait is None or record.stage != self._stages - 1:
+            return f"was woken from stage {record.stage}, in which it does not sleep"
+        name = (wait.event, wait.item)
+        if self._decided:
+            return ""
+        if record.by_event != (name in self._bodies):
+            return f"was woken {'by' if record.by_event else 'without'} {name}, against the log"
+        if not record.by_event:
+            self._closed.add(name)
+            self._timed_out.add(name)
+            if record.at_ms < wait.until_ms:
+                return f"was woken {wait.until_ms - record.at_ms} ms early"
+        return ""

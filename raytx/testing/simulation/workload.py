@@ -1,0 +1,209 @@
+"""The requests of simulated callers, and the answers that they get."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from raytx.actors.runtime.query import Query, bind_queries
+from raytx.checkers.serial_replay import TakenSnapshot
+from raytx.orchestrator.client.query_sender import SnapshotQuery
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.tx import Abort, Event, Tx
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.wire.messages import OutcomeMessage
+from raytx.testing.contract.harness import Sample
+from raytx.testing.contract.rules import sample_queries, takes_snapshots
+from raytx.testing.simulation.fault_options import (
+    Options,
+    draw,
+    with_contention,
+    with_extras,
+    with_waits,
+)
+from raytx.testing.simulation.seeded_random import SeededRandom
+
+NO_ARGUMENTS = encode_plain({})
+_REQUESTS_PER_QUERY = 2
+_FORMATS = {
+    "date": "2030-01-01",
+    "date-time": "2030-01-01T00:00:00Z",
+    "uuid": "00000000-0000-4000-8000-000000000000",
+}
+
+
+class Submit(NamedTuple):
+    """One submit of a caller. Here and below, `began` and `ended` are positions in the trace."""
+
+    key: str
+    saga: str
+    input: bytes
+    began: int
+
+
+class Answer(NamedTuple):
+    """The answer to one request of a caller; `cancel` = it was a cancel or a lookup."""
+
+    key: str
+    input: bytes
+    outcome: OutcomeMessage
+    cancel: bool
+    ended: int = 0
+
+
+class Signal(NamedTuple):
+    transaction: str
+    event: str
+    item: str
+    body: bytes
+
+
+class Snapshot(NamedTuple):
+    began: int
+    ended: int
+    taken: TakenSnapshot
+
+
+class Workload:
+    """A saga of an app, with inputs to test it on.
+
+    Args:
+        app: the app that has the saga.
+        saga: the name of the saga under test; its `example` makes the inputs.
+
+    Raises:
+        DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION where it has no example, or one that does
+            not fit.
+    """
+
+    def __init__(self, app: App, saga: str) -> None:
+        self.app = app
+        self.saga: Saga = app.saga(saga)
+        self._payloads: dict[tuple[Saga, int], bytes] = {}
+        self.payload(0)
+
+    def payload(self, number: int, saga: Saga | None = None) -> bytes:
+        """Return the encoded n-th sample input, from 0, of the saga under test or another one."""
+        saga = saga or self.saga
+        found = self._payloads.get((saga, number))
+        if found is None:
+            found = self._payloads[saga, number] = saga.encode_input(saga.sample(number))
+        return found
+
+    def draw(self, rng: SeededRandom) -> Options:
+        """Choose the options of one schedule, with those that the app's locks and flows need."""
+        options, has_flows = draw(rng), bool(flows_of(self.app))
+        if has_flows or self.app.serializable:
+            options = with_contention(options, rng)
+        else:
+            options = with_extras(options, rng)
+        return with_waits(options, rng) if has_flows else options
+
+    def draw_saga(self, rng: SeededRandom, mix: float) -> Saga:
+        """Choose the saga of one transaction; with probability `mix`, any that has an example."""
+        if not mix or rng.between("mix", 0, 99) >= mix * 100:
+            return self.saga
+        others = [one for one in newest(self.app.sagas).values() if one.example is not None]
+        return rng.pick("saga", others)
+
+
+@lru_cache(maxsize=64)
+def with_few_attempts(app: App, attempts_max: int) -> App:
+    """Return the app with a limit on the attempts of every step; 0 leaves it unchanged."""
+
+    def limited(saga: Saga, step: Step) -> Step:
+        step = replace(step, prepare_retry=replace(step.prepare_retry, attempts_max=attempts_max))
+        # A parked rollback loses its place in the order, on which the app may rely
+        if saga.rollback_order is RollbackOrder.REVERSED:
+            return step
+        return replace(step, finish_retry=replace(step.finish_retry, attempts_max=attempts_max))
+
+    if not attempts_max:
+        return app
+    sagas = [replace(saga, steps=[limited(saga, one) for one in saga.steps]) for saga in app.sagas]
+    return replace(app, sagas=sagas)
+
+
+@lru_cache(maxsize=64)
+def released(app: App, mistake: str) -> App:
+    """Return the app with the code of its flows "changed" or "missing"; "" = as it is."""
+
+    async def changed(_tx: Tx, _data: Any) -> None:
+        raise Abort("CHANGED", "another release has taken over")
+
+    if not mistake:
+        return app
+    flows = [replace(flow, run=changed) for flow in flows_of(app) if mistake == "changed"]
+    return replace(app, sagas=[*flows, *(one for one in app.sagas if not isinstance(one, Flow))])
+
+
+def flows_of(app: App) -> list[Flow]:
+    return [saga for saga in app.sagas if isinstance(saga, Flow)]
+
+
+def is_commuting(service: Participant) -> bool:
+    """Whether a compensating service declares that any order of its steps gives the same state."""
+    return getattr(service, "commutes", False) is True
+
+
+@lru_cache(maxsize=64)
+def queries_for_snapshots(app: App) -> list[tuple[str, Query]]:
+    """Return the queries of the services that can take part in a snapshot, with their names."""
+    return [
+        (service.name, query)
+        for service in app.services
+        if takes_snapshots(service)
+        for query in bind_queries(service).values()
+    ]
+
+
+def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]:
+    """Make the queries of a snapshot, whose fields get values from inputs and requests."""
+    samples = [Sample("", prepares=False, request=payload) for payload in payloads]
+    found = []
+    for service, query in queries_for_snapshots(app):
+        requests = [NO_ARGUMENTS, *sample_queries(query.request, samples)[:_REQUESTS_PER_QUERY]]
+        for request in dict.fromkeys(requests):
+            with suppress(DefiniteError):
+                query.read_request(request)
+                found.append(SnapshotQuery(service, query.name, request))
+    return found
+
+
+@lru_cache(maxsize=64)
+def sample_bodies(event: Event[Any]) -> list[bytes]:
+    """Return up to two encoded bodies: the model's `examples`, or values made up from its types."""
+    schema = event.model.model_json_schema()
+    samples = schema.get("examples") or [_made_up(schema, schema, first) for first in (True, False)]
+    bodies = []
+    for sample in samples[:2]:
+        with suppress(DefiniteError):
+            bodies.append(event.encode(sample))
+    return bodies
+
+
+def _made_up(schema: dict[str, Any], root: dict[str, Any], first: bool) -> Any:  # noqa: FBT001
+    """Return one of two values that are likely to fit a JSON schema."""
+    if "$ref" in schema:
+        return _made_up(root["$defs"][schema["$ref"].rpartition("/")[2]], root, first)
+    if choices := schema.get("examples") or schema.get("enum"):
+        return choices[0 if first else -1]
+    if choices := schema.get("anyOf") or schema.get("oneOf"):
+        nullable = {"type": "null"} in choices
+        return None if nullable else _made_up(choices[0], root, first)
+    if schema.get("type") == "object":
+        fields = schema.get("properties", {})
+        return {name: _made_up(fields[name], root, first) for name in schema.get("required", ())}
+    number = schema.get("minimum", schema.get("exclusiveMinimum", 0)) + (1 if first else 2)
+    text = _FORMATS.get(
+        schema.get("format", ""), ("a" if first else "b") * schema.get("minLength", 1)
+    )
+    values = {"boolean": first, "integer": number, "number": number, "string": text, "array": []}
+    return schema.get("const", values.get(schema.get("type", "")))

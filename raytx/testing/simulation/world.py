@@ -1,0 +1,144 @@
+"""The clock, the random faults and the history that all parts of a simulated cluster share.
+
+Nothing runs concurrently and nothing waits: events happen one at a time in the order of simulated
+time, so the same seed and options always give the same run.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Mapping
+from typing import NoReturn
+
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
+from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
+from raytx.testing.simulation.failure_coverage import FailureCoverage
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.outside import Outside
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.workload import Answer, Signal, Snapshot, Submit
+
+WALL_MS = 1_700_000_000_000
+# The message of an exception may differ in every attempt
+MISTAKES_MAX = 8
+
+
+class Crashed(BaseException):
+    """The simulated process that is running has been killed.
+
+    Not an Exception, so that no handler of the product catches it.
+    """
+
+
+class ViolationError(Exception):
+    """A guarantee was broken; docs/contributing/verification.md explains their letters."""
+
+    def __init__(self, guarantee: str, text: str) -> None:
+        super().__init__(f"{guarantee}: {text}")
+        self.guarantee, self.text = guarantee, text
+
+
+class World(ABC):
+    """The part of a cluster that stores and checks need; `Network` adds the processes."""
+
+    now_ms = jumped_ms = 0
+    # Changes whenever the whole deployment is started
+    run = "run-1"
+    # Whether random faults may happen
+    faulty = False
+    # Whether crash points are counted, and processes may crash there
+    watched = False
+    # Whether power fails with a crash, so that unsynced data is lost
+    power_fails = False
+    # Of the process that opened the log's store last
+    log_epoch = 0
+    # The defect of the release that shards load now: see `Options.bad_release`
+    bad_release = ""
+    # Set during a phase without faults
+    calm: CalmPhase | None = None
+
+    def __init__(
+        self, app: App, options: Options, rng: SeededRandom, decisions: Mapping[str, Decided]
+    ) -> None:
+        self.app, self.options, self.rng = app, options, rng
+        self.sagas: Mapping[tuple[str, int], Saga] = {
+            (saga.name, saga.version): saga for saga in app.sagas
+        }
+        self.decisions = dict(decisions)
+        # By decided transaction, a position of the log that is before its decision
+        self.undecided_at: dict[str, int] = {}
+        # Ended transactions as the log last had them, since it may purge them
+        self.ended: dict[str, StoredTransaction] = {}
+        self.submits: list[Submit] = []
+        # The requests that services have received, in the order of their first arrival
+        self.requests: dict[bytes, None] = {}
+        self.answers: list[Answer] = []
+        # With the code of the refusal; "" if the event was accepted
+        self.signals: list[tuple[Signal, str]] = []
+        self.snapshots: list[Snapshot] = []
+        # The number of comparisons by the serial replay, by kind
+        self.replayed: Counter[str] = Counter()
+        # By service and partition, the epoch and shard that got the last reply
+        self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
+        # Steps that any shard has ever parked, durably or not
+        self.parked: set[tuple[str, str]] = set()
+        # Services that have replied to a command
+        self.worked: set[str] = set()
+        self.trace: list[tuple[int, str, str]] = []
+        # Errors of the app's code, each with the length of the trace when it first occurred
+        self.mistakes: dict[str, int] = {}
+        self.deadlocks = Deadlocks()
+        self.outside = Outside()
+        self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
+
+    @abstractmethod
+    def served_log(self) -> LogContents | None:
+        """Return the log as its current process sees it; None while none serves."""
+
+    @abstractmethod
+    def point(self, when: str, what: str) -> None:
+        """Pass a point where the running process may crash, if the cluster is `watched`."""
+
+    def decided(self, transaction: str, decided: Decided) -> None:
+        """Record a durable decision; a transaction never has another one."""
+        known = self.decisions.setdefault(transaction, decided)
+        if known.decision is not decided.decision:
+            self.violation(
+                "D",
+                f"{transaction} was decided {known.decision.name}, then {decided.decision.name}",
+            )
+
+    def check_outcome(self, outcome: OutcomeMessage) -> None:
+        """Check that an outcome reports the durable decision."""
+        decided = self.decisions.get(outcome.transaction)
+        committed = outcome.status is OutcomeStatus.COMMITTED
+        if decided is None or (decided.decision is Decision.COMMIT) is not committed:
+            self.violation(
+                "K",
+                f"a caller gets {outcome.status.name} of {outcome.transaction}, but the durable "
+                f"decision is {decided.decision.name if decided else 'missing'}",
+            )
+
+    def record_answer(self, answer: Answer) -> None:
+        outcome = answer.outcome
+        self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
+        self.coverage.caller_answered(answer)
+        self.answers.append(answer)
+
+    def note_mistake(self, text: str) -> None:
+        """Keep an error of the app's code for the report of a failure, which it may cause."""
+        if len(self.mistakes) < MISTAKES_MAX:
+            self.mistakes.setdefault(text, len(self.trace))
+
+    def violation(self, guarantee: str, text: str) -> NoReturn:
+        """End the run by raising `ViolationError`."""
+        self.note("VIOLATION", f"{guarantee}: {text}")
+        raise ViolationError(guarantee, text)
+
+    def note(self, what: str, who: str) -> None:
+        self.trace.append((self.now_ms, what, who))

@@ -1,0 +1,59 @@
+"""The audit reports calls to the outside whose effect no rollback will undo."""
+
+from __future__ import annotations
+
+import pytest
+from pydantic import BaseModel
+
+from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, judge, judge_unknown
+from raytx.orchestrator.admin.timeline import _row_events
+from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.runtime.participant import LedgerRow, StepState
+from raytx.orchestrator.wire.records import State
+
+
+class Input(BaseModel):
+    pass
+
+
+PLAN = Plan(
+    "buy",
+    [
+        Step(
+            name="pay", service="cards", operation="hold", request=lambda _: {}, compensation="void"
+        )
+    ],
+)
+ROW = [Found("cards", StepState("t", "pay", "hold", "ASKED"))]
+
+
+@pytest.mark.parametrize(
+    ("state", "checks"),
+    [
+        (State.PREPARING, []),
+        (State.ABORTING, []),
+        (State.COMMITTING, [Check.ATOMICITY]),
+        (State.COMMITTED, [Check.ORPHAN_HOLD]),
+        (State.ABORTED, [Check.ORPHAN_HOLD]),
+    ],
+)
+@pytest.mark.parametrize("purged", [False, True])
+def test_a_call_to_the_outside_without_a_rollback(
+    state: State, checks: list[Check], *, purged: bool
+) -> None:
+    verdict = judge("t", state, PLAN, ROW, earlier=lambda: state, purged=purged)
+    assert [violation.check for violation in verdict.violations] == checks
+
+
+@pytest.mark.parametrize("purged", [False, True])
+def test_a_call_of_a_transaction_that_the_log_does_not_know(*, purged: bool) -> None:
+    assert [violation.check for violation in judge_unknown("t", ROW, purged=purged)] == [
+        Check.ORPHAN_HOLD
+    ]
+
+
+def test_show_prints_a_call_to_the_outside() -> None:
+    row = LedgerRow("t", "pay", "hold", "ASKED", {}, None, "", "", 2, 1_000, 0)
+    assert [
+        (event.at_ms, event.what, event.attempts) for _, event in _row_events("cards", row)
+    ] == [(1_000, "hold: ASKED", 2)]

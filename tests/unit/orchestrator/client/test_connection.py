@@ -1,0 +1,393 @@
+"""The client's connection to shards that are full, or do not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from raytx.orchestrator.client import connection as connection_module
+from raytx.orchestrator.client.connection import Connection
+from raytx.orchestrator.client.handle import Handle
+from raytx.orchestrator.core.effects import database_away
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    OverloadedError,
+    RefusedForNowError,
+)
+from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    ClientBatch,
+    LookupRequest,
+    OutcomeBatch,
+    OutcomeMessage,
+    OutcomeStatus,
+    SubmitRequest,
+)
+from unit.orchestrator.client.scripted_shard import Shard, committed, full, silent
+
+
+@pytest.fixture
+def talk() -> Iterator[Callable[..., Connection]]:
+    opened: list[Connection] = []
+
+    def make(*shards: Shard, **more: int) -> Connection:
+        opened.append(Connection(len(shards), lambda number: shards[number], **more))
+        return opened[-1]
+
+    yield make
+    for connection in opened:
+        connection.close()
+
+
+def submit(connection: Connection, key: str) -> Handle:
+    return connection.request(
+        key, lambda number: SubmitRequest(number, key, "s", b"", 0), lambda handle: handle
+    )
+
+
+def test_a_full_shard_is_not_asked_before_the_time_it_named(talk) -> None:
+    shard = Shard(full())
+    connection = talk(shard)
+    assert connection.refusal("k", "s") is None
+    with pytest.raises(OverloadedError):
+        submit(connection, "k").outcome(5)
+    refusal = connection.refusal("k", "s")
+    assert refusal is not None
+    assert 59_000 < refusal.retry_after_ms <= 60_001
+
+
+def test_it_is_asked_again_after_that_time(talk) -> None:
+    shard = Shard(full(retry_after_ms=1))
+    connection = talk(shard)
+    with pytest.raises(OverloadedError):
+        submit(connection, "k").outcome(5)
+    time.sleep(0.002)
+    assert connection.refusal("k", "s") is None
+    shard.answer = committed
+    assert submit(connection, "k").outcome(5).committed
+
+
+def test_one_full_shard_does_not_close_the_others(talk) -> None:
+    keys = {partition_of_key(f"k{n}") % 2: f"k{n}" for n in range(20)}
+    connection = talk(Shard(full()), Shard(committed))
+    with pytest.raises(OverloadedError):
+        submit(connection, keys[0]).outcome(5)
+    assert connection.refusal(keys[0], "s") is not None
+    assert connection.refusal(keys[1], "s") is None
+    assert submit(connection, keys[1]).outcome(5).committed
+
+
+def test_a_shard_that_is_full_for_one_saga_is_asked_for_another(talk) -> None:
+    connection = talk(Shard(full()))
+    with pytest.raises(OverloadedError):
+        submit(connection, "k").outcome(5)
+    assert connection.refusal("k", "s") is not None
+    assert connection.refusal("k", "t") is None
+
+
+def test_a_shard_where_a_service_is_down_is_left_alone_by_the_sagas_that_need_it(talk) -> None:
+    shard = Shard(
+        lambda submit: OutcomeMessage(
+            submit.number,
+            "",
+            OutcomeStatus.REJECTED,
+            [],
+            "E_UNAVAILABLE",
+            "pay does not answer",
+            "pay",
+            retry_after_ms=60_000,
+        )
+    )
+    connection = talk(shard)
+    with pytest.raises(RefusedForNowError) as told:
+        submit(connection, "k").outcome(5)
+    refusal = connection.refusal("k2", "s")
+    assert refusal is not None
+    assert (
+        (refusal.code, refusal.message)
+        == (told.value.code, told.value.message)
+        == ("E_UNAVAILABLE", "pay does not answer")
+    )
+    assert 59_000 < refusal.retry_after_ms <= 60_001
+    assert connection.refusal("k2", "t") is None
+
+
+def test_a_shard_that_says_it_is_full_need_not_refuse_first(talk) -> None:
+    shard = Shard(committed)
+    connection = talk(shard)
+    shard.full_ms = {"s": 60_000}
+    assert submit(connection, "k").outcome(5).committed
+    refusal = connection.refusal("k2", "s")
+    assert refusal is not None
+    assert refusal.retry_after_ms > 59_000
+    assert connection.refusal("k2", "t") is None
+
+
+def test_what_waits_is_bounded_and_questions_still_go_through(talk) -> None:
+    connection = talk(Shard(silent), waiting_max=3)
+    for number in range(3):
+        assert connection.refusal(f"k{number}", "s") is None
+        submit(connection, f"k{number}")
+    refusal = connection.refusal("k3", "s")
+    assert refusal is not None
+    assert refusal.retry_after_ms > 0
+    assert connection.waiting == 3
+    connection.request("k1", lambda number: LookupRequest(number, "k1"), lambda handle: handle)
+    assert connection.waiting == 4
+
+
+def test_what_was_given_up_is_not_sent_again(talk) -> None:
+    shard = Shard(silent)
+    shard.breaks = True
+    connection = talk(shard)
+    handles = [submit(connection, key) for key in ("given up", "kept")]
+    while len(shard.submits) < len(handles):
+        # What is sent tells nobody
+        time.sleep(0.001)
+    connection.abandon(handles[0].number)
+    assert connection.waiting == 1
+    shard.answer = committed
+    connection._loop.call_soon_threadsafe(shard.gone.set)
+    assert handles[1].outcome(10).committed
+    assert [one.key for one in shard.submits].count("given up") == 1
+
+
+def test_an_answer_that_nobody_can_read_leaves_nobody_waiting(talk) -> None:
+    class Newer(Shard):
+        async def call(self, payload: bytes) -> bytes:
+            return b"\xc1"
+
+    connection = talk(Newer(silent))
+    handle = submit(connection, "k")
+    with pytest.raises(IndefiniteError, match="this client has failed"):
+        handle.outcome(10)
+    with pytest.raises(IndefiniteError, match="this client has failed"):
+        submit(connection, "again")
+
+
+class SmallShard(Shard):
+    """Has room for some submits, refuses more, and commits one at every call."""
+
+    def __init__(self, room: int, retry_after_ms: int = 5) -> None:
+        super().__init__(full(retry_after_ms))
+        self.room, self.refused = room, 0
+
+    async def call(self, payload: bytes) -> bytes:
+        batch = msgspec.msgpack.decode(payload, type=ClientBatch)
+        taken, refused = batch.submits[: self.room], batch.submits[self.room :]
+        self.submits += taken
+        self.refused += len(refused)
+        await asyncio.sleep(0)
+        return msgspec.msgpack.encode(
+            OutcomeBatch(
+                SCHEMA_VERSION, [*map(committed, taken), *map(self.answer, refused)], self.full_ms
+            )
+        )
+
+
+def patient(connection: Connection, key: str, wait_ms: int, saga: str = "s") -> Handle:
+    return connection.request(
+        key,
+        lambda number: SubmitRequest(number, key, saga, b"", 0),
+        lambda handle: handle,
+        wait_ms=wait_ms,
+    )
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_submits_that_may_wait_are_all_placed_once(talk, shards) -> None:
+    small = [SmallShard(room=7) for _ in range(shards)]
+    connection = talk(*small, waiting_max=20)
+    handles = [patient(connection, f"k{number}", 60_000) for number in range(500)]
+    assert all(handle.outcome(30).committed for handle in handles)
+    placed = [submit.key for shard in small for submit in shard.submits]
+    assert sorted(placed) == sorted(f"k{number}" for number in range(500))
+    assert connection.waiting == 0
+
+
+def test_one_that_has_waited_long_enough_is_told_so_and_was_not_begun(talk) -> None:
+    shard = Shard(full())
+    connection = talk(shard)
+    handles = [patient(connection, f"k{number}", 20) for number in range(3)]
+    for handle in handles:
+        with pytest.raises(OverloadedError) as told:
+            handle.outcome(10)
+        assert told.value.retry_after_ms > 0
+    # The shard has said when to try again, and no request is sent before
+    assert len(shard.submits) <= 3
+
+
+def test_one_that_waits_for_room_keeps_out_nobody_else(talk) -> None:
+    shard = Shard(lambda submit: full()(submit) if submit.saga == "s" else committed(submit))
+    connection = talk(shard, waiting_max=2)
+    waiting = [patient(connection, f"k{number}", 60_000) for number in range(10)]
+    assert patient(connection, "other", 60_000, saga="t").outcome(10).committed
+    assert connection.refusal("k", "t") is None
+    assert not any(handle.done() for handle in waiting)
+
+
+def test_one_that_waits_for_room_can_be_given_up(talk) -> None:
+    shard = Shard(full(retry_after_ms=30))
+    connection = talk(shard)
+    given_up, kept = (patient(connection, "given up", 60_000), patient(connection, "kept", 60_000))
+    while len(shard.submits) < 2:
+        # What is sent tells nobody
+        time.sleep(0.001)
+    shard.answer = committed
+    connection.abandon(given_up.number)
+    assert kept.outcome(10).committed
+    assert [one.key for one in shard.submits].count("given up") == 1
+
+
+def test_a_refusal_for_another_reason_is_told_at_once(talk) -> None:
+    connection = talk(
+        Shard(
+            lambda submit: OutcomeMessage(
+                submit.number,
+                "",
+                OutcomeStatus.REJECTED,
+                [],
+                "E_PAUSED",
+                "paused by ann",
+                retry_after_ms=60_000,
+            )
+        )
+    )
+    with pytest.raises(RefusedForNowError, match="E_PAUSED"):
+        patient(connection, "k", 60_000).outcome(10)
+    assert connection.waiting == 0
+
+
+def test_closing_tells_those_that_wait_for_room(talk) -> None:
+    connection = talk(Shard(full()))
+    handles = [patient(connection, f"k{number}", 60_000) for number in range(3)]
+    connection.close()
+    for handle in handles:
+        with pytest.raises(IndefiniteError, match="closed"):
+            handle.outcome(10)
+
+
+def away(submit: SubmitRequest) -> OutcomeMessage:
+    return database_away(submit.number, "the database")
+
+
+def test_a_submit_that_was_sent_once_is_refused_while_the_database_is_away(talk) -> None:
+    with pytest.raises(RefusedForNowError, match=r"E_UNAVAILABLE.*an earlier one"):
+        submit(talk(Shard(away)), "k").outcome(5)
+
+
+@pytest.mark.parametrize("first", ["broken", "handed over", "moved"])
+def test_a_submit_that_may_have_begun_waits_for_the_database(talk, first) -> None:
+    def answer(request: SubmitRequest) -> OutcomeMessage | None:
+        if len(shard.submits) > 1:
+            return away(request) if len(shard.submits) < 5 else committed(request)
+        if first == "broken":
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "the connection broke")
+        if first == "moved":
+            asyncio.get_running_loop().call_soon(connection.move, 1, 10)
+            return None
+        return OutcomeMessage(request.number, "", OutcomeStatus.RETRY)
+
+    shard = Shard(answer)
+    connection = talk(shard)
+    assert submit(connection, "k").outcome(5).committed
+
+
+def refused(code: str, retry_after_ms: int = 0) -> Callable[[SubmitRequest], OutcomeMessage]:
+    return lambda request: OutcomeMessage(
+        request.number, "", OutcomeStatus.REJECTED, [], code, "no", retry_after_ms=retry_after_ms
+    )
+
+
+def after_a_first_copy(
+    talk: Callable[..., Connection], fate: str, then: Callable[[SubmitRequest], OutcomeMessage]
+) -> Connection:
+    """A connection whose shard does not answer the first copy of a submit, but later ones."""
+
+    def answer(request: SubmitRequest) -> OutcomeMessage | None:
+        if len(shard.submits) > 1:
+            return then(request)
+        if fate == "broken":
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "the connection broke")
+        if fate == "moved":
+            asyncio.get_running_loop().call_soon(connection.move, 1, 10)
+            return None
+        return OutcomeMessage(request.number, "", OutcomeStatus.RETRY)
+
+    shard = Shard(answer)
+    connection = talk(shard)
+    return connection
+
+
+@pytest.mark.parametrize("fate", ["broken", "moved"])
+@pytest.mark.parametrize(
+    ("code", "retry_after_ms"),
+    [
+        ("E_OVERLOADED", 60_000),
+        ("E_PAUSED", 5_000),
+        ("E_DRAINING", 100),
+        ("E_UNAVAILABLE", 100),
+        ("E_DISK_FULL", 0),
+    ],
+)
+def test_the_refusal_of_one_of_two_copies_is_not_definite(talk, fate, code, retry_after_ms) -> None:
+    connection = after_a_first_copy(talk, fate, refused(code, retry_after_ms))
+    with pytest.raises(IndefiniteError, match=f"E_UNREACHABLE.*{code}.*same key"):
+        submit(connection, "k").outcome(10)
+
+
+def test_the_end_of_a_wait_for_room_is_not_definite_after_two_copies(talk, monkeypatch) -> None:
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(connection_module, "time", clock)
+    connection = after_a_first_copy(talk, "moved", full())
+    handle = patient(connection, "k", 1_000)
+    while connection.refusal("k", "s") is None:
+        # Nothing signals that the refused submit is back in the queue
+        time.sleep(0.001)
+    clock.now_s = 2.0
+    patient(connection, "wakes the queue", 1_000)
+    with pytest.raises(IndefiniteError, match=r"E_UNREACHABLE.*E_OVERLOADED"):
+        handle.outcome(10)
+
+
+@pytest.mark.parametrize("code", ["E_KEY_CONFLICT", "E_INVALID_INPUT"])
+def test_a_refusal_that_every_copy_gets_stays_definite(talk, code) -> None:
+    with pytest.raises(DefiniteError, match=code):
+        submit(after_a_first_copy(talk, "broken", refused(code)), "k").outcome(10)
+
+
+def test_a_refusal_is_definite_if_the_shard_returned_the_first_copy(talk) -> None:
+    with pytest.raises(OverloadedError):
+        submit(after_a_first_copy(talk, "returned", full()), "k").outcome(10)
+
+
+class ForgetfulShard:
+    """Answers each call with the results of the call before; a test changes its session."""
+
+    def __init__(self) -> None:
+        self.session, self.keys = "first", list[str]()
+        self._ready: list[OutcomeMessage] = []
+
+    async def call(self, payload: bytes) -> bytes:
+        submits = msgspec.msgpack.decode(payload, type=ClientBatch).submits
+        self.keys += [one.key for one in submits]
+        outcomes, self._ready = self._ready, [refused("E_PAUSED", 1)(one) for one in submits]
+        return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, outcomes, {}, self.session))
+
+
+def test_the_submit_that_opens_a_new_session_is_sent_once(talk) -> None:
+    shard = ForgetfulShard()
+    connection = talk(shard)
+    for key in ("before", "after"):
+        with pytest.raises(RefusedForNowError, match="E_PAUSED"):
+            submit(connection, key).outcome(10)
+        shard.session = "second"
+    assert shard.keys == ["before", "after"]

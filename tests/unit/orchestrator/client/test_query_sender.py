@@ -1,0 +1,190 @@
+"""A client's queries: they travel together, are repeated, and end in time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from raytx.orchestrator.client import client as client_module
+from raytx.orchestrator.client import query_sender
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.connection import Connection
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    QueryBatch,
+    QueryReply,
+    QueryReplyBatch,
+    QueryRequest,
+)
+
+
+class Payment:
+    """Answers every query with the result of `answer`, after so many failures."""
+
+    def __init__(self) -> None:
+        self.calls: list[list[QueryRequest]] = []
+        self.failures = 0
+        self.answer: Callable[[QueryRequest], QueryReply] = self.balance
+        self.open = asyncio.Event()
+        self.open.set()
+
+    def balance(self, query: QueryRequest) -> QueryReply:
+        return QueryReply(query.number, encode_plain({"of": query.query}))
+
+    async def call(self, payload: bytes) -> bytes:
+        await self.open.wait()
+        queries = msgspec.msgpack.decode(payload, type=QueryBatch).queries
+        if self.failures:
+            self.failures -= 1
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "payment restarts")
+        self.calls.append(queries)
+        replies = [self.answer(query) for query in queries]
+        return msgspec.msgpack.encode(QueryReplyBatch(SCHEMA_VERSION, replies))
+
+
+@pytest.fixture
+def payment() -> Payment:
+    return Payment()
+
+
+@pytest.fixture
+def client(payment: Payment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.setattr(
+        client_module,
+        "open_connection",
+        lambda _: Connection(1, lambda _: payment, service_port=lambda _: payment),
+    )
+    deployment: Any = SimpleNamespace(
+        settings=Settings(),
+        record=SimpleNamespace(services=["payment", "shipping"]),
+        detach=lambda: None,
+        for_child_process=lambda: deployment,
+    )
+    with Client(deployment) as made:
+        yield made
+
+
+def test_an_answer_is_plain_data(client: Client) -> None:
+    handle = client.query("payment", "balance", {"account": "ann"})
+    assert handle.answer() == {"of": "balance"}
+    assert handle.done()
+
+
+async def test_it_can_be_awaited(client: Client) -> None:
+    handles = [client.query("payment", f"q{number}") for number in range(9)]
+    answers = await asyncio.gather(*handles)
+    assert answers == [{"of": f"q{number}"} for number in range(9)]
+
+
+def test_queries_that_wait_travel_together(client: Client, payment: Payment) -> None:
+    payment.open.clear()
+    handles = [client.query("payment", "balance", {"number": number}) for number in range(400)]
+    client._connection.queries._loop.call_soon_threadsafe(payment.open.set)
+    for handle in handles:
+        handle.answer()
+    assert sum(map(len, payment.calls)) == 400
+    assert len(payment.calls) <= 4
+
+
+def test_a_query_is_repeated_while_the_service_restarts(client: Client, payment: Payment) -> None:
+    payment.failures = 3
+    assert client.query("payment", "balance").answer() == {"of": "balance"}
+    refusals = [QueryReply(0, code=ErrorCode.NOT_READY, message="recovering")] * 2
+
+    def recovering(query: QueryRequest) -> QueryReply:
+        if refusals:
+            return msgspec.structs.replace(refusals.pop(), number=query.number)
+        return payment.balance(query)
+
+    payment.answer = recovering
+    assert client.query("payment", "balance").answer() == {"of": "balance"}
+    assert not refusals
+
+
+def test_without_an_answer_it_ends_in_time_and_says_why(client: Client, payment: Payment) -> None:
+    payment.failures = 1_000_000
+    with pytest.raises(IndefiniteError) as caught:
+        client.query("payment", "balance", timeout_s=0.2).answer()
+    assert caught.value.code == "E_UNREACHABLE"
+    assert "service 'payment' has not answered within 0.2 s: payment restarts" in str(caught.value)
+    assert not client._connection.queries._waiting
+    payment.failures = 0
+    assert client.query("payment", "balance").answer() == {"of": "balance"}
+
+
+def test_errors_are_those_of_other_calls(client: Client, payment: Payment) -> None:
+    payment.answer = lambda query: QueryReply(query.number, b"", "UNKNOWN_ACCOUNT", "no ann")
+    with pytest.raises(DefiniteError, match="UNKNOWN_ACCOUNT: no ann"):
+        client.query("payment", "balance").answer()
+    payment.answer = lambda query: QueryReply(query.number, b"", "E_OVERLOADED", "full", 70)
+    with pytest.raises(OverloadedError) as caught:
+        client.query("payment", "balance").answer()
+    assert caught.value.retry_after_ms == 70
+
+
+def test_what_waits_is_bounded(
+    client: Client, payment: Payment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(query_sender, "WAITING_MAX", 2)
+    payment.open.clear()
+    handles = [client.query("payment", "balance") for _ in range(3)]
+    with pytest.raises(OverloadedError, match="2 queries of this client are still"):
+        handles[2].answer()
+    client._connection.queries._loop.call_soon_threadsafe(payment.open.set)
+    assert [handle.answer() for handle in handles[:2]] == [{"of": "balance"}] * 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (("pay", "balance"), "service: no 'pay' in this app; did you mean payment"),
+        ((None, "balance"), "service: no 'None' in this app; there are payment, shipping"),
+        (("payment", 7), "name: 7 is not"),
+        (("payment", "\ud800"), "is not the name of a query"),
+        (("payment", "balance", {"account": object()}), "payment.balance: TypeError"),
+        (("payment", "balance", {"account": "\ud800"}), "payment.balance: UnicodeEncodeError"),
+    ],
+)
+def test_bad_input_is_refused_at_once(client: Client, arguments: Any, says: str) -> None:
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT") as caught:
+        client.query(*arguments)
+    assert says in caught.value.message
+
+
+@pytest.mark.parametrize("timeout_s", [0, -1, "1", None, float("nan"), 1e9, True])
+def test_a_timeout_that_is_none_is_refused_by_its_name(client: Client, timeout_s: Any) -> None:
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT: timeout_s: must be"):
+        client.query("payment", "balance", timeout_s=timeout_s)
+
+
+def test_a_closed_client_answers_nothing(client: Client, payment: Payment) -> None:
+    payment.open.clear()
+    handle = client.query("payment", "balance")
+    client.close()
+    for ask in (handle.answer, lambda: client.query("payment", "balance")):
+        with pytest.raises(IndefiniteError, match="this client is closed"):
+            ask()
+
+
+def test_a_forked_process_asks_for_itself(client: Client, payment: Payment) -> None:
+    payment.open.clear()
+    handle = client.query("payment", "balance")
+    if not (pid := os.fork()):
+        try:
+            handle.answer()
+        except IndefiniteError:
+            os._exit(7)
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
+    client._connection.queries._loop.call_soon_threadsafe(payment.open.set)
+    assert handle.answer() == {"of": "balance"}

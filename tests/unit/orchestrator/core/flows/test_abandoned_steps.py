@@ -1,0 +1,208 @@
+"""A flow's abandoned steps are rolled back as soon as a durable stage names them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from raytx import RollbackOrder, StepFailed
+from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.records import Staged, State
+from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, flow_of, ship, take
+
+PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
+COMMITTED, WAITING = ("COMMITTED", ""), ("WAITING", "")
+
+
+async def seat_without_room(tx) -> None:
+    with suppress(StepFailed):
+        await tx.gather(take(tx, name="seat"), take(tx, -1, name="room"))
+
+
+async def same_service(tx, _) -> None:
+    await seat_without_room(tx)
+    await take(tx, name="again")
+
+
+async def other_service(tx, _) -> None:
+    await seat_without_room(tx)
+    await ship(tx)
+
+
+async def then_waits(tx, _) -> None:
+    await seat_without_room(tx)
+    await tx.wait(approval)
+    await take(tx, name="again")
+
+
+def sent(bench: FlowBench) -> list[str]:
+    return [f"{command.kind.name.lower()} {command.step}" for command in bench.sent]
+
+
+def with_silent_rollback(function, step: str = "seat", **changes) -> FlowBench:
+    """A flow whose gather has failed, and whose rollback of one step has no answer."""
+    bench = FlowBench(flow_of(function, **changes))
+    bench.silent = {step}
+    bench.submit()
+    prepare = next(one for one in bench.sent if one.step == step)
+    if step == "seat":
+        bench.reply(prepare, Status.YES, result=prepare.request)
+    else:
+        bench.reply(prepare, Status.NO, code="FULL")
+    return bench
+
+
+def rollback_of(bench: FlowBench, step: str):
+    return [one for one in bench.sent if (one.step, one.kind) == (step, ROLLBACK)][-1]
+
+
+def test_a_later_step_at_the_same_service_follows_the_rollbacks_and_each_is_sent_once() -> None:
+    bench = FlowBench(same_service)
+    assert bench.said(bench.submit()) == COMMITTED
+    assert sent(bench)[2:] == ["rollback room", "rollback seat", "prepare again", "commit again"]
+    assert bench.stored().state is State.COMMITTED
+
+
+def test_nothing_is_rolled_back_before_the_stage_that_abandons_it_is_durable() -> None:
+    bench = FlowBench(same_service)
+    bench.silent = {"room"}
+    bench.submit()
+    bench.is_log_stopped = True
+    bench.reply(bench.sent[-1], Status.NO, code="FULL")
+    assert (bench.steps(ROLLBACK), bench.inquire("seat")) == ([], "")
+    bench.start_log()
+    assert (bench.steps(ROLLBACK), bench.inquire("seat")) == (["room", "seat"], "ROLLBACK")
+
+
+@pytest.mark.parametrize("status", [Status.WORKING, Status.ERROR, Status.VIOLATION])
+def test_a_later_step_waits_until_a_known_hold_is_gone(status: Status) -> None:
+    bench = with_silent_rollback(same_service)
+    bench.reply(rollback_of(bench, "seat"), status)
+    bench.tick(11_000)
+    assert ("again" in bench.steps(PREPARE), bench.marks()) == (False, [])
+    bench.reply(rollback_of(bench, "seat"), Status.ACK)
+    assert bench.said(1) == COMMITTED
+
+
+def test_a_later_step_does_not_wait_for_the_provider_of_a_step_that_failed() -> None:
+    bench = with_silent_rollback(same_service, "room")
+    assert "again" not in bench.steps(PREPARE)
+    bench.reply(rollback_of(bench, "room"), Status.WORKING, calls=1)
+    assert bench.steps(COMMIT) == ["again"]
+
+
+def test_a_fallback_does_not_wait_for_a_service_that_is_down() -> None:
+    bench = with_silent_rollback(other_service)
+    assert (bench.steps(COMMIT), bench.steps(ROLLBACK)) == (["ship"], ["room", "seat"])
+    bench.silent = set()
+    bench.tick(1_100)
+    assert bench.stored().state is State.COMMITTED
+
+
+def test_steps_are_rolled_back_before_locking_steps_wait() -> None:
+    async def then_locks(tx, _) -> None:
+        await seat_without_room(tx)
+        await add(tx)
+
+    bench = FlowBench(then_locks)
+    bench.silent = {"add"}
+    bench.submit()
+    assert bench.steps(ROLLBACK) == ["room", "seat"]
+    bench.silent = set()
+    bench.restart()
+    assert (bench.steps(COMMIT), bench.stored().state) == (["add"], State.COMMITTED)
+
+
+def test_a_flow_sleeps_without_its_abandoned_holds_and_never_rolls_them_back_again() -> None:
+    bench = with_silent_rollback(then_waits)
+    assert bench.said(1) is None
+    bench.reply(rollback_of(bench, "seat"), Status.ACK)
+    assert bench.said(1) == WAITING
+    bench.restart()
+    bench.signal()
+    assert (bench.steps(ROLLBACK), bench.stored().state) == (["room", "seat"], State.COMMITTED)
+
+
+def test_a_flow_sleeps_although_a_rollback_is_not_answered() -> None:
+    bench = with_silent_rollback(then_waits)
+    bench.tick(1_100)
+    assert (bench.said(1), bench.inquire("seat")) == (WAITING, "ROLLBACK")
+    bench.sent, bench.silent = [], set()
+    bench.signal()
+    assert sent(bench) == ["rollback seat", "prepare again", "commit again"]
+
+
+def test_the_wait_for_a_rollback_does_not_use_up_the_deadline() -> None:
+    bench = with_silent_rollback(then_waits, deadline_ms=timedelta(milliseconds=500))
+    bench.tick(2_000)
+    assert bench.said(1) == WAITING
+
+
+def test_a_successor_repeats_the_rollbacks_before_the_later_step() -> None:
+    bench = with_silent_rollback(same_service)
+    bench.sent, bench.silent = [], set()
+    bench.restart()
+    assert sent(bench) == ["rollback room", "rollback seat", "prepare again", "commit again"]
+
+
+def test_changed_code_cannot_commit_a_step_that_was_rolled_back() -> None:
+    async def keeps_the_seat(tx, _) -> None:
+        async def room() -> None:
+            with suppress(StepFailed):
+                await take(tx, -1, name="room")
+
+        await tx.gather(take(tx, name="seat"), room())
+        await ship(tx)
+
+    async def drops_the_seat(tx, _) -> None:
+        async def room() -> None:
+            await take(tx, -1, name="room")
+
+        with suppress(StepFailed):
+            await tx.gather(take(tx, name="seat"), room())
+        await ship(tx)
+
+    bench = FlowBench(drops_the_seat)
+    bench.silent = {"ship"}
+    bench.submit()
+    bench.silent = set()
+    bench.restart(keeps_the_seat)
+    assert (bench.stored().decided.code, bench.steps(COMMIT)) == ("E_REPLAY", [])
+    assert "kept the step seat" in bench.stored().decided.message
+
+
+def test_reversed_rollbacks_keep_their_order_even_while_the_flow_sleeps() -> None:
+    async def two_stages(tx, _) -> None:
+        async def branch() -> None:
+            await ship(tx, name="first")
+            await take(tx, -1, name="room")
+
+        with suppress(StepFailed):
+            await tx.gather(branch())
+        await tx.wait(approval)
+
+    bench = with_silent_rollback(two_stages, "room", rollback_order=RollbackOrder.REVERSED)
+    assert (bench.steps(ROLLBACK), bench.inquire("first")) == (["room"], "")
+    bench.tick(1_100)
+    assert (bench.said(1), bench.inquire("first"), bench.inquire("room")) == (
+        WAITING,
+        "",
+        "ROLLBACK",
+    )
+    bench.sent, bench.silent = [], set()
+    bench.signal()
+    assert (bench.steps(ROLLBACK), bench.stored().state) == (["room", "first"], State.COMMITTED)
+
+
+def test_a_stage_records_each_rollback_once() -> None:
+    async def twice(tx, _) -> None:
+        await seat_without_room(tx)
+        await take(tx, name="again")
+        await take(tx, name="last")
+
+    bench = FlowBench(twice)
+    bench.submit()
+    stages = [(one.abandoned, one.released) for one in bench.records if isinstance(one, Staged)]
+    assert stages == [([], []), (["room", "seat"], []), ([], ["room", "seat"])]

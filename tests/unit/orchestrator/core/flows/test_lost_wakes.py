@@ -1,0 +1,107 @@
+"""A failover loses a sleeper's wake and its decision, after services have committed."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.messages import ActKind, Kind
+from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, take
+
+PARKED = [("", "E_FAILOVER")]
+
+
+async def approved(tx, _) -> None:
+    await take(tx, name="pay")
+    await tx.wait(approval, timeout=timedelta(days=3))
+
+
+async def delayed(tx, _) -> None:
+    await take(tx, name="pay")
+    await tx.sleep_until(tx.now + timedelta(days=3))
+
+
+async def delayed_and_approved(tx, _) -> None:
+    await take(tx, name="pay")
+    await tx.sleep_until(tx.now + timedelta(days=1))
+    answer = await tx.wait(approval, timeout=timedelta(days=3))
+    await take(tx, answer.n, name="ship")
+
+
+def after_lost_commit(flow, wake) -> FlowBench:
+    """The flow has woken and committed, but the new primary has it asleep."""
+    bench = FlowBench(flow)
+    bench.submit()
+    standby = Journal("log", bench.log.tables._journal.entries)
+    wake(bench)
+    assert "pay" in bench.steps(Kind.COMMIT)
+    bench.sent.clear()
+    bench.now_ms += 1_000
+    tables = MemoryLogTables(standby, "run")
+    tables.loss_epoch, tables.loss_ms = 2, bench.now_ms
+    bench.log = LogStore(tables, "run", 7 * DAY_MS)
+    bench.restart()
+    return bench
+
+
+def test_a_flow_whose_event_was_lost_is_parked_instead_of_rolled_back() -> None:
+    bench = after_lost_commit(approved, FlowBench.signal)
+    bench.wait(3 * DAY_MS)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    bench.restart()
+    bench.act(ActKind.RETRY)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    bench.act(ActKind.CANCEL)
+    assert bench.steps(Kind.ROLLBACK) == ["pay"]
+
+
+def test_a_flow_that_was_due_at_the_failover_waits_for_an_operator() -> None:
+    bench = after_lost_commit(delayed, lambda bench: bench.wait(3 * DAY_MS))
+    bench.wait(1)
+    assert (bench.sent, bench.marks()) == ([], PARKED)
+    bench.act(ActKind.RETRY)
+    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+
+
+def test_an_event_that_is_sent_again_commits_the_flow_again() -> None:
+    bench = after_lost_commit(approved, FlowBench.signal)
+    bench.signal()
+    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+
+
+def retried_and_asleep_again() -> FlowBench:
+    bench = after_lost_commit(delayed_and_approved, lambda it: (it.wait(DAY_MS), it.signal()))
+    bench.wait(1)
+    assert bench.marks() == PARKED
+    bench.act(ActKind.RETRY)
+    assert (bench.sent, bench.marks()) == ([], [])
+    return bench
+
+
+@pytest.mark.parametrize(
+    "wake",
+    [lambda bench: bench.wait(3 * DAY_MS), lambda bench: bench.signal(-1)],
+    ids=["timeout", "refusal"],
+)
+def test_a_retry_that_sleeps_and_then_fails_is_parked_again(wake) -> None:
+    bench = retried_and_asleep_again()
+    wake(bench)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    bench.act(ActKind.CANCEL)
+    assert "pay" in bench.steps(Kind.ROLLBACK)
+
+
+def test_a_retry_that_sleeps_commits_without_another_retry() -> None:
+    bench = retried_and_asleep_again()
+    bench.signal()
+    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay", "ship"], [])
+
+
+def test_an_operator_cancels_a_retry_that_sleeps() -> None:
+    bench = retried_and_asleep_again()
+    bench.act(ActKind.CANCEL)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == (["pay"], [])

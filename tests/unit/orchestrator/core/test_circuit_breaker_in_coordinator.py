@@ -1,0 +1,240 @@
+"""The circuit breaker in the core: a service that is down gets probes, new submits a refusal."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raytx.orchestrator.core.circuit_breaker import PROBES
+from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
+from raytx.orchestrator.wire.records import Pause, Pauses
+from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
+
+OFFERED = PER_TURN * 1_000 // TURN_MS
+OPENS_MS_MAX = 6_000
+
+
+def down(
+    answer: Status | None = None, seconds: float = 20, saga: str = "order", service: str = "pay"
+) -> Deployment:
+    """Two good seconds, then some in which a service fails."""
+    world = Deployment()
+    world.run(2, saga)
+    world.ill, world.answer_ill = {service}, answer
+    world.run(seconds, saga)
+    return world
+
+
+@pytest.mark.parametrize("answer", [None, Status.NOT_SERVING])
+def test_a_service_that_is_down_opens_its_breaker_and_closes_it_when_it_is_back(
+    answer: Status | None,
+) -> None:
+    world = down(answer)
+    (opened,) = world.turned()
+    assert opened[:3] == ("breaker_opened", "WARNING", "pay")
+    assert 2_000 < opened[3] <= 2_000 + OPENS_MS_MAX
+    report = world.core.breakers["pay"]
+    assert report.state in ("open", "half_open")
+    assert report.since_ms == opened[3] - TURN_MS
+    assert report.retry_after_ms == 1_000
+    assert report.last_error == ("no answer" if answer is None else "E_STORE_REFUSED")
+    assert world.core.breakers["stock"].state == "closed"
+    world.ill = set()
+    back_ms = world.now_ms
+    world.run(4, "order")
+    closed = world.turned()[-1]
+    assert closed[:3] == ("breaker_closed", "INFO", "pay")
+    # A round of probes, and the time until somebody asks
+    assert closed[3] - back_ms <= 3_000
+    assert len(world.turned()) == 2
+    world.run(3, "order")
+    assert world.committed("order", 28) >= 0.95 * OFFERED
+    world.run(3)
+    assert world.core.open_count == 0
+
+
+@pytest.mark.parametrize("answer", [None, Status.NOT_SERVING])
+def test_while_it_is_open_only_probes_leave_and_new_transactions_are_refused(
+    answer: Status | None,
+) -> None:
+    world = down(answer)
+    # Of what was open, none has come to its deadline
+    for second in range(9, 21):
+        assert world.begun[second]["pay"] <= 2 * PROBES
+        assert world.told[second]["order", OutcomeStatus.REJECTED] >= OFFERED - 2 * PROBES
+    refused = next(
+        outcome
+        for outcome in reversed(world.outcomes.values())
+        if outcome.status is OutcomeStatus.REJECTED
+    )
+    assert (refused.code, refused.service, refused.retry_after_ms) == (
+        "E_UNAVAILABLE",
+        "pay",
+        1_000,
+    )
+
+
+def test_undecided_transactions_abort_at_their_deadline_if_the_service_stays_down() -> None:
+    world = down(seconds=50)
+    assert world.told[45]["order", OutcomeStatus.REJECTED] > 0
+    assert world.codes["E_SERVICE_UNAVAILABLE"] > 0
+    assert not any(
+        saga == "order" and status is OutcomeStatus.COMMITTED for saga, status in world.told[30]
+    )
+    world.ill = set()
+    world.run(20)
+    assert world.core.open_count == 0
+
+
+def test_sagas_that_do_not_need_it_go_on() -> None:
+    world = Deployment()
+    world.ill = {"pay"}
+    world.run(20, "order", "count")
+    assert all(world.committed("count", second) >= 0.98 * OFFERED for second in range(1, 20))
+
+
+def test_a_repeated_submit_is_answered_while_the_breaker_is_open() -> None:
+    world = Deployment()
+    world.submit("order", key="mine")
+    world.ill = {"pay"}
+    world.run(10, "order")
+    assert world.core.breakers["pay"].state != "closed"
+    world.submit("order", key="mine")
+    repeat = world.number
+    world.turn()
+    world.turn()
+    # It waits for the outcome, as the first one does
+    assert repeat not in world.outcomes
+    world.ill = set()
+    world.run(5)
+    assert world.outcomes[repeat].status is OutcomeStatus.COMMITTED
+
+
+def test_a_service_that_only_performs_refuses_no_transaction() -> None:
+    world = down(saga="told", service="mail")
+    assert world.core.breakers["mail"].state != "closed"
+    assert all(world.committed("told", second) >= 0.98 * OFFERED for second in range(1, 21))
+    assert all(world.begun[second]["mail"] <= 2 * PROBES for second in range(9, 21))
+    # It is the service that needs somebody
+    assert "parked" not in {notice.event for _, notice in world.log_events}
+    world.ill = set()
+    world.run(60)
+    assert world.core.open_count == 0
+
+
+@pytest.mark.parametrize("answer", [Status.NO, Status.NOT_YET, Status.ERROR, Status.WORKING])
+def test_answers_about_one_transaction_do_not_open_it(answer: Status) -> None:
+    world = down(answer, seconds=40)
+    assert world.turned() == []
+    world.ill = set()
+    world.run(1, "order")
+    assert "E_UNAVAILABLE" not in world.codes
+
+
+def test_transactions_whose_handler_always_raises_fail_alone() -> None:
+    world = Deployment()
+    healthy = Deployment.answer
+    bad: set[str] = set()
+    world.answer = lambda service, command: (  # type: ignore[method-assign]
+        Status.ERROR
+        if command.transaction in bad and command.kind is Kind.PREPARE
+        else healthy(world, service, command)
+    )
+    world.submit("order", 100, duration_ms=20_000)
+    bad.update(command.transaction for command in world.pending.records)  # type: ignore[attr-defined]
+    world.run(40, "order")
+    assert world.codes["E_SERVICE_UNAVAILABLE"] == 100
+    assert all(world.committed("order", second) >= 0.95 * OFFERED for second in range(1, 40))
+
+
+def test_a_light_load_closes_it_too() -> None:
+    """Once the last open transaction has ended, a few new ones are the probes."""
+    world = Deployment()
+    world.only = frozenset({Kind.PREPARE})
+    world.ill, world.answer_ill = {"pay"}, Status.NOT_SERVING
+    world.run(6, "order")
+    world.run(40)
+    assert world.core.open_count == 0
+    assert world.core.breakers["pay"].state != "closed"
+    world.ill = set()
+    for _ in range(10):
+        world.submit("order")
+        world.run(0.5)
+    assert world.core.breakers["pay"].state == "closed"
+    assert world.outcomes[world.number].status is OutcomeStatus.COMMITTED
+
+
+def test_a_restarted_shard_begins_with_closed_breakers() -> None:
+    world = down(seconds=10)
+    assert world.core.breakers["pay"].state != "closed"
+    assert Deployment().core.breakers == {}
+
+
+def test_a_slow_service_does_not_open_it() -> None:
+    """Every answer takes 4.5 s, the policy gives an attempt 1 s."""
+    world = Deployment()
+    late: dict[int, list[Reply]] = {}
+    codes: Counter[str] = Counter()
+
+    def answers(service: str, commands: list[Command]) -> list[Reply]:
+        if service == "stock":
+            return Deployment.answers(world, service, commands)
+        kinds = {Kind.PREPARE: Status.YES, Kind.COMMIT: Status.ACK, Kind.ROLLBACK: Status.ACK}
+        late.setdefault(world.now_ms + 4_500, []).extend(
+            Reply(c.transaction, c.step, c.kind, c.attempt, kinds[c.kind]) for c in commands
+        )
+        return []
+
+    world.answers = answers  # type: ignore[method-assign]
+    for _ in range(20_000 // TURN_MS):
+        world.submit("order", PER_TURN)
+        world.turn()
+        world.pending.include(world.core.receive(late.pop(world.now_ms, []), world.now_ms))
+    codes.update(notice.event for _, notice in world.log_events)
+    assert world.turned() == []
+    assert world.told[15]["order", OutcomeStatus.COMMITTED] > 0.9 * OFFERED
+
+
+def test_a_rollback_waits_for_a_service_that_is_silent_and_then_goes_first() -> None:
+    world = Deployment()
+    world.ill = {"pay"}
+    for _ in range(60):
+        # Their rollbacks are waiting when the breaker opens
+        world.submit("order", 1, duration_ms=3_000)
+        world.run(0.1)
+    world.run(4)
+    assert world.core.breakers["pay"].state != "closed"
+    before = world.core.open_count
+    assert before
+    world.ill = set()
+    world.run(6)
+    assert world.core.open_count == 0
+
+
+def test_a_paused_service_does_not_count_as_down() -> None:
+    """It gets no messages and so cannot answer; steps that it answered with NotYet wait."""
+    world = Deployment()
+    world.ill, world.answer_ill = {"pay"}, Status.NOT_YET
+    world.run(1, "order")
+    world.pending.include(
+        world.core.pause(Pauses(1, [Pause("", "pay", "ann", "", 1)]), world.now_ms)
+    )
+    world.run(12)
+    assert world.turned() == []
+
+
+def test_services_are_down_if_the_breaker_of_one_of_them_is_open() -> None:
+    deployment = Deployment(open_max=1_000_000)
+    flow_control = deployment.core.flow_control
+    assert not flow_control.is_down(["stock", "pay"])
+    deployment.ill.add("pay")
+    for _ in range(100):
+        deployment.submit("order")
+        deployment.turn()
+    while not flow_control.is_down(["pay"]):
+        deployment.turn()
+    assert (flow_control.is_down(["stock", "pay"]), flow_control.is_down(["stock"])) == (
+        True,
+        False,
+    )

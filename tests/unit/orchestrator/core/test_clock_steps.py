@@ -1,0 +1,81 @@
+"""When the wall clock is set, ids and records follow it at once, and timers do not notice."""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+import pytest
+
+from raytx.orchestrator.definitions.settings import LogLevel, Settings
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import CancelRequest, ClientBatch, OutcomeBatch, Status
+from raytx.orchestrator.wire.records import encode
+from unit.orchestrator.core.coordinator_bench import (
+    CALLER,
+    CoreBench,
+    codes,
+    commands,
+    stored_transaction,
+)
+from unit.orchestrator.telemetry.test_watchdog import Log
+
+DAY_MS = 86_400_000
+STEPS = pytest.mark.parametrize("step_ms", [-30 * DAY_MS, 30 * DAY_MS])
+
+
+@pytest.fixture
+def bench():
+    made = CoreBench()
+    made.now_ms = 100 * DAY_MS
+    return made
+
+
+@STEPS
+def test_ids_and_records_are_dated_by_the_corrected_clock(bench, step_ms):
+    bench.submit(key="before")
+    bench.core.clock_step_ms = step_ms
+    wall_ms = bench.now_ms + step_ms
+    submitted = bench.submit(duration_ms=500)
+    decided = bench.reply(*commands(bench.stored(submitted)), Status.YES, result=b"\x80")
+    ended = bench.reply(*commands(bench.stored(decided)), Status.ACK)
+    cancelled = bench.core.cancel(CALLER, "free", "", bench.now_ms)
+    (begun,) = submitted.records
+    assert (began_ms_of(begun.transaction), begun.began_ms) == (wall_ms, wall_ms)
+    assert begun.deadline_ms == wall_ms + 500
+    assert [one.records[0].at_ms for one in (decided, ended, cancelled)] == [wall_ms] * 3
+
+
+@STEPS
+def test_a_deadline_is_as_long_before_and_after_a_step(bench, step_ms):
+    bench.begun(key="before", duration_ms=500)
+    bench.core.clock_step_ms = step_ms
+    bench.begun(key="after", duration_ms=500)
+    assert codes(bench.tick(499)) == []
+    assert codes(bench.tick(1)) == [("Decided", "E_TIMEOUT")] * 2
+
+
+def test_a_stored_deadline_is_compared_with_the_corrected_clock(bench):
+    stored = stored_transaction()
+    bench.core.clock_step_ms = stored.begun.deadline_ms - 500 - bench.now_ms
+    assert codes(bench.core.take_partitions({5: 2}, [stored], bench.now_ms)) == []
+    assert codes(bench.tick(499)) == []
+    assert codes(bench.tick(1)) == [("Decided", "E_TIMEOUT")]
+
+
+async def test_a_shard_reads_the_wall_clock_for_every_call(tmp_path, monkeypatch):
+    spec = ShardSpec(0, 1, "raytx.actors.shop:app", str(tmp_path), "test", "run", Settings().pack())
+    shard = Shard(spec)
+    shard._log = Log()
+    monkeypatch.setattr(time, "time_ns", lambda: 100 * DAY_MS * 1_000_000)
+    try:
+        answer = await shard.exchange(
+            encode(ClientBatch(1, "client", [], [CancelRequest(1, "key", "")]))
+        )
+    finally:
+        shard._watchdog.close()
+        configure_logging("test", None, LogLevel.OFF)
+    (outcome,) = msgspec.msgpack.decode(answer, type=OutcomeBatch).outcomes
+    assert began_ms_of(outcome.transaction) == 100 * DAY_MS

@@ -1,0 +1,515 @@
+"""The coordinator's answers to conflicts, fences, full disks, early cancels and inquiries."""
+
+from __future__ import annotations
+
+import pytest
+
+from raytx.orchestrator.core import admission
+from raytx.orchestrator.core.effects import (
+    CoreCall,
+    Effects,
+    LogEvent,
+    Lookup,
+    ReplyTo,
+    rejection,
+    retry_message,
+)
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.service_limits import FLOW_CONTROL, SLOW_MS_MAX, FlowControl
+from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.timers import BUCKET_MS, Timers
+from raytx.orchestrator.core.transaction import StepProgress, Transaction
+from raytx.orchestrator.definitions.saga import Saga, encode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import RetryBudget, RetryPolicy
+from raytx.orchestrator.wire.ids import (
+    epoch_of,
+    fingerprint_of,
+    make_id,
+    partition_of,
+    partition_of_key,
+)
+from raytx.orchestrator.wire.messages import Inquiry, Kind, OutcomeStatus, Status
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    AppendStatus,
+    Begun,
+    CancelledKey,
+    Decided,
+    Decision,
+    State,
+    StoredTransaction,
+)
+from unit.orchestrator.core.coordinator_bench import (
+    CALLER,
+    NOW_MS,
+    CoreBench,
+    Input,
+    answers,
+    codes,
+    commands,
+    outcomes,
+    saga,
+    sent,
+    step,
+    stored_transaction,
+)
+
+SECOND, THIRD = ReplyTo("client", 2), ReplyTo("other", 3)
+
+
+def bound(
+    bench: CoreBench,
+    number: int,
+    stored: StoredTransaction,
+    status: AppendStatus = AppendStatus.BOUND,
+) -> Effects:
+    """The log answers a submit's Begun with the transaction that holds the key."""
+    (begun,) = bench.submit(number=number, key=stored.begun.key).records
+    return bench.core.appended([(begun, AppendResult(status, None, stored))], NOW_MS)
+
+
+def test_a_key_bound_to_another_transaction_is_answered_with_that_one() -> None:
+    bench = CoreBench()
+    ended = stored_transaction(1, Decision.ABORT, ended=True)
+    conflict = bound(bench, 1, ended, AppendStatus.CONFLICT)
+    assert answers(conflict) == [(1, "REJECTED", "E_KEY_CONFLICT")]
+    assert ended.begun.transaction in outcomes(conflict)[0].message
+    begun = ended.begun
+    fitting = StoredTransaction(
+        Begun(
+            begun.transaction,
+            "q1",
+            fingerprint_of("sample", encode_plain({})),
+            "sample",
+            1,
+            begun.input,
+            1,
+            2,
+            3,
+        ),
+        State.ABORTED,
+        ended.decided,
+    )
+    effects = bound(bench, 2, fitting)
+    assert answers(effects) == [(2, "ABORTED", "E_TIMEOUT")]
+    assert outcomes(effects)[0].transaction == begun.transaction
+    assert bench.core.open_count == 0
+
+
+def test_a_second_answer_to_begun_changes_nothing() -> None:
+    bench = CoreBench()
+    begun = bench.submit()
+    assert sent(bench.stored(begun)) == [("a", "PREPARE", 1)]
+    assert not bench.stored(begun).commands
+    bench.core.drop_partitions(range(256), NOW_MS)
+    assert not bench.stored(begun).commands
+
+
+def test_a_full_disk_refuses_the_submit_and_asks_later_callers_to_retry() -> None:
+    bench = CoreBench()
+    (begun,) = bench.submit().records
+    bench.submit(number=2)
+    effects = bench.answered((begun, AppendStatus.FULL))
+    assert answers(effects) == [(1, "REJECTED", "E_DISK_FULL"), (2, "RETRY", "E_NOT_READY")]
+    assert bench.core.open_count == 0
+    # The key is free
+    assert bench.submit(number=3).records
+
+
+def test_after_a_fenced_append_all_callers_are_asked_to_retry() -> None:
+    bench = CoreBench()
+    (begun,) = bench.submit().records
+    bench.submit(number=2)
+    (cancel,) = bench.core.cancel(THIRD, "other key", "", NOW_MS).records
+    effects = bench.answered((begun, AppendStatus.FENCED), (cancel, AppendStatus.FENCED))
+    assert answers(effects) == [
+        (1, "RETRY", "E_NOT_READY"),
+        (2, "RETRY", "E_NOT_READY"),
+        (3, "RETRY", "E_NOT_READY"),
+    ]
+    assert effects.fenced == {partition_of_key("k"), partition_of_key("other key")}
+    assert bench.core.open_count == 0
+    again = bench.answered((begun, AppendStatus.FENCED), (cancel, AppendStatus.STORED))
+    assert (again.outcomes, again.fenced) == ([], {partition_of_key("k")})
+
+
+def test_a_decision_about_a_transaction_unknown_to_the_log_raises_an_alarm() -> None:
+    bench = CoreBench()
+    (prepare,) = commands(bench.begun())
+    (decided,) = bench.reply(prepare, Status.YES).records
+    effects = bench.core.appended([(decided, AppendResult(AppendStatus.UNKNOWN))], NOW_MS)
+    (notice,) = effects.log_events
+    assert (notice.event, notice.level, notice.transaction) == (
+        "unknown_to_log",
+        "CRITICAL",
+        decided.transaction,
+    )
+    assert (effects.outcomes, effects.commands) == ([], {})
+    bench.core.drop_partitions(range(256), NOW_MS)
+    assert not bench.stored(Effects(records=[decided])).commands
+
+
+def test_a_cancel_by_key_binds_an_unknown_key() -> None:
+    bench = CoreBench()
+    effects = bench.core.cancel(CALLER, "k", "", NOW_MS)
+    (record,) = effects.records
+    assert isinstance(record, CancelledKey)
+    assert (record.key, record.at_ms, partition_of(record.transaction)) == (
+        "k",
+        NOW_MS,
+        partition_of_key("k"),
+    )
+    assert not effects.outcomes
+    (outcome,) = outcomes(bench.stored(effects))
+    assert (outcome.status, outcome.code, outcome.transaction) == (
+        OutcomeStatus.ABORTED,
+        "E_CANCELLED",
+        record.transaction,
+    )
+    assert not bench.stored(effects).outcomes
+
+
+def test_a_cancel_by_key_applies_to_the_transaction_that_the_log_has() -> None:
+    bench = CoreBench(adopted=[])
+    (record,) = bench.core.cancel(CALLER, "q1", "", NOW_MS).records
+    effects = bench.core.appended(
+        [(record, AppendResult(AppendStatus.BOUND, None, stored_transaction(1)))], NOW_MS
+    )
+    assert codes(effects) == [("Decided", "E_CANCELLED")]
+    assert answers(bench.applied(effects)) == [(1, "ABORTED", "E_CANCELLED")]
+
+
+def test_a_cancel_by_key_that_cannot_be_stored() -> None:
+    bench = CoreBench()
+    (record,) = bench.core.cancel(CALLER, "k", "", NOW_MS).records
+    assert answers(bench.answered((record, AppendStatus.FULL))) == [(1, "REJECTED", "E_DISK_FULL")]
+    assert answers(bench.core.cancel(CALLER, "", "", NOW_MS)) == [(1, "REJECTED", "E_INVALID_KEY")]
+    bench.core.drop_partitions([partition_of_key("k")], NOW_MS)
+    assert answers(bench.core.cancel(CALLER, "k", "", NOW_MS)) == [(1, "RETRY", "E_NOT_READY")]
+
+
+def test_a_cancel_by_id_applies_to_an_open_transaction() -> None:
+    bench = CoreBench()
+    (prepare,) = commands(bench.begun())
+    assert codes(bench.core.cancel(SECOND, "", prepare.transaction, NOW_MS)) == [
+        ("Decided", "E_CANCELLED")
+    ]
+
+
+def test_a_cancel_before_begun_is_durable_gets_the_outcome() -> None:
+    bench = CoreBench()
+    begun = bench.submit()
+    bench.core.lookup(SECOND, "k", "", NOW_MS)
+    (prepare,) = commands(bench.stored(begun))
+    assert answers(bench.applied(bench.reply(prepare, Status.YES))) == [
+        (1, "COMMITTED", ""),
+        (2, "COMMITTED", ""),
+    ]
+
+
+def test_dropping_a_partition_affects_only_its_own_callers() -> None:
+    bench = CoreBench()
+    bench.begun()
+    bench.core.cancel(SECOND, "k", "", NOW_MS)
+    (kept,) = bench.core.cancel(THIRD, "other key", "", NOW_MS).records
+    effects = bench.core.drop_partitions([partition_of_key("k"), 999], NOW_MS)
+    assert sorted(answers(effects)) == [(1, "RETRY", "E_NOT_READY"), (2, "RETRY", "E_NOT_READY")]
+    assert partition_of_key("k") not in bench.core.epochs
+    assert answers(bench.answered((kept, AppendStatus.STORED))) == [(3, "ABORTED", "E_CANCELLED")]
+
+
+def test_an_inquiry_is_answered_after_the_decision_and_not_before() -> None:
+    bench = CoreBench(
+        saga(step("a")),
+        [
+            stored_transaction(1),
+            stored_transaction(2, Decision.COMMIT),
+            stored_transaction(3, Decision.ABORT),
+        ],
+    )
+    asked = [Inquiry(stored_transaction(n).begun.transaction, "a", 2) for n in (1, 2, 3)]
+    strange = Inquiry(make_id(1, 9, 1, 9), "a", 1)
+    settled, absent = bench.core.inquire([*asked, strange])
+    assert [(c.transaction, c.step, c.kind, c.epoch, c.request, c.attempt) for c in settled] == [
+        (asked[1].transaction, "a", Kind.COMMIT, 2, b"", 0),
+        (asked[2].transaction, "a", Kind.ROLLBACK, 2, b"", 0),
+    ]
+    assert absent == [strange]
+    bench.core.drop_partitions([9], NOW_MS)
+    # It owns nothing: its word counts nowhere
+    command = bench.core.answer_loaded(strange, stored_transaction(9, Decision.ABORT), 0)
+    assert (command.kind, command.epoch) == (Kind.ROLLBACK, 0)
+
+
+def test_the_refusal_of_an_unknown_transaction_names_its_id_or_key() -> None:
+    bench = CoreBench()
+    (by_key,) = bench.core.lookup(CALLER, "q1", "", NOW_MS).lookups
+    assert (by_key.key, by_key.transaction, by_key.subscriber.fingerprint) == ("q1", "", None)
+    (outcome,) = outcomes(bench.core.loaded(by_key, None, NOW_MS))
+    assert (outcome.status, outcome.code, outcome.message) == (
+        OutcomeStatus.REJECTED,
+        "E_UNKNOWN",
+        "no key 'q1' in the log",
+    )
+    (by_id,) = bench.core.lookup(CALLER, "", "abc", NOW_MS).lookups
+    assert (
+        outcomes(bench.core.loaded(by_id, None, NOW_MS))[0].message
+        == "no transaction abc in the log"
+    )
+
+
+def test_an_overload_names_its_service_and_other_sagas_go_on() -> None:
+    bench = CoreBench(saga(step("a")), open_max=4)
+    first = [bench.begun(number=n, key=f"k{n}") for n in (1, 2)]
+    (lookup,) = bench.submit(number=3, key="k3").lookups
+    assert (lookup.key, lookup.transaction, lookup.subscriber.fingerprint) == (
+        "k3",
+        "",
+        fingerprint_of("sample", encode_plain({})),
+    )
+    (outcome,) = outcomes(bench.core.loaded(lookup, None, NOW_MS))
+    assert (outcome.code, outcome.service, outcome.retry_after_ms) == ("E_OVERLOADED", "A", 10)
+    assert bench.core.full_ms == {"sample": 10}
+    bench.reply(commands(first[0])[0], Status.YES)
+    assert bench.core.full_ms == {}
+    assert bench.submit(number=3, key="k3").records
+
+
+def test_ids_follow_the_wall_clock_and_stay_above_the_watermark() -> None:
+    bench = CoreBench()
+    seen = [bench.submit(key="a").records[0].transaction]
+    bench.core.watermark_ms = 5_000
+    seen.append(bench.submit(key="b").records[0].transaction)
+    bench.core.clock_step_ms, bench.core.watermark_ms = -900, 0
+    seen += [r.transaction for key in ("c", "d") for r in bench.submit(key=key).records]
+    assert [int(i[:12], 16) for i in seen] == [1_000, 5_001, 100, 100]
+    assert [int(i[22:], 16) for i in seen] == [1, 2, 3, 4]
+    assert {epoch_of(i) for i in seen} == {1}
+
+
+def test_begun_has_the_deadline_and_the_fingerprint() -> None:
+    bench = CoreBench(
+        saga(deadline_ms=7_000, business_key=lambda data: "b" * 300 + str(data.amount))
+    )
+    (begun,) = bench.submit(data={"amount": 4}).records
+    assert (begun.saga, begun.version, begun.key, begun.input) == (
+        "sample",
+        1,
+        "k",
+        encode_plain({"amount": 4}),
+    )
+    assert begun.fingerprint == fingerprint_of("sample", encode_plain({"amount": 4}))
+    assert (begun.began_ms, begun.deadline_ms, begun.duration_ms) == (NOW_MS, NOW_MS + 7_000, 7_000)
+    assert begun.business_key == "b" * 256
+    (begun,) = bench.submit(key="j", duration_ms=50).records
+    assert (begun.deadline_ms, begun.duration_ms) == (NOW_MS + 50, 50)
+
+
+def test_the_next_due_time_is_that_of_the_earliest_timer() -> None:
+    bench = CoreBench()
+    assert bench.core.next_due_ms is None
+    bench.begun()
+    assert bench.core.next_due_ms == NOW_MS + 1_000
+    timers = Timers()
+    timers.arm("late", 3 * BUCKET_MS)
+    timers.arm("early", BUCKET_MS - 1)
+    timers.arm("too", BUCKET_MS)
+    assert timers.next_ms == BUCKET_MS
+    assert timers.due(BUCKET_MS - 1) == []
+    assert timers.due(3 * BUCKET_MS) == ["early", "too", "late"]
+    assert timers.next_ms is None
+
+
+def test_forgetting_a_transaction_keeps_a_key_that_another_one_has() -> None:
+    table = OpenTransactions()
+    first, second = (Transaction(stored_transaction(n).begun, None, 1) for n in (1, 2))
+    second.begun = first.begun.__class__(second.id, first.begun.key, b"", "sample", 1, b"", 1, 2, 3)
+    table.add(first)
+    table.add(second)
+    table.forget(first)
+    assert (table.find(first.begun.key, ""), table.find("", first.id)) == (second, None)
+    table.forget(second)
+    table.forget(second)
+    assert len(table) == 0
+    assert table.find(first.begun.key, "") is None
+    table.epochs[5] = 1
+    assert table.holds(first.id)
+    assert not table.holds(make_id(1, 6, 1, 1))
+
+
+def test_flow_control_counts_each_step_once_and_measures_first_attempts() -> None:
+    flow_control, progress = FlowControl(FLOW_CONTROL, [].append), StepProgress(step("a"))
+    policy = progress.step.prepare_retry
+    progress.attempt = 1
+    assert flow_control.on_send(progress, policy, 1_000) == policy.attempt_timeout_ms
+    progress.attempt = 2
+    flow_control.on_send(progress, policy, 2_000)
+    a = [("A", "a")]
+    assert (
+        flow_control.find_overload([("Z", "z"), *a], 1, 1).service,
+        flow_control.find_overload(a, 2, 1),
+        progress.first_sent_ms,
+    ) == ("A", None, 1_000)
+    flow_control.on_answer(progress, 1, 5_000)
+    assert flow_control.find_overload(a, 1, 1) is None
+    flow_control.stop_waiting(progress)
+    assert flow_control.on_send(progress, policy, 3_000) == 3 * (5_000 - 1_000) // 8
+    assert flow_control.find_overload(a, 1, 1).service == "A"
+    for _ in range(50):
+        flow_control.on_answer(progress, 1, 100_000)
+    assert flow_control.on_send(progress, policy, 3_000) == SLOW_MS_MAX
+    parked = StepProgress(step("b"))
+    parked.parked = True
+    assert flow_control.on_send(parked, policy, 1) == policy.backoff_ms_max
+    assert flow_control.find_overload([("B", "b")], 1, 1) is None
+
+
+def test_only_an_answer_to_the_latest_repeat_allows_more_repeats() -> None:
+    def left(attempt: int) -> int:
+        flow_control, progress = FlowControl(FLOW_CONTROL, [].append), StepProgress(step("a"))
+        while flow_control.may_retry(progress, 0):
+            pass
+        progress.attempt = 3
+        flow_control.on_answer(progress, attempt, 0)
+        return sum(flow_control.may_retry(progress, 0) for _ in range(9))
+
+    assert [left(attempt) for attempt in (1, 2, 3)] == [0, 0, 2]
+
+
+def test_the_retry_budget_refills_with_time_up_to_a_limit() -> None:
+    budget = RetryBudget()
+    assert sum(budget.take(0) for _ in range(2_000)) == 1_000
+    assert sum(budget.take(50) for _ in range(20)) == 5
+    # A clock that is set back gives nothing, and is not paid for twice
+    assert not budget.take(10)
+    assert sum(budget.take(60) for _ in range(20)) == 1
+    for _ in range(10):
+        budget.firsts += 1
+    assert sum(budget.take(60) for _ in range(20)) == 1
+    assert sum(budget.take(10_000_000) for _ in range(2_000)) == 1_000
+
+
+@pytest.mark.parametrize(
+    ("wrong", "told"),
+    [
+        ({"backoff_ms": 0}, "backoff_ms"),
+        ({"attempt_timeout_ms": 1.5}, "attempt_timeout_ms"),
+        ({"backoff_ms_max": True}, "_max"),
+        ({"attempts_max": -1}, "attempts_max"),
+        ({"attempts_max": 1.0}, "attempts_max"),
+    ],
+)
+def test_a_wrong_retry_policy_is_refused_with_a_message(
+    wrong: dict[str, object], told: str
+) -> None:
+    with pytest.raises(ValueError, match=told):
+        RetryPolicy(**wrong)  # type: ignore[arg-type]
+    RetryPolicy(attempt_timeout_ms=1, backoff_ms=1, backoff_ms_max=1, attempts_max=0)
+
+
+def test_delays_are_random_below_a_limit_that_doubles() -> None:
+    policy = RetryPolicy(attempt_timeout_ms=11, backoff_ms=5, backoff_ms_max=17, attempts_max=2)
+    drawn = [{policy.delay_ms(attempt, f"{n}") for n in range(500)} for attempt in (1, 2, 3, 4, 90)]
+    assert drawn == [set(range(1, top + 1)) for top in (5, 10, 17, 17, 17)]
+    assert {policy.postponed_ms(n, "salt") for n in range(500)} == set(range(6, 17))
+    assert len({policy.postponed_ms(1, f"{n}") for n in range(500)}) == 11
+    assert [policy.exhausted(attempt) for attempt in (1, 2, 3)] == [False, True, True]
+    assert not RetryPolicy().exhausted(10**9)
+
+
+def test_new_transactions_run_the_highest_version() -> None:
+    one, two, other = saga(), saga(version=2), Saga(name="other", input=Input, steps=[step("a")])
+    assert admission.newest([two, one, other]) == {"sample": two, "other": other}
+    assert admission.newest([one, two]) == {"sample": two}
+
+
+def test_a_validator_that_raises_anything_means_invalid_input() -> None:
+    class Odd(Input):
+        def __init__(self, **data: object) -> None:
+            super().__init__(**data)
+
+        @classmethod
+        def model_validate(cls, *_: object, **__: object) -> Input:  # type: ignore[override]
+            raise ZeroDivisionError
+
+    bench = CoreBench(Saga(name="sample", input=Odd, steps=[step("a")]))
+    effects = bench.submit()
+    (lookup,) = effects.lookups
+    (outcome,) = outcomes(bench.core.loaded(lookup, None, NOW_MS))
+    assert (outcome.code, "ZeroDivisionError" in outcome.message) == ("E_INVALID_INPUT", True)
+
+
+@pytest.mark.parametrize(
+    ("key", "wrong"), [(7, "got int"), ("", "got 0"), ("é" * 129, "got 258"), ("\ud800", "UTF-8")]
+)
+def test_a_wrong_key_is_refused_with_a_message(key: object, wrong: str) -> None:
+    assert wrong in (admission.check_key(key) or "")
+    assert admission.check_key("é" * 128) is None
+
+
+def test_the_time_to_try_again_grows_with_the_open_transactions() -> None:
+    assert [admission.retry_after_ms(count) for count in (0, 50, 51, 1_000)] == [10, 10, 10, 200]
+
+
+def test_rejections_say_what_to_do() -> None:
+    rejected = rejection(CALLER, ErrorCode.OVERLOADED, "full", 30, "A")
+    assert (
+        rejected.number,
+        rejected.status,
+        rejected.code,
+        rejected.message,
+        rejected.service,
+        rejected.retry_after_ms,
+    ) == (1, OutcomeStatus.REJECTED, "E_OVERLOADED", "full", "A", 30)
+    call = CoreCall()
+    effects = call.begin(0, 0)
+    call.reject_disk_full(CALLER)
+    assert answers(effects) == [(1, "REJECTED", "E_DISK_FULL")]
+    assert "same key" in outcomes(effects)[0].message
+
+
+def test_the_transition_table() -> None:
+    preparing, committing, committed, aborting, aborted = State
+    assert {
+        (preparing, StateEvent.COMMIT_DURABLE): committing,
+        (preparing, StateEvent.ABORT_DURABLE): aborting,
+        (committing, StateEvent.COMMIT_DURABLE): committing,
+        (committing, StateEvent.ALL_ACKNOWLEDGED): committed,
+        (aborting, StateEvent.ABORT_DURABLE): aborting,
+        (aborting, StateEvent.ALL_ACKNOWLEDGED): aborted,
+    } == TRANSITIONS
+
+
+def test_fingerprints_are_short_and_differ_by_saga_and_input() -> None:
+    assert len(fingerprint_of("sample", b"x")) == 16
+    assert (
+        len(
+            {
+                fingerprint_of(name, payload)
+                for name in ("a", "b", "long" * 9)
+                for payload in (b"x", b"y")
+            }
+        )
+        == 6
+    )
+
+
+def test_effects_of_two_calls_are_joined() -> None:
+    one, two = Effects(), Effects()
+    record = Decided("t", Decision.ABORT, 1)
+    lookup = Lookup(None, "k", "")  # type: ignore[arg-type]
+    for effects in (one, two):
+        effects.records.append(record)
+        effects.fenced.add(len(two.records))
+        effects.lookups.append(lookup)
+        effects.log_events.append(LogEvent("retry", "DEBUG", "t"))
+        effects.outcomes.append((CALLER, retry_message(CALLER)))
+        effects.commands["A"].append(effects)  # type: ignore[arg-type]
+    two.commands["B"].append(two)  # type: ignore[arg-type]
+    two.commands["B"].append(one)  # type: ignore[arg-type]
+    one.include(two)
+    assert one.records == [record, record]
+    assert (len(one.log_events), len(one.outcomes)) == (2, 2)
+    assert (one.fenced, one.lookups) == ({0, 1}, [lookup, lookup])
+    assert {service: len(queue) for service, queue in one.commands.items()} == {"A": 2, "B": 2}

@@ -1,0 +1,17 @@
+"""While the log waits for its database, a shard begins nothing and rejects nothing."""
+
+from __future__ import annotations
+
+from unit.orchestrator.core.coordinator_bench import CoreBench, answers
+
+
+def test_a_new_key_is_returned_and_an_open_one_is_joined() -> None:
+    bench = CoreBench()
+    bench.submit(1, "open")
+    bench.core.log_waits_for = "the database"
+    effects = bench.submit(2, "new")
+    assert answers(effects) == [(2, "RETRY", "E_UNAVAILABLE")]
+    assert (effects.records, effects.lookups) == ([], [])
+    assert answers(bench.submit(3, "open")) == []
+    bench.core.log_waits_for = ""
+    assert bench.submit(2, "new").records

@@ -1,0 +1,38 @@
+"""What the coordinator answers its callers if the log's disk is full."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.effects import ReplyTo
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
+from raytx.orchestrator.wire.records import AppendResult, AppendStatus
+from unit.orchestrator.core.test_coordinator import core_of, submit
+
+FULL = AppendResult(AppendStatus.FULL)
+OTHER = ReplyTo("other", 2)
+
+
+def test_a_submit_is_refused_at_once_and_its_key_is_free_again() -> None:
+    core = core_of()
+    (record,) = submit(core).records
+    core.submit([(OTHER, SubmitRequest(2, "k", "sample", encode_plain({}), 0))], 1_000)
+    effects = core.appended([(record, FULL)], 1_001)
+    told = {caller: (outcome.status, outcome.code) for caller, outcome in effects.outcomes}
+    assert told == {
+        ReplyTo("client", 1): (OutcomeStatus.REJECTED, "E_DISK_FULL"),
+        OTHER: (OutcomeStatus.RETRY, "E_NOT_READY"),
+    }
+    assert not effects.commands
+    assert core.open_count == 0
+    (again,) = submit(core).records
+    effects = core.appended([(again, AppendResult(AppendStatus.STORED))], 1_002)
+    assert effects.commands
+
+
+def test_a_cancel_of_an_unknown_key_is_refused_too() -> None:
+    core = core_of()
+    (record,) = core.cancel(OTHER, "k", "", 1_000).records
+    effects = core.appended([(record, FULL)], 1_001)
+    assert [(caller, outcome.code) for caller, outcome in effects.outcomes] == [
+        (OTHER, "E_DISK_FULL")
+    ]

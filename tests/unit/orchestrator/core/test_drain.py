@@ -1,0 +1,82 @@
+"""A shard that is drained begins nothing new, and finishes and reports what is open."""
+
+from __future__ import annotations
+
+import pickle
+
+import msgspec
+
+from raytx.orchestrator.client.handle import from_message
+from raytx.orchestrator.errors import RefusedForNowError
+from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus, Status
+from raytx.orchestrator.wire.records import Decision
+from unit.orchestrator.core.coordinator_bench import (
+    CoreBench,
+    answers,
+    commands,
+    outcomes,
+    stored_transaction,
+)
+
+
+def draining(lease_ms: int = 1_000) -> CoreBench:
+    bench = CoreBench()
+    bench.core.drain_until_ms = bench.now_ms + lease_ms
+    return bench
+
+
+def test_a_new_submit_is_refused_unless_the_log_knows_its_key() -> None:
+    bench = draining()
+    effects = bench.submit(1, "new")
+    assert (effects.records, effects.outcomes) == ([], [])
+    (lookup,) = effects.lookups
+    (refusal,) = outcomes(bench.core.loaded(lookup, None, bench.now_ms))
+    assert (refusal.status, refusal.code, refusal.retry_after_ms) == (
+        OutcomeStatus.REJECTED,
+        "E_DRAINING",
+        1_000,
+    )
+
+
+def test_a_repeated_submit_is_answered() -> None:
+    bench = draining()
+    (lookup,) = bench.submit(1, "q1").lookups
+    stored = stored_transaction(1, Decision.ABORT, ended=True)
+    begun = msgspec.structs.replace(stored.begun, fingerprint=lookup.subscriber.fingerprint)
+    stored = msgspec.structs.replace(stored, begun=begun)
+    assert answers(bench.core.loaded(lookup, stored, bench.now_ms)) == [(1, "ABORTED", "E_TIMEOUT")]
+
+
+def test_open_transactions_end_and_can_be_joined() -> None:
+    bench = CoreBench()
+    prepared = bench.begun(key="k")
+    bench.core.drain_until_ms = bench.now_ms + 1_000
+    # It has joined
+    assert bench.submit(2, "k").outcomes == []
+    (prepare,) = commands(prepared)
+    bench.stored(bench.reply(prepare, Status.YES))
+    assert prepare.kind is Kind.PREPARE
+    # decided; the commit is on its way
+    assert bench.core.open_count == 1
+
+
+def test_a_drain_ends_with_its_lease() -> None:
+    bench = draining(lease_ms=500)
+    assert bench.submit(1, "early").records == []
+    bench.tick(500)
+    assert len(bench.submit(2, "late").records) == 1
+
+
+def test_the_client_raises_an_error_with_a_time_to_try_again() -> None:
+    message = OutcomeMessage(
+        1, "", OutcomeStatus.REJECTED, [], "E_DRAINING", "about to be stopped", retry_after_ms=1_000
+    )
+    outcome, error = from_message(message, "k")
+    assert outcome is None
+    assert isinstance(error, RefusedForNowError)
+    copied = pickle.loads(pickle.dumps(error))
+    assert (copied.code, copied.message, copied.retry_after_ms) == (
+        "E_DRAINING",
+        "about to be stopped",
+        1_000,
+    )

@@ -1,0 +1,106 @@
+"""Answers to inquiries follow the saga's reversed order of rollbacks too."""
+
+from __future__ import annotations
+
+from pydantic import BaseModel
+
+from raytx.orchestrator.core.coordinator import Coordinator
+from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step, encode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import Inquiry, Kind, Reply, Status, SubmitRequest
+from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Begun, Decided, Decision
+
+
+class Nothing(BaseModel):
+    pass
+
+
+def step(name: str, *after: str) -> Step:
+    return Step(name=name, service="s", request=lambda ctx: {}, after=after, compensation="undo")
+
+
+def appended(core: Coordinator, effects: Effects) -> Effects:
+    (record,) = effects.records
+    assert isinstance(record, Begun | Decided)
+    decided = record if isinstance(record, Decided) else None
+    return core.appended([(record, AppendResult(AppendStatus.STORED, decided))], 1_000)
+
+
+def aborting() -> tuple[Coordinator, str, Effects]:
+    """Steps a, b after a, and c; c has refused, and the ABORT is durable."""
+    steps = [step("a"), step("b", "a"), step("c")]
+    saga = Saga(name="sample", input=Nothing, rollback_order=RollbackOrder.REVERSED, steps=steps)
+    core = Coordinator({("sample", 1): saga}, open_max=10)
+    core.take_partitions(dict.fromkeys(range(256), 1), [], 1_000)
+    begun = core.submit(
+        [(ReplyTo("client", 1), SubmitRequest(1, "k", "sample", encode_plain({}), 0))], 1_000
+    )
+    transaction = begun.records[0].transaction
+    appended(core, begun)
+    for name, status in (("a", Status.YES), ("b", Status.YES), ("c", Status.NO)):
+        effects = core.receive(
+            [Reply(transaction, name, Kind.PREPARE, 1, status, result=encode_plain({}))], 1_000
+        )
+    return core, transaction, appended(core, effects)
+
+
+def settled(core: Coordinator, transaction: str, name: str) -> list[tuple[str, Kind]]:
+    commands, absent = core.inquire([Inquiry(transaction, name, 1)])
+    assert absent == []
+    return [(command.step, command.kind) for command in commands]
+
+
+def test_an_inquiry_does_not_roll_a_step_back_before_its_turn() -> None:
+    core, transaction, effects = aborting()
+    assert {command.step for command in effects.commands["s"]} == {"b", "c"}
+    assert settled(core, transaction, "b") == [("b", Kind.ROLLBACK)]
+    assert settled(core, transaction, "a") == []
+
+
+def test_an_inquiry_rolls_a_step_back_once_the_later_steps_have_acknowledged() -> None:
+    core, transaction, _ = aborting()
+    core.receive([Reply(transaction, "b", Kind.ROLLBACK, 1, Status.ACK)], 1_000)
+    assert settled(core, transaction, "a") == [("a", Kind.ROLLBACK)]
+
+
+def test_a_parked_step_does_not_delay_the_steps_before_it() -> None:
+    core, transaction, _ = aborting()
+    core.receive(
+        [Reply(transaction, "b", Kind.ROLLBACK, 1, Status.VIOLATION, ErrorCode.VIOLATION)], 1_000
+    )
+    assert settled(core, transaction, "a") == [("a", Kind.ROLLBACK)]
+
+
+def test_a_commit_waits_for_no_other_step() -> None:
+    saga = Saga(
+        name="sample",
+        input=Nothing,
+        rollback_order=RollbackOrder.REVERSED,
+        steps=[step("a"), step("b", "a")],
+    )
+    core = Coordinator({("sample", 1): saga}, open_max=10)
+    core.take_partitions(dict.fromkeys(range(256), 1), [], 1_000)
+    begun = core.submit(
+        [(ReplyTo("client", 1), SubmitRequest(1, "k", "sample", encode_plain({}), 0))], 1_000
+    )
+    transaction = begun.records[0].transaction
+    appended(core, begun)
+    for name in ("a", "b"):
+        effects = core.receive(
+            [Reply(transaction, name, Kind.PREPARE, 1, Status.YES, result=encode_plain({}))], 1_000
+        )
+    (decided,) = effects.records
+    assert isinstance(decided, Decided)
+    assert decided.decision is Decision.COMMIT
+    # Not durable yet
+    assert settled(core, transaction, "a") == []
+    appended(core, effects)
+    assert settled(core, transaction, "a") == [("a", Kind.COMMIT)]
+
+
+def test_a_step_that_the_saga_does_not_have_waits_for_no_other() -> None:
+    core, transaction, _ = aborting()
+    assert settled(core, transaction, "of another version") == [
+        ("of another version", Kind.ROLLBACK)
+    ]

@@ -1,0 +1,198 @@
+"""A retry budget and a bulkhead: a service that is down does not slow the others down."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.core.coordinator import Coordinator
+from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.core.service_limits import FlowControl, FlowControlPolicy
+from raytx.orchestrator.core.transaction import StepProgress
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.retry import (
+    BUDGET_PER_S,
+    BUDGET_TOKENS_MAX,
+    PREPARE_RETRY,
+    RetryBudget,
+    RetryPolicy,
+)
+from raytx.orchestrator.wire.messages import (
+    Command,
+    Kind,
+    OutcomeStatus,
+    Reply,
+    Status,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
+from unit.orchestrator.core.coordinator_bench import step
+from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
+
+# Submits: 200 a second
+PER_TURN = 4
+# The budget bench
+NO_BREAKER = FlowControlPolicy(breaker=BreakerPolicy(failures=0))
+
+
+@pytest.mark.parametrize("answer", [None, Status.ERROR, Status.NOT_YET])
+def test_a_failing_service_gets_few_repeats_and_throughput_recovers_at_once(
+    answer: Status | None, occurred
+) -> None:
+    world = Deployment(policy=NO_BREAKER, per_turn=PER_TURN)
+    world.run(2, "order")
+    healthy = world.sent[1]["pay"]
+    world.ill, world.answer_ill = {"pay"}, answer
+    world.run(20, "order")
+    first_attempts = PER_TURN * 1_000 // TURN_MS
+    storm = [second["pay"] for second in world.sent[2:22]]
+    allowed = first_attempts * 1.1 + BUDGET_PER_S
+    # What leaves in the turns at both ends
+    assert sum(storm) <= 20 * allowed + BUDGET_TOKENS_MAX + 2 * PER_TURN
+    assert max(storm) <= allowed + BUDGET_TOKENS_MAX + 2 * PER_TURN
+    # Without a budget these would be repeated every second or two
+    assert world.core.open_count > 3_900
+    world.ill = set()
+    world.run(4, "order")
+    # New ones at once ...
+    assert world.committed("order", 22) >= 0.95 * first_attempts
+    world.run(3)
+    # ... and the old ones soon after
+    assert world.core.open_count == 0
+    assert healthy == 2 * first_attempts
+    occurred("72")
+
+
+def test_a_budget_lets_isolated_failures_be_repeated_at_once() -> None:
+    budget = RetryBudget()
+    assert all(budget.take(1) for _ in range(BUDGET_TOKENS_MAX))
+    assert not budget.take(1)
+    assert budget.take(1 + 1_000 // BUDGET_PER_S)
+    for _ in range(10):
+        budget.firsts += 1
+    assert budget.take(11)
+    assert not budget.take(11)
+    budget.answered()
+    assert budget.take(11)
+    assert budget.take(11)
+    # Time that runs backwards gives nothing
+    assert not budget.take(10)
+
+
+def test_the_share_and_the_floor_of_a_budget_can_be_set() -> None:
+    budget = RetryBudget(per_s=1, percent=100)
+    while budget.take(1):
+        pass
+    budget.firsts += 1
+    assert budget.take(1)
+    assert not budget.take(1_000)
+    assert budget.take(1_001)
+
+
+def test_every_first_attempt_that_leaves_adds_its_share() -> None:
+    flow_control = FlowControl(
+        FlowControlPolicy(repeats_per_s=1, repeats_percent=100), lambda _: None
+    )
+    steps = [StepProgress(step("a")) for _ in range(10)]
+    while flow_control.may_retry(steps[0], 1):
+        pass
+    for progress in steps:
+        progress.attempt = 1
+        flow_control.on_send(progress, PREPARE_RETRY, 1)
+    assert [flow_control.may_retry(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
+
+
+def test_postponed_repeats_are_spread_over_time() -> None:
+    policy = RetryPolicy(attempt_timeout_ms=1_000)
+    delays = [policy.postponed_ms(5_000, f"t{n}") for n in range(1_000)]
+    assert min(delays) > 500
+    assert max(delays) <= 1_500
+    assert len(set(delays)) > 500
+    assert policy.postponed_ms(5_000, "t1") == policy.postponed_ms(5_000, "t1")
+
+
+def test_transactions_that_do_not_need_a_stopped_service_go_on(occurred) -> None:
+    world = Deployment(open_max=1_600, policy=NO_BREAKER, per_turn=PER_TURN)
+    world.run(2, "order", "count")
+    world.ill = {"pay"}
+    world.run(20, "order", "count")
+    offered = PER_TURN * 1_000 // TURN_MS
+    assert all(world.committed("count", second) >= 0.98 * offered for second in range(1, 22))
+    refused = world.told[20]["order", OutcomeStatus.REJECTED]
+    assert refused > 0.9 * offered
+    assert world.core.open_count <= 1_600
+    world.ill = set()
+    world.run(5, "order", "count")
+    assert world.committed("order", 26) >= 0.95 * offered
+    occurred("70")
+
+
+def test_a_refusal_because_of_a_service_names_it() -> None:
+    world = Deployment(open_max=4)
+    world.ill = {"pay"}
+    world.submit("order", 3)
+    world.turn()
+    world.turn()
+    world.submit("order")
+    world.turn()
+    ((_, outcome),) = world.pending.outcomes
+    assert (outcome.status, outcome.code, outcome.service) == (
+        OutcomeStatus.REJECTED,
+        "E_OVERLOADED",
+        "pay",
+    )
+    assert outcome.retry_after_ms > 0
+    assert world.core.full_ms == {"order": outcome.retry_after_ms}
+
+
+def test_no_step_counts_as_waiting_after_its_transaction_has_ended() -> None:
+    world = Deployment(open_max=40)
+    world.ill = {"pay"}
+    for _ in range(5):
+        world.run(1, "order", "count")
+    world.core.drop_partitions(range(128), world.now_ms)
+    world.ill = set()
+    world.run(40)
+    assert world.core.open_count == 0
+    assert not any(
+        service.waiting for service in world.core._protocol.flow_control._services.values()
+    )
+
+
+def test_messages_to_a_slow_service_do_not_count_as_lost() -> None:
+    """Answers take 3 s, an attempt has 1 s: at first all are repeated, soon hardly any."""
+    core = Coordinator(SAGAS, open_max=1_000_000)
+    core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
+    due: dict[int, list[Command]] = {}
+    repeats: Counter[int] = Counter()
+
+    def take(effects: Effects, now_ms: int) -> None:
+        stored = [
+            (r, AppendResult(AppendStatus.STORED, r if isinstance(r, Decided) else None))
+            for r in effects.records
+        ]
+        for commands in effects.commands.values():
+            due.setdefault(now_ms + 3_000, []).extend(commands)
+            repeats[now_ms // 1_000] += sum(command.attempt > 1 for command in commands)
+        if stored:
+            take(core.appended(stored, now_ms), now_ms)
+
+    for number, now_ms in enumerate(range(0, 20_000, TURN_MS)):
+        submit = SubmitRequest(number, f"k{number}", "count", encode_plain({}), 0)
+        take(core.submit([(ReplyTo("client", number), submit)], now_ms), now_ms)
+        replies = [
+            Reply(
+                c.transaction,
+                c.step,
+                c.kind,
+                c.attempt,
+                Status.YES if c.kind is Kind.PREPARE else Status.ACK,
+            )
+            for c in due.pop(now_ms, [])
+        ]
+        take(core.receive(replies, now_ms), now_ms)
+        take(core.tick(now_ms), now_ms)
+    assert repeats[2] > 40
+    assert sum(repeats[second] for second in range(10, 20)) == 0

@@ -1,0 +1,280 @@
+"""A service that waits for a call to the outside: no repeats, and other sagas go on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from raytx.orchestrator.core.coordinator import Coordinator
+from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.messages import (
+    Command,
+    Kind,
+    OutcomeStatus,
+    Reply,
+    Status,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided, Decision
+from unit.orchestrator.core.coordinator_bench import stored_transaction
+
+OPEN_MAX = 40
+# How many steps may wait for the calls of one operation
+OUTSIDE_MAX = OPEN_MAX // 4
+
+
+class Input(BaseModel):
+    pass
+
+
+def step(name: str, service: str = "bank", **more: Any) -> Step:
+    undone = {} if more.get("after_commit") else {"compensation": "undo"}
+    return Step(name=name, service=service, request=lambda _: {}, **undone, **more)
+
+
+def saga(name: str, *steps: Step, **more: RetryPolicy) -> Saga:
+    return Saga(name=name, input=Input, steps=steps or [step(name, **more)], deadline_ms=120_000)
+
+
+SAGAS = [
+    saga("call"),
+    saga("look"),
+    saga("patient", prepare_retry=RetryPolicy(attempt_timeout_ms=25_000)),
+    saga("once", prepare_retry=RetryPolicy(attempts_max=1)),
+    saga("abroad", step("call", "other_bank")),
+    saga("twice", step("first", operation="call"), step("second", operation="call")),
+    saga("receipt", step("look"), step("mail", after_commit=True)),
+]
+
+
+class Shard:
+    """One shard and the bank; the test gives the bank's answers."""
+
+    def __init__(self) -> None:
+        sagas = {(one.name, 1): one for one in SAGAS}
+        self.core = Coordinator(sagas, open_max=OPEN_MAX, apply_wait_ms=0)
+        self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
+        self.now_ms = self.number = 0
+        self.sent: list[tuple[int, Command]] = []
+        self.told: dict[int, object] = {}
+
+    def submit(self, name: str, duration_ms: int = 0) -> int:
+        self.number += 1
+        request = SubmitRequest(self.number, f"k{self.number}", name, encode_plain({}), duration_ms)
+        self.take(self.core.submit([(ReplyTo("client", self.number), request)], self.now_ms))
+        return self.number
+
+    def take(self, effects: Effects) -> None:
+        for commands in effects.commands.values():
+            self.sent += [(self.now_ms, command) for command in commands]
+        self.told.update({caller.number: outcome for caller, outcome in effects.outcomes})
+        if effects.records:
+            stored = [
+                (r, AppendResult(AppendStatus.STORED, r if isinstance(r, Decided) else None))
+                for r in effects.records
+            ]
+            self.take(self.core.appended(stored, self.now_ms))
+        for lookup in effects.lookups:
+            self.take(self.core.loaded(lookup, None, self.now_ms))
+
+    def say(self, command: Command, status: Status, calls: int = 0, code: str = "") -> None:
+        reply = Reply(
+            command.transaction,
+            command.step,
+            command.kind,
+            command.attempt,
+            status,
+            code,
+            calls=calls,
+        )
+        self.take(self.core.receive([reply], self.now_ms))
+
+    def wait(self, ms: int) -> None:
+        end_ms = self.now_ms + ms
+        while self.core.next_due_ms is not None and self.core.next_due_ms <= end_ms:
+            self.now_ms = max(self.now_ms, self.core.next_due_ms)
+            self.take(self.core.tick(self.now_ms))
+        self.now_ms = end_ms
+
+
+@pytest.mark.parametrize(("name", "again_ms"), [("call", 10_000), ("patient", 25_000)])
+def test_a_call_that_hangs_is_repeated_once_after_its_time(name: str, again_ms: int) -> None:
+    shard = Shard()
+    shard.submit(name)
+    shard.wait(300)
+    shard.say(shard.sent[0][1], Status.WORKING, 1)
+    shard.wait(again_ms)
+    assert [(at_ms, command.attempt) for at_ms, command in shard.sent] == [
+        (0, 1),
+        (300 + again_ms, 2),
+    ]
+    shard.say(shard.sent[1][1], Status.WORKING, 2)
+    shard.wait(50_000)
+    # Two are enough for whoever is slow
+    assert len(shard.sent) == 2
+    shard.say(shard.sent[1][1], Status.YES)
+    assert shard.told[1].status is OutcomeStatus.COMMITTED
+
+
+def test_an_abort_counts_the_calls_and_not_the_messages() -> None:
+    shard = Shard()
+    shard.submit("call", duration_ms=30_000)
+    # The service is slow to say that it is at it
+    shard.wait(2_500)
+    shard.say(shard.sent[-1][1], Status.WORKING, 1)
+    assert shard.sent[-1][1].attempt > 1
+    shard.wait(27_500)
+    outcome = shard.told[1]
+    assert (outcome.code, outcome.attempts) == ("E_TIMEOUT", 1)
+    assert "from outside (calls: 1)" in outcome.message
+    rollback = shard.sent[-1][1]
+    assert rollback.kind is Kind.ROLLBACK
+    shard.say(rollback, Status.WORKING, 1)
+    sent = len(shard.sent)
+    shard.wait(9_000)
+    assert len(shard.sent) == sent
+    shard.say(rollback, Status.ACK)
+    assert shard.core.open_count == 0
+    assert shard.core.flow_control.awaiting_outside == 0
+
+
+def test_a_step_with_one_attempt_waits_until_its_call_times_out() -> None:
+    shard = Shard()
+    shard.submit("once")
+    shard.say(shard.sent[0][1], Status.WORKING, 1)
+    shard.wait(9_999)
+    assert shard.told == {}
+    shard.wait(1)
+    assert shard.told[1].code == "E_SERVICE_UNAVAILABLE"
+
+
+def test_slow_calls_keep_out_only_sagas_that_make_them() -> None:
+    shard = Shard()
+    for _ in range(OUTSIDE_MAX):
+        shard.submit("call")
+        shard.say(shard.sent[-1][1], Status.WORKING, 1)
+    refused = shard.told[shard.submit("call")]
+    assert (refused.status, refused.code, refused.service) == (
+        OutcomeStatus.REJECTED,
+        "E_OVERLOADED",
+        "bank",
+    )
+    assert (
+        refused.message
+        == f"{OUTSIDE_MAX} transactions wait for external calls that 'call' of bank has made"
+    )
+    assert set(shard.core.full_ms) == {"call", "twice"}
+    # At the same service, without a slow call
+    for _ in range(100):
+        number = shard.submit("look")
+        shard.say(shard.sent[-1][1], Status.YES)
+        assert shard.told[number].status is OutcomeStatus.COMMITTED
+        shard.say(shard.sent[-1][1], Status.ACK)
+    shard.say(shard.sent[0][1], Status.YES)
+    assert shard.core.full_ms == {}
+    assert shard.submit("call") not in shard.told
+
+
+def submit_many(shard: Shard, name: str, count: int) -> None:
+    for _ in range(count):
+        shard.submit(name)
+
+
+def at_two_services(shard: Shard) -> None:
+    submit_many(shard, "abroad", OUTSIDE_MAX)
+    submit_many(shard, "call", OUTSIDE_MAX - 1)
+
+
+def in_two_steps(shard: Shard) -> None:
+    submit_many(shard, "twice", OUTSIDE_MAX // 2)
+
+
+def after_the_commit(shard: Shard) -> None:
+    for _ in range(OUTSIDE_MAX):
+        shard.submit("receipt")
+        shard.say(shard.sent.pop()[1], Status.YES)
+        (commit,) = [sent for sent in shard.sent if sent[1].kind is Kind.COMMIT]
+        shard.sent.remove(commit)
+        shard.say(commit[1], Status.ACK)
+
+
+def in_rollbacks(shard: Shard) -> None:
+    for _ in range(OUTSIDE_MAX):
+        shard.submit("call", duration_ms=100)
+    shard.sent.clear()
+    shard.wait(100)
+
+
+def after_a_recovery(shard: Shard) -> None:
+    aborted = [stored_transaction(n, Decision.ABORT, saga="call") for n in range(OUTSIDE_MAX)]
+    shard.take(shard.core.take_partitions({5: 2}, aborted, shard.now_ms))
+
+
+@pytest.mark.parametrize(
+    ("send", "kind", "kept_out"),
+    [
+        (at_two_services, Kind.PREPARE, {"abroad"}),
+        (in_two_steps, Kind.PREPARE, {"call", "twice"}),
+        (after_the_commit, Kind.PERFORM, {"receipt"}),
+        (in_rollbacks, Kind.ROLLBACK, {"call", "twice"}),
+        (after_a_recovery, Kind.ROLLBACK, {"call", "twice"}),
+    ],
+)
+def test_every_slow_call_counts_for_its_operation_at_its_service(
+    send: Callable[[Shard], None], kind: Kind, kept_out: set[str]
+) -> None:
+    shard = Shard()
+    send(shard)
+    slow = [command for _, command in shard.sent]
+    assert {command.kind for command in slow} == {kind}
+    for command in slow:
+        shard.say(command, Status.WORKING, 1)
+    assert set(shard.core.full_ms) == kept_out
+    for name in kept_out:
+        assert "wait for external calls" in shard.told[shard.submit(name)].message
+    shard.say(slow[0], Status.YES if kind is Kind.PREPARE else Status.ACK)
+    assert shard.core.full_ms == {}
+
+
+def test_failing_calls_keep_out_only_sagas_that_make_them() -> None:
+    """The calls fail: steps are tried until their deadline, and their rollbacks after it."""
+    shard = Shard()
+    for kind in (Kind.PREPARE, Kind.ROLLBACK):
+        for _ in range(OPEN_MAX // 2):
+            shard.submit("call", duration_ms=1_000)
+        for _, command in shard.sent[:]:
+            if command.kind is kind:
+                shard.say(command, Status.ERROR, 1, "E_SERVICE_ERROR")
+        assert set(shard.core.full_ms) == {"call", "twice"}
+        assert shard.told[shard.submit("call")].code == "E_OVERLOADED"
+        assert shard.submit("look") not in shard.told
+        shard.say(shard.sent[-1][1], Status.YES)
+        shard.say(shard.sent[-1][1], Status.ACK)
+        shard.wait(1_000)
+    for _, command in shard.sent[:]:
+        shard.say(command, Status.ACK)
+    assert (
+        shard.core.open_count,
+        shard.core.flow_control.awaiting_outside,
+        shard.core.full_ms,
+    ) == (0, 0, {})
+
+
+def test_slow_calls_do_not_change_the_average_answer_time() -> None:
+    shard = Shard()
+    for _ in range(20):
+        shard.submit("call")
+        call = shard.sent[-1][1]
+        shard.say(call, Status.WORKING, 1)
+        shard.wait(8_000)
+        shard.say(call, Status.YES)
+        shard.say(shard.sent[-1][1], Status.ACK)
+    shard.submit("look")
+    shard.wait(1_000)
+    # One that is lost is sent again as soon as ever
+    assert shard.sent[-1][1].attempt == 2

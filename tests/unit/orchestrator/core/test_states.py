@@ -1,0 +1,110 @@
+"""The tables of the state machines, and the check of a transaction's counters."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from raytx import InvariantViolation
+from raytx.orchestrator.core.states import (
+    RUN_TRANSITIONS,
+    STEP_TRANSITIONS,
+    Phase,
+    RunEvent,
+    RunState,
+    StepEvent,
+)
+from raytx.orchestrator.core.transaction import Transaction, Wait
+from raytx.orchestrator.wire.records import Decided, Decision, State
+from unit.orchestrator.core.coordinator_bench import saga, step, stored_transaction
+from unit.orchestrator.core.flows.flow_bench import FlowBench, add, take
+
+COUNTERS = ["votes_missing", "performs_waiting", "unfinished", "unapplied"]
+
+
+def transaction() -> Transaction:
+    definition = saga(step("a"), step("mail", "a", after_commit=True))
+    return Transaction(stored_transaction().begun, definition, 1)
+
+
+def undecided_flow() -> tuple[FlowBench, Transaction]:
+    async def function(tx, _) -> None:
+        await add(tx)
+        await tx.gather(take(tx, name="answered"), take(tx, name="silent"))
+
+    bench = FlowBench(function)
+    bench.silent = {"silent"}
+    bench.submit()
+    return bench, bench.core._open.by_id[bench.id()]
+
+
+@pytest.mark.parametrize("name", ["a", "mail"])
+def test_every_path_through_the_phases_keeps_the_counters_right(name: str) -> None:
+    paths, reached = [[]], set()
+    while paths:
+        path, txn = paths.pop(), transaction()
+        txn.run_state, txn.is_finish_planned = RunState.RUNNING, True
+        progress = txn.steps[name]
+        for event in path:
+            reached.add((progress.phase, event))
+            txn.move_step(progress, event)
+        txn.check()
+        paths += [[*path, one] for one in StepEvent if (progress.phase, one) in STEP_TRANSITIONS]
+    assert reached == set(STEP_TRANSITIONS)
+
+
+def test_a_step_never_goes_back() -> None:
+    assert all(after > before for (before, _), after in STEP_TRANSITIONS.items())
+
+
+def test_a_transition_that_a_table_lacks_is_refused_and_changes_nothing() -> None:
+    txn = transaction()
+    progress, counters = txn.steps["a"], [getattr(txn, name) for name in COUNTERS]
+    for phase, step_event in set(product(Phase, StepEvent)) - set(STEP_TRANSITIONS):
+        progress.phase = phase
+        with pytest.raises(InvariantViolation, match=f"step 'a' cannot .* in {phase.name}"):
+            txn.move_step(progress, step_event)
+        assert (progress.phase, [getattr(txn, name) for name in COUNTERS]) == (phase, counters)
+    for state, event in set(product(RunState, RunEvent)) - set(RUN_TRANSITIONS):
+        txn.run_state = state
+        with pytest.raises(InvariantViolation, match=f"while it is {state.name}"):
+            txn.move_run(event)
+        assert txn.run_state is state
+
+
+@pytest.mark.parametrize("counter", COUNTERS)
+@pytest.mark.parametrize("error", [1, -1])
+def test_the_check_finds_a_wrong_counter(counter: str, error: int) -> None:
+    bench, txn = undecided_flow()
+    setattr(txn, counter, getattr(txn, counter) + error)
+    with pytest.raises(InvariantViolation, match="but the steps give"):
+        bench.core.check()
+
+
+DECIDED = Decided("t", Decision.ABORT, 0)
+
+
+@pytest.mark.parametrize(
+    ("part", "changes", "says"),
+    [
+        (lambda txn: txn, {"decided": DECIDED, "deciding": DECIDED}, "ends every proposal"),
+        (lambda txn: txn, {"state": State.COMMITTING}, "only a decision"),
+        (lambda txn: txn, {"run_state": RunState.NEW}, "before Begun"),
+        (lambda txn: txn, {"run_state": RunState.HELD, "decided": DECIDED}, "releases it"),
+        (lambda txn: txn, {"run_state": RunState.HELD}, "awaits no vote"),
+        (lambda txn: txn, {"waits": {"other": Wait(0)}}, "its own steps"),
+        (lambda txn: txn.steps["silent"], {"parked": True}, "every parked step"),
+        (lambda txn: txn.steps["answered"], {"phase": Phase.FINISHING}, "only abandoned steps"),
+        (lambda txn: txn.execution, {"releasing": 1}, "releasing is counted"),
+        (lambda txn: txn.flow, {"unanswered": 2}, "unanswered is counted"),
+        (lambda txn: txn.steps["silent"].load, {"waiting": 0}, "the bulkheads count"),
+        (lambda txn: txn.steps["silent"], {"awaits_outside": True}, "the bulkheads count"),
+    ],
+)
+def test_the_check_finds_each_broken_invariant(part, changes: dict, says: str) -> None:
+    bench, txn = undecided_flow()
+    for name, value in changes.items():
+        setattr(part(txn), name, value)
+    with pytest.raises(InvariantViolation, match=says):
+        bench.core.check()

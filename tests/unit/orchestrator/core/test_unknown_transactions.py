@@ -1,0 +1,67 @@
+"""A prepared row whose transaction the log does not know is kept, and raises an alarm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+from raytx.orchestrator.core.coordinator import Coordinator
+from raytx.orchestrator.core.fencing import ALARM_AFTER_MS, UNKNOWN_MAX, UnknownTransactions
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.runtime.actor import Process
+from raytx.orchestrator.shard import actor as shard_module
+from raytx.orchestrator.shard.actor import Shard
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import CommandBatch, Inquiry
+from raytx.orchestrator.wire.records import StoredTransaction
+
+
+class EmptyLog:
+    """Has no transactions."""
+
+    async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction]:
+        self.asked = transactions
+        return []
+
+
+async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
+    monkeypatch: pytest.MonkeyPatch, occurred: Callable[..., None]
+) -> None:
+    alarms: list[dict[str, Any]] = []
+    monkeypatch.setattr(
+        shard_module, "log_event", lambda event, **fields: alarms.append({"event": event} | fields)
+    )
+    shard, log, unknown_id = Shard.__new__(Shard), EmptyLog(), make_id(5, 7, 1, 1)
+    shard._state, shard._log = "serving", log
+    shard._core = Coordinator({}, open_max=1)
+    shard._core.take_partitions({7: 1}, [], 1_000)
+    shard._unknown = UnknownTransactions()
+    shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
+    inquiry = msgspec.msgpack.encode([Inquiry(unknown_id, "pay", 1)])
+    for now_ms in (1_000, 1_000, 1_000 + ALARM_AFTER_MS - 1, 1_000 + ALARM_AFTER_MS):
+        # So far it may have ended, and been forgotten, while the question was on its way
+        assert alarms == []
+        monkeypatch.setattr(shard, "_now_ms", lambda now_ms=now_ms: now_ms)
+        answer = await shard.inquire(inquiry)
+        # Neither Commit nor Rollback: the hold stays
+        assert msgspec.msgpack.decode(answer, type=CommandBatch).commands == []
+        assert log.asked == [unknown_id]
+    (alarm,) = alarms
+    assert (alarm["event"], alarm["level"], alarm["transaction"]) == (
+        "unknown_to_log",
+        "CRITICAL",
+        unknown_id,
+    )
+    occurred("10b")
+
+
+def test_the_inquiries_that_are_remembered_are_bounded_and_the_newest_stay() -> None:
+    unknown = UnknownTransactions()
+    for number in range(UNKNOWN_MAX + 1):
+        assert not unknown.still_unknown(Inquiry(make_id(5, 7, 1, number), "pay", 1), 0)
+    # The oldest is taken for a new one
+    assert not unknown.still_unknown(Inquiry(make_id(5, 7, 1, 0), "pay", 1), ALARM_AFTER_MS)
+    assert unknown.still_unknown(Inquiry(make_id(5, 7, 1, UNKNOWN_MAX), "pay", 1), ALARM_AFTER_MS)

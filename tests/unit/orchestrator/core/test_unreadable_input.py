@@ -1,0 +1,43 @@
+"""Bytes that no client of raytx sends are refused, and other transactions go on."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.msgpack import Ext
+
+from raytx.orchestrator.core.effects import ReplyTo
+from raytx.orchestrator.wire.messages import SubmitRequest
+from unit.orchestrator.core.coordinator_bench import NOW_MS, CoreBench
+
+# Code of the extension that a time with its offset is
+DATETIME = 3
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        b"\xc7\x05\x03ab",
+        b"\xc7\x05\x03never",
+        b"\xc7\x03\x03\xff\xfe\xfd",
+        msgspec.msgpack.encode({"amount": Ext(DATETIME, b"2026-13-01T00:00:00+02:00")}),
+        msgspec.msgpack.encode({"amount": Ext(DATETIME, b"0001-01-01T00:00:00+02:00")}),
+        msgspec.msgpack.encode({"amount": [Ext(DATETIME, b"now"), Ext(99, b"what is that")]}),
+        b"\x91" * 5_000 + b"\xc7\x03\x03now",
+    ],
+)
+@pytest.mark.parametrize("running", [False, True])
+def test_an_unreadable_input_fails_only_its_own_submit(payload: bytes, *, running: bool) -> None:
+    bench = CoreBench()
+    # Under the same key
+    if running:
+        bench.begun()
+    effects = bench.core.submit(
+        [(ReplyTo("client", 2), SubmitRequest(2, "k", "sample", payload, 0))], NOW_MS
+    )
+    assert not effects.records
+    told = [outcome.code for _, outcome in effects.outcomes]
+    assert told == (["E_KEY_CONFLICT"] if running else [])
+    assert [lookup.default.code for lookup in effects.lookups] == (
+        [] if running else ["E_INVALID_INPUT"]
+    )

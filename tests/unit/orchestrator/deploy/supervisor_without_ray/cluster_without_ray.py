@@ -1,0 +1,81 @@
+"""Replaces `supervisor.deployment` in a supervisor: only the record, no Ray.
+
+The namespace is the TEXT of the app's module, so that a test sees which code runs.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import Any, NamedTuple
+
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
+from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    DeploymentRecord,
+    starting_again,
+    stopped,
+)
+from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.storage.sqlite.schema import create_log
+
+
+class Supervision(NamedTuple):
+    stays: bool = False
+    unused: Any = None
+    code: Any = None
+    reload_error: str = ""
+    must_stop: Any = None
+
+
+class Deployment:
+    def __init__(
+        self, directory: Any, record: Any, lock: Any, head: subprocess.Popen[bytes]
+    ) -> None:
+        self.directory, self.record, self.lock, self.head = directory, record, lock, head
+
+    def start_dashboard(self) -> None:
+        """There is none."""
+
+    def stop(self, *, again: bool = False) -> None:
+
+        self.head.kill()
+        self.head.wait()
+        self.directory.write_record(starting_again(self.record) if again else stopped(self.record))
+        self.lock.release()
+
+    def abandon(self) -> None:
+        self.stop(again=True)
+
+
+def start_deployment(
+    data: Any, app_path: str, settings: Any, *, lock: Any, supervision: Supervision, **_more: Any
+) -> Deployment:
+
+    directory = DataDirectory(data)
+    load_app(app_path)
+    directory.log_path.parent.mkdir(exist_ok=True)
+    create_log(directory.log_path)
+    head = subprocess.Popen(["/bin/sleep", "600"])
+    record = DeploymentRecord(
+        schema=DIRECTORY_SCHEMA,
+        protocol=PROTOCOL_VERSION,
+        state="serving",
+        namespace=sys.modules[app_path.partition(":")[0]].TEXT,
+        run=str(head.pid),
+        app=app_path,
+        app_path=import_path(),
+        settings=settings.model_dump(mode="json"),
+        owner=this_process(),
+        keeper=supervision.stays,
+        services=[],
+        shards=1,
+        servers={"head": head.pid},
+        code=supervision.code.digest,
+        reload_error=supervision.reload_error,
+    )
+    directory.write_record(record)
+    return Deployment(directory, record, lock, head)

@@ -1,0 +1,104 @@
+"""A supervisor when app files change, its head ends, or `raytx reload` asks for new code.
+
+The processes are real; only Ray and its actors are replaced.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.deploy.reload import reload_code
+from raytx.orchestrator.deploy.start_stop import bring_down, bring_up
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import DeploymentRecord
+
+APP = "from raytx import App\napp = App([], [])\nTEXT = 'old'\n"
+RUN_S_MAX = 60.0
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("project") / "shop.py"
+    path.write_text(APP)
+    return path
+
+
+@pytest.fixture(scope="module")
+def directory(shop: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DataDirectory]:
+    """One deployment for all, since what is refused leaves what runs."""
+    path = [str(Path(__file__).with_name("supervisor_without_ray")), str(shop.parent)]
+    found = DataDirectory(tmp_path_factory.mktemp("deployment") / "data")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", os.pathsep.join(path))
+        _, keeper = bring_up(found, "shop:app", Settings())
+        yield found
+        bring_down(found)
+    assert keeper.wait() == 0
+
+
+def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRecord:
+    """Return the record of the next run; there is no event when it begins."""
+    end_s = time.monotonic() + RUN_S_MAX
+    while True:
+        record = directory.running()
+        if record is not None and record.state == "serving" and record.run != before.run:
+            return record
+        assert time.monotonic() < end_s
+        time.sleep(0.02)
+
+
+@pytest.mark.parametrize(
+    ("edited", "named"),
+    [
+        ("import nothing_of_that_name\n", "nothing_of_that_name"),
+        ("TEXT = \n", "SyntaxError"),
+        ("app = 1\n", "not an orchestrator.App"),
+        ("raise SystemExit('no')\n", "exit code 1"),
+        # The first import succeeds, the second fails
+        ("open(__file__ + '.once', 'x').close()\n", "FileExistsError"),
+    ],
+)
+def test_code_that_does_not_run_leaves_what_runs(
+    directory: DataDirectory, shop: Path, edited: str, named: str
+) -> None:
+    before = directory.running()
+    assert before is not None
+    shop.write_text(APP.replace("old", "new") + edited)
+    with pytest.raises(DefiniteError, match=named):
+        reload_code(directory)
+    after = directory.running()
+    assert after is not None
+    assert (after.state, after.namespace, after.code) == ("serving", "old", before.code)
+
+
+def test_a_keeper_takes_new_code_only_when_it_is_asked_to(
+    directory: DataDirectory, shop: Path
+) -> None:
+    shop.write_text(APP)
+    first = directory.running()
+    assert first is not None
+    assert first.namespace == "old"
+    # Of another length, or Python would take the bytecode of the same second for current
+    shop.write_text(APP.replace("old", "newer"))
+    os.kill(first.servers["head"], signal.SIGKILL)
+    second = next_run(directory, first)
+    assert (second.namespace, second.code, second.owner) == ("old", first.code, first.owner)
+
+    third = reload_code(directory)
+    assert third is not None
+    assert (third.namespace, third.owner, third.keeper) == ("newer", first.owner, True)
+    # A new file that is not code changes nothing
+    shop.with_name("letter.txt").touch()
+    assert reload_code(directory) is None
+    assert list((directory.path / "code" / third.code).rglob("letter.txt"))
+    assert [path.name for path in (directory.path / "code").iterdir() if path.is_dir()] == [
+        third.code
+    ]

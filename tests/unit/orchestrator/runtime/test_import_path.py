@@ -1,0 +1,40 @@
+"""An error for the path of a file where a module is needed names the module."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.telemetry.tracer import check_tracing
+from raytx.testing.run_all import Plan, find_sagas
+
+
+@pytest.mark.parametrize(
+    ("typed", "told"),
+    [
+        ("./hotel.py:stay", "write hotel:stay"),
+        ("hotel.py:stay", "write hotel:stay"),
+        ("booking/hotel.py:stay", "write booking.hotel:stay"),
+        ("../hotel.py:stay", "write hotel:stay"),
+        ("{here}/booking/hotel.py:stay", "write booking.hotel:stay"),
+        ("/srv/booking/hotel.py:stay", "write hotel:stay"),
+        ("booking/hotel:stay", "write booking.hotel:stay"),
+        ("no_hotel.stay", "write no_hotel:stay"),
+        ("no_hotel:stay", "write "),
+        (".hotel:stay", "write "),
+        ("", "write "),
+        (":stay", "write "),
+    ],
+)
+def test_a_file_is_no_module(
+    typed: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    typed = typed.format(here=tmp_path)
+    for load in (load_app, lambda path: find_sagas(Plan(path)), check_tracing):
+        with pytest.raises(DefiniteError, match="E_CONFIG") as caught:
+            load(typed)
+        assert told in caught.value.message

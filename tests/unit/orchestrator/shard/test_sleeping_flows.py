@@ -1,0 +1,55 @@
+"""The shell around a flow that sleeps: its spans, and the answer to clients of older releases."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import msgspec
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from raytx.orchestrator.rpc.batching import BatchingServer
+from raytx.orchestrator.shard.actor import Shard
+from raytx.orchestrator.shard.tracing import ShardSpans
+from raytx.orchestrator.telemetry.tracer import Tracer
+from raytx.orchestrator.wire.messages import ClientBatch, OutcomeBatch
+from raytx.orchestrator.wire.records import encode
+from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, take
+
+
+async def reviewed(tx, _) -> None:
+    await take(tx, name="hold")
+    await tx.wait(approval, timeout=timedelta(days=3))
+    await take(tx, name="ship")
+
+
+def test_a_sleeper_keeps_no_span_in_memory_and_has_one_whole_trace() -> None:
+    exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    bench = FlowBench(reviewed)
+    bench.spans = ShardSpans(Tracer(provider))
+    bench.submit()
+    assert bench.spans.open == {}
+    bench.signal()
+
+    spans = {span.name: span for span in exporter.get_finished_spans()}
+    names = {span.context.span_id: name for name, span in spans.items()}
+    assert {name: span.parent and names[span.parent.span_id] for name, span in spans.items()} == {
+        "order": None,
+        **dict.fromkeys(("hold", "ship"), "order"),
+        **{f"{kind} {step}": step for kind in ("prepare", "commit") for step in ("hold", "ship")},
+    }
+    assert [event.name for event in spans["order"].events] == ["slept", "woken", "decided"]
+    assert (bench.spans.open, bench.spans.broken) == ({}, False)
+
+
+@pytest.mark.parametrize(("knows_waiting", "status"), [(True, "WAITING"), (False, "RETRY")])
+async def test_only_a_client_that_knows_waiting_gets_it(knows_waiting: bool, status: str) -> None:
+    bench, shard = FlowBench(reviewed), Shard.__new__(Shard)
+    shard._state, shard._core, shard._clients = "serving", bench.core, BatchingServer()
+    shard._handle = lambda batch: shard._clients.put(batch.client, [bench.answers[bench.submit()]])
+    answer = await shard.exchange(encode(ClientBatch(1, "c", [], knows_waiting=knows_waiting)))
+    (outcome,) = msgspec.msgpack.decode(answer, type=OutcomeBatch).outcomes
+    assert (outcome.number, outcome.status.name) == (1, status)

@@ -1,0 +1,227 @@
+"""Full disks that look like failed ones: quotas, limits of a file's size, thin volumes."""
+
+from __future__ import annotations
+
+import errno
+import resource
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_failure import REFILL_EVERY_MS, has_failed, is_full
+from raytx.orchestrator.wire.records import Ended
+from raytx.testing.disk.simulated_disk import SimulatedDisk
+from unit.orchestrator.storage.disk_bench import LOG, TEMPLATE, Shard, open_log
+from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, begun, decided, statuses
+
+PATH = Path("/data/shop.sqlite")
+SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"
+RESERVED = 1 << 20
+
+
+def opened(disk: SimulatedDisk, reserved: int = RESERVED) -> OwnedDatabase:
+    return OwnedDatabase(PATH, "shop", "run", files=disk.files, reserved_bytes=reserved)
+
+
+def quota_disk(used_up: bool = False) -> SimulatedDisk:
+    disk = SimulatedDisk(1)
+    create_database(PATH, SCHEMA, "shop", disk.files)
+    disk.error_when_full = errno.EDQUOT
+    if used_up:
+        disk.capacity = disk.used
+    return disk
+
+
+def put(database: OwnedDatabase, name: str, size: int = 9_000) -> None:
+    database.begin()
+    database.connection.execute("INSERT INTO items VALUES (?)", (name.ljust(size, "x"),))
+    database.commit()
+
+
+def count(database: OwnedDatabase) -> int:
+    (found,) = database.connection.execute("SELECT count(*) FROM items").fetchone()
+    return int(found)
+
+
+@pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG])
+def test_a_log_without_room_refuses_new_transactions_and_ends_open_ones(error: int) -> None:
+    disk = TEMPLATE.fork(1)
+    disk.error_when_full = error
+    shard = Shard(open_log(disk))
+    txns = [shard.id() for _ in range(20)]
+    shard.append(*(begun(txn, f"k{txn}") for txn in txns))
+    disk.capacity = disk.used
+    while statuses(shard.append(begun(shard.id(), f"filler {shard.counter}"))) != ["FULL"]:
+        continue
+    for txn in txns:
+        assert statuses(shard.append(decided(txn, COMMIT), Ended(txn, NOW))) == ["STORED", "STORED"]
+    assert not has_failed(disk.files, LOG)
+    disk.capacity = None
+    shard.append(begun(shard.id(), "soon"), now_ms=NOW)
+    assert statuses(shard.append(begun(shard.id(), "later"), now_ms=NOW + 2 * REFILL_EVERY_MS)) == [
+        "STORED"
+    ]
+
+
+def test_a_quota_that_is_used_up_when_a_database_is_opened_is_waited_for() -> None:
+    disk = quota_disk(used_up=True)
+    with pytest.raises(sqlite3.OperationalError, match="full: Disk quota exceeded") as caught:
+        opened(disk, 0)
+    assert is_full(caught.value)
+    disk.capacity = None
+    opened(disk).close()
+    assert not has_failed(disk.files, PATH)
+
+
+def test_a_quota_that_is_used_up_in_a_checkpoint_releases_the_reserved_space() -> None:
+    disk = quota_disk()
+    database = opened(disk)
+    database.wal.limit(50)
+    while not database.wal.is_due():
+        put(database, str(database.sequence))
+    before = count(database)
+    disk.capacity = disk.used
+    put(database, "on the reserved space")
+    assert count(database) == before + 1
+    assert not database.has_room(1)
+    disk.capacity = None
+    assert database.has_room(2 * REFILL_EVERY_MS)
+    assert not has_failed(disk.files, PATH)
+
+
+def test_a_quota_that_is_used_up_while_a_database_is_created_is_named() -> None:
+    disk = SimulatedDisk(1, capacity=5_000)
+    disk.error_when_full = errno.EDQUOT
+    with pytest.raises(DefiniteError, match="quota"):
+        create_database(PATH, SCHEMA, "shop", disk.files)
+
+
+def test_a_quota_that_is_used_up_while_a_failed_database_is_copied_is_waited_for() -> None:
+    disk = quota_disk()
+    database = opened(disk)
+    put(database, "pen")
+    disk.fail("sync", errno.EIO, path="-wal", applied=False)
+    with pytest.raises(sqlite3.OperationalError):
+        put(database, "ink")
+    disk.process_kill(PATH)
+    for room in range(0, 60_000, 5_000):
+        disk.capacity = disk.used + room
+        try:
+            opened(disk, 0).close()
+        except (sqlite3.Error, OSError) as error:
+            # There is room for the copy with some of these sizes.
+            assert is_full(error)
+    disk.capacity = None
+    database = opened(disk)
+    assert count(database) in (1, 2)
+
+
+def test_a_mark_that_finds_no_room_lags_behind() -> None:
+    """Some file systems write a changed block to a new place, which needs room."""
+    disk = quota_disk()
+    database = opened(disk)
+    disk.fail("write", errno.ENOSPC, path=".mark", times=3, applied=False)
+    for name in "abcde":
+        put(database, name)
+    disk.process_kill(PATH)
+    database = opened(disk)
+    assert count(database) == 5
+
+
+def test_a_write_that_failed_for_a_moment_is_no_reason_to_copy() -> None:
+    """Another process has made room meanwhile. There may be none for a copy."""
+    disk = quota_disk()
+    database = opened(disk)
+    put(database, "pen")
+    disk.fail("write", errno.EDQUOT, path="-wal", applied=False)
+    with pytest.raises(sqlite3.OperationalError):
+        put(database, "ink")
+    assert not has_failed(disk.files, PATH)
+    disk.process_kill(PATH)
+    assert count(opened(disk)) == 1
+
+
+def test_a_file_that_takes_no_writes_while_others_do_is_broken() -> None:
+    disk = quota_disk()
+    database = opened(disk)
+    disk.fail("write", errno.EIO, path="-wal", times=100, applied=False)
+    with pytest.raises(sqlite3.OperationalError):
+        put(database, "pen")
+    disk.process_kill(PATH)
+    with pytest.raises(sqlite3.OperationalError):
+        opened(disk)
+    assert has_failed(disk.files, PATH)
+    disk.heal()
+    before = disk.find(str(PATH))
+    assert count(opened(disk)) == 0
+    assert disk.find(str(PATH)) is not before
+
+
+@pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
+@pytest.mark.parametrize(
+    ("operation", "file"), [("sync", "-wal"), ("sync", ".mark"), ("sync_directory", "")]
+)
+def test_a_sync_that_fails_for_want_of_room_is_a_failed_sync(
+    error: int, operation: str, file: str
+) -> None:
+    """A thin volume may have less space than it promised; the kernel marks the pages clean."""
+    disk = quota_disk()
+    disk.fail(operation, error, path=file, times=2, applied=False)  # type: ignore[arg-type]
+    with pytest.raises((sqlite3.Error, OSError)) as caught:
+        opened(disk)
+    assert not is_full(caught.value)
+    assert has_failed(disk.files, PATH)
+    disk.heal()
+    disk.process_kill(PATH)
+    database = opened(disk)
+    put(database, "pen")
+    disk.power_loss()
+    assert count(opened(disk)) == 1
+
+
+LIMITED = """
+import resource, sys
+from pathlib import Path
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
+
+resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[2]), int(sys.argv[2])))
+database = OwnedDatabase(Path(sys.argv[1]), "shop", "run", reserved_bytes=1 << 20)
+number = 0
+while database.has_room(1):
+    number += 1
+    database.begin()
+    database.connection.execute("INSERT INTO items VALUES (?)", (str(number).ljust(9_000, "x"),))
+    database.commit()
+print(number)
+for number in range(20):
+    database.begin()
+    database.connection.execute(
+        "UPDATE items SET name = name || 'y' WHERE name LIKE ?", (f"{number + 1}x%",)
+    )
+    database.commit()
+print("finished")
+"""
+
+
+@pytest.mark.slow
+def test_a_limit_of_a_files_length_is_no_broken_disk(tmp_path: Path) -> None:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, SCHEMA, "shop")
+    ended = subprocess.run(
+        [sys.executable, "-c", LIMITED, str(path), str(30 << 20)],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ended.stdout.split()[1:] == ["finished"], ended.stderr
+    assert not has_failed(REAL_FILES, path)
+    database = OwnedDatabase(path, "shop", "run")
+    assert count(database) == int(ended.stdout.split()[0])
+    database.close()
+    assert resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY

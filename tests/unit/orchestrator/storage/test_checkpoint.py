@@ -1,0 +1,246 @@
+"""The owner makes the checkpoints: when, what follows a failure, and which readers are logged."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raytx.orchestrator.definitions.settings import LogLevel
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite import checkpoint
+from raytx.orchestrator.storage.sqlite.checkpoint import readers_of
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.sqlite.disk_failure import has_failed
+from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.testing.disk.simulated_disk import SimulatedDisk
+
+SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"
+PAGES = 40
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> OwnedDatabase:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, SCHEMA, "shop")
+    found = OwnedDatabase(path, "shop", "run", reserved_bytes=0)
+    found.wal.limit(PAGES)
+    return found
+
+
+def put(database: OwnedDatabase, first: int, count: int = 10) -> None:
+    database.begin()
+    rows = [(f"{number:05} {'x' * 2_000}",) for number in range(first, first + count)]
+    database.connection.executemany("INSERT INTO items VALUES (?)", rows)
+    database.commit()
+
+
+def wal_bytes(database: OwnedDatabase) -> int:
+    return database.path.with_name("shop.sqlite-wal").stat().st_size
+
+
+def test_the_log_is_copied_when_it_is_long_and_filled_from_its_beginning(
+    database: OwnedDatabase,
+) -> None:
+    for number in range(0, 2_000, 10):
+        put(database, number)
+    assert wal_bytes(database) < 3 * PAGES * 4_120
+    database.close()
+    left = {found.name for found in database.path.parent.iterdir()}
+    assert left == {"shop.sqlite", "shop.sqlite.mark", "shop.sqlite.lock"}
+
+
+def test_a_long_log_of_a_killed_owner_is_copied_by_its_successor(database: OwnedDatabase) -> None:
+    database.wal.limit(1_000_000)
+    for number in range(0, 1_000, 10):
+        put(database, number)
+    long = wal_bytes(database)
+    assert long > 10 * PAGES * 4_120
+    # Keeps the index open, as another process would.
+    reader = open_reader(database.path)
+    reader.execute("COMMIT")
+    REAL_FILES.abandon(database.connection, database.path)
+    database.wal.close()
+    database._lock.release()
+    successor = OwnedDatabase(database.path, "shop", "run", reserved_bytes=0)
+    successor.wal.limit(PAGES)
+    for number in range(1_000, 3_000, 10):
+        put(successor, number)
+    assert wal_bytes(successor) <= long + 3 * PAGES * 4_120
+    reader.close()
+    successor.close()
+
+
+@pytest.mark.slow
+def test_a_process_that_reads_an_old_state_for_long_is_logged(
+    database: OwnedDatabase, capsys: pytest.CaptureFixture[str]
+) -> None:
+    configure_logging("shop", None, LogLevel.INFO)
+    program = (
+        "import sys; from pathlib import Path;"
+        "from raytx.orchestrator.storage.sqlite.database import open_reader;"
+        "reader = open_reader(Path(sys.argv[1])); print('reads', flush=True); sys.stdin.read()"
+    )
+    other = subprocess.Popen(
+        [sys.executable, "-c", program, str(database.path)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    assert other.stdout is not None
+    assert other.stdout.readline() == "reads\n"
+    assert readers_of(database.path) == [other.pid]
+    for number in range(0, 2_000, 10):
+        put(database, number)
+    held = wal_bytes(database)
+    other.communicate()
+    configure_logging("shop", None, LogLevel.OFF)
+    reported = [line for line in capsys.readouterr().err.splitlines() if "checkpoint_held" in line]
+    # Logged at every doubling.
+    assert 2 <= len(reported) <= 5
+    assert all(f"process {other.pid} reads an old state" in line for line in reported)
+    assert readers_of(database.path) == []
+    for number in range(2_000, 4_000, 10):
+        put(database, number)
+    assert wal_bytes(database) <= held + 2 * PAGES * 4_120
+    database.close()
+
+
+def test_the_owner_does_not_wait_for_a_reader_that_stays(
+    database: OwnedDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waited = []
+    monkeypatch.setattr(checkpoint, "READERS_MS_MAX", -1)
+    monkeypatch.setattr(
+        type(database.wal),
+        "_wait_for_readers",
+        lambda wal, pages, wait_ms: waited.append(wait_ms) or wal._copied,
+    )
+    put(database, 0)
+    reader = open_reader(database.path)
+    for number in range(10, 2_000, 10):
+        put(database, number)
+    assert set(waited) == {0}
+    reader.close()
+    database.close()
+
+
+@pytest.mark.parametrize("failing", ["the write-ahead log", "the database"])
+def test_a_checkpoint_that_fails_ends_the_owner_and_its_successor_copies(failing: str) -> None:
+    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    create_database(path, SCHEMA, "shop", disk.files)
+    database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0)
+    database.wal.limit(PAGES)
+    while not database.wal.is_due():
+        put(database, 10 * database.sequence)
+    disk.fail(
+        "sync",
+        errno.EIO,
+        path="-wal" if failing == "the write-ahead log" else "shop.sqlite",
+        applied=False,
+    )
+    with pytest.raises(sqlite3.OperationalError) as caught:
+        database.begin()
+    assert caught.value.sqlite_errorcode == sqlite3.SQLITE_IOERR_FSYNC
+    assert has_failed(disk.files, path)
+    disk.process_kill(path)
+    before = disk.find(str(path))
+    OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0).close()
+    assert disk.find(str(path)) is not before
+
+
+def test_an_error_of_the_last_checkpoint_is_noticed_too() -> None:
+    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    create_database(path, SCHEMA, "shop", disk.files)
+    database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0)
+    put(database, 1)
+    disk.fail("sync", errno.EIO, path="shop.sqlite", applied=False)
+    with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
+        database.close()
+    assert has_failed(disk.files, path)
+    # The log still has every page.
+    assert disk.find(f"{path}-wal") is not None
+    OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0).close()
+
+
+def test_a_database_whose_first_checkpoint_fails_is_not_created() -> None:
+    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    disk.fail("sync", errno.EIO, path="shop.sqlite.new", applied=False, after=1)
+    with pytest.raises(DefiniteError, match="cannot create"):
+        create_database(path, SCHEMA, "shop", disk.files)
+    assert disk.find(str(path)) is None
+    create_database(path, SCHEMA, "shop", disk.files)
+
+
+def test_no_connection_makes_a_checkpoint_by_itself(tmp_path: Path) -> None:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, SCHEMA, "shop")
+    for mode in ("rw", "ro"):
+        connection = REAL_FILES.connect(path, mode)  # type: ignore[arg-type]
+        assert connection.execute("PRAGMA wal_autocheckpoint").fetchone() == (0,)
+        connection.close()
+
+
+@pytest.mark.parametrize("mode", ["DELETE", "TRUNCATE", "PERSIST"])
+def test_a_database_that_another_program_took_the_log_from_has_one_again(
+    tmp_path: Path, mode: str
+) -> None:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, SCHEMA, "shop")
+    connection = sqlite3.connect(path)
+    assert connection.execute(f"PRAGMA journal_mode = {mode}").fetchone() == (mode.lower(),)
+    connection.close()
+    owned = OwnedDatabase(path, "shop", "run", reserved_bytes=0)
+    put(owned, 1)
+    assert wal_bytes(owned) > 0
+    owned.close()
+
+
+@pytest.mark.parametrize("barred", [False, True])
+def test_an_abandoned_connection_leaves_the_log(
+    database: OwnedDatabase, barred: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(database, 1)
+    before = wal_bytes(database)
+    if barred:
+
+        def refuse(*_: object) -> None:
+            raise sqlite3.OperationalError("unable to open database file")
+
+        monkeypatch.setattr(type(REAL_FILES), "connect", refuse)
+    REAL_FILES.abandon(database.connection, database.path)
+    assert wal_bytes(database) == before
+
+
+def test_a_log_that_a_reader_holds_never_outgrows_the_disk(tmp_path: Path) -> None:
+    """Otherwise it could not be copied once the reader has ended, and the disk would stay full."""
+    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    disk.shared_memory = tmp_path
+    create_database(path, SCHEMA, "shop", disk.files)
+    database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=1 << 20)
+    database.wal.limit(PAGES)
+    put(database, 0)
+    reader = disk.reader(path)
+    reader.execute("BEGIN")
+    reader.execute("SELECT count(*) FROM items").fetchone()
+    disk.capacity = disk.used + (20 << 20)
+    number = 0
+    while database.has_room(1):
+        number += 10
+        put(database, number)
+    assert disk.used < disk.capacity - (5 << 20)
+    # Transactions that have begun still end.
+    for _ in range(20):
+        number += 10
+        put(database, number, 1)
+    assert not database.has_room(5_000)
+    reader.close()
+    assert database.has_room(10_000)
+    put(database, number + 10)
+    assert disk.crashes.get("disk_full") is None
+    database.close()

@@ -1,0 +1,53 @@
+"""A damaged page in which a scan finds a value of `meta` and a look-up does not is refused."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, _check, create_database
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
+from unit.orchestrator.storage.disk_bench import LOG, TEMPLATE
+
+# So many bytes on either side of a name hold the other names and values of the page.
+AROUND = 160
+
+
+@pytest.mark.slow
+def test_every_flip_beside_the_named_values_is_refused_or_harmless() -> None:
+    content = TEMPLATE.fork("meta").contents()[str(LOG)]
+    # The last one is in the table's rows; the schema, in the first page, has the name too.
+    place = content.rindex(b"sequence")
+    refused = 0
+    for offset in range(max(place - AROUND, 0), min(place + AROUND, len(content))):
+        for mask in (0x01, 0x20, 0x80):
+            disk = TEMPLATE.fork(offset)
+            damaged = bytearray(content)
+            damaged[offset] ^= mask
+            disk.store(str(LOG), bytes(damaged))
+            try:
+                store = LogStore(
+                    SqliteLogTables(LOG, "run", files=disk.files, reserved_bytes=0), "run", 10**12
+                )
+            except DefiniteError:
+                refused += 1
+            else:
+                store.close()
+    assert refused > AROUND // 2
+
+
+def test_a_value_that_a_scan_finds_and_a_look_up_does_not_is_refused(tmp_path) -> None:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, "", "shop")
+    database = OwnedDatabase(path, "shop", "run")
+
+    def execute(sql: str, parameters: tuple[str, ...] = ()) -> object:
+        nothing = SimpleNamespace(fetchone=lambda: None)
+        return nothing if parameters == ("uuid",) else database.connection.execute(sql, parameters)
+
+    with pytest.raises(DefiniteError, match="its meta value 'uuid' cannot be looked up"):
+        _check(SimpleNamespace(execute=execute), path, "shop", database._mark, "")
+    database.close()

@@ -1,0 +1,287 @@
+"""On an unsafe file system no new data directory is created, and one machine opens a database."""
+
+from __future__ import annotations
+
+import fcntl
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from raytx.doctor import Health
+from raytx.doctor.machine import file_system as check_of_doctor
+from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.owner_lock import held_elsewhere
+from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.storage.sqlite import disk, file_system
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.disk import RealFiles
+from raytx.orchestrator.storage.sqlite.file_system import (
+    Mount,
+    check_directory,
+    check_nodes,
+    file_system_of,
+    is_same_machine,
+    is_unsafe,
+    mount_of,
+    parse_mounts,
+    this_machine,
+)
+
+MOUNTS = r"""
+22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
+23 22 0:50 / /home rw,nosuid - autofs /etc/auto.home rw
+24 22 0:51 /export/shop /srv/two\040words rw shared:7 master:3 - nfs4 files:/export/shop rw,vers=4.2
+25 22 8:1 /var/data /srv/bound rw - ext4 /dev/sda1 rw
+26 22 0:52 / /mnt/c rw - 9p C:\134 rw,aname=drvfs
+27 22 0:53 / /srv/s3 rw - fuse.s3fs s3fs rw
+28 22 0:54 / /mnt/host rw - fakeowner /run/host_mark/Users rw
+29 28 8:2 / /mnt/host/volume rw - xfs /dev/sdb rw
+30 22 0:55 / /tmp rw - tmpfs tmp\011fs rw
+31 22 0:56 / /hidden rw - cifs //server/share rw
+32 22 8:3 / /hidden rw - btrfs /dev/sdc rw
+broken line
+"""
+
+
+@pytest.mark.parametrize(
+    ("place", "kind"),
+    [
+        ("/", "ext4"),
+        ("/srv/two words/data", "nfs4"),
+        ("/srv/two", "ext4"),
+        ("/srv/bound/x", "ext4"),
+        ("/mnt/c/Users", "9p"),
+        ("/mnt/cold", "ext4"),
+        ("/srv/s3/data", "fuse.s3fs"),
+        ("/mnt/host/data", "fakeowner"),
+        ("/mnt/host/volume/data", "xfs"),
+        ("/tmp/x", "tmpfs"),
+        ("/hidden/x", "btrfs"),
+    ],
+)
+def test_the_mount_of_a_place_is_found(place: str, kind: str) -> None:
+    found = mount_of(Path(place), parse_mounts(MOUNTS))
+    assert found is not None
+    assert found.kind == kind
+
+
+def test_the_kernels_number_of_a_mount_counts_most() -> None:
+    """A later mount may hide the place, or the file may have been opened before that mount."""
+    assert mount_of(Path("/hidden/x"), parse_mounts(MOUNTS), 31) == Mount(
+        31, "/hidden", "cifs", "//server/share"
+    )
+    assert mount_of(Path("/x"), parse_mounts(MOUNTS), 99) == Mount(22, "/", "ext4", "/dev/sda1")
+    assert mount_of(Path("/x"), []) is None
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "nfs",
+        "nfs4",
+        "cifs",
+        "smb3",
+        "smb2",
+        "9p",
+        "v9fs",
+        "virtiofs",
+        "glusterfs",
+        "fuse.glusterfs",
+        "gpfs",
+        "beegfs",
+        "lustre",
+        "ceph",
+        "fuse.ceph-fuse",
+        "fuse.sshfs",
+        "fuse.s3fs",
+        "fuse.rclone",
+        "fuse.gcsfuse",
+        "fuse",
+        "grpcfuse",
+        "fuse.grpcfuse",
+        "osxfs",
+        "fuse.osxfs",
+        "fakeowner",
+        "vboxsf",
+        "fuse.vmhgfs-fuse",
+        "drvfs",
+        "afs",
+    ],
+)
+def test_unsafe_ones(kind: str) -> None:
+    assert is_unsafe(kind)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "",
+        "ext4",
+        "xfs",
+        "btrfs",
+        "zfs",
+        "f2fs",
+        "tmpfs",
+        "overlay",
+        "bcachefs",
+        "fuseblk",
+        "fuse.fuse-overlayfs",
+        "ext3",
+    ],
+)
+def test_safe_ones(kind: str) -> None:
+    assert not is_unsafe(kind)
+
+
+def test_the_file_system_of_this_machine(tmp_path: Path) -> None:
+    there = file_system_of(tmp_path)
+    assert there
+    assert file_system_of(tmp_path / "not" / "yet") == there
+    assert file_system_of(Path("/proc/self")) == "proc"
+    (tmp_path / "link").symlink_to("/proc")
+    assert file_system_of(tmp_path / "link" / "self") == "proc"
+
+
+def test_a_name_that_says_nothing_is_looked_up_by_number(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(file_system, "_magic", lambda _place: 0x6969)
+    assert file_system_of(tmp_path) == "nfs"
+
+
+@pytest.fixture
+def on_nfs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_system, "file_system_of", lambda _path: "nfs4")
+    disk._network.cache_clear()
+    yield
+    disk._network.cache_clear()
+
+
+@pytest.mark.usefixtures("on_nfs")
+def test_a_new_directory_is_refused_and_one_in_use_warns(tmp_path: Path) -> None:
+    with pytest.raises(
+        DefiniteError, match=r"E_DATA_DIR.*nfs4.*name a directory on a disk of this machine"
+    ):
+        check_directory(tmp_path / "data", is_new=True)
+    (reported,) = check_directory(tmp_path / "data", is_new=False)
+    assert "nfs4" in reported
+    assert "from this machine only" in reported
+
+
+@pytest.mark.usefixtures("on_nfs")
+def test_a_directory_that_is_refused_as_new_is_not_created(tmp_path: Path) -> None:
+    """Otherwise it would keep the lock file of the refused process."""
+    directory = DataDirectory(tmp_path / "data")
+    with pytest.raises(DefiniteError, match=r"E_DATA_DIR.*nfs4"):
+        directory.prepare()
+    assert not directory.path.exists()
+
+
+def test_an_unknown_file_system_in_user_space_is_called_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(file_system, "file_system_of", lambda _path: "fuse.newfs")
+    with pytest.raises(
+        DefiniteError,
+        match=r"E_DATA_DIR.*fuse\.newfs.*unknown to raytx.*name a directory on a disk of this",
+    ):
+        check_directory(tmp_path / "data", is_new=True)
+    (warning,) = check_directory(tmp_path / "data", is_new=False)
+    assert "unknown to raytx" in warning
+
+
+def test_a_local_disk_is_fine(tmp_path: Path) -> None:
+    assert check_directory(tmp_path, is_new=True) == []
+    # It is local to each machine, so the others do not have this directory.
+    check_nodes(tmp_path, "store", ["a", "b"])
+
+
+@pytest.mark.usefixtures("on_nfs")
+def test_nothing_is_made_where_a_deployment_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DefiniteError, match=r"E_DATA_DIR.*nfs4"):
+        start_deployment(tmp_path / "data", "raytx.actors.shop:app")
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.usefixtures("on_nfs")
+def test_several_machines_with_the_resource_are_refused_and_one_is_not(tmp_path: Path) -> None:
+    check_nodes(tmp_path, "store", ["a", "a"])
+    check_nodes(tmp_path, "store", [])
+    with pytest.raises(
+        DefiniteError, match=r"E_CONFIG.*store_resource: a, b have the resource 'store'.*nfs4"
+    ):
+        check_nodes(tmp_path, "store", ["b", "a", "b"])
+
+
+def database(path: Path, run: str) -> OwnedDatabase:
+    return OwnedDatabase(path, "shop", run, reserved_bytes=0)
+
+
+@pytest.mark.usefixtures("on_nfs")
+def test_a_second_machine_does_not_open_a_database_within_a_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, "CREATE TABLE items (name TEXT);", "shop")
+    database(path, "run 1").close()
+    # Opened again on the same machine.
+    database(path, "run 1").close()
+    here = this_machine()
+    monkeypatch.setattr(
+        "raytx.orchestrator.storage.sqlite.database.this_machine",
+        lambda: "other-boot other-id/other",
+    )
+    with pytest.raises(
+        DefiniteError, match=r"E_STORE_REFUSED.*nfs4.*another machine has opened it"
+    ):
+        database(path, "run 1")
+    # Moved while the deployment was down.
+    database(path, "run 2").close()
+    monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.this_machine", lambda: here)
+    with pytest.raises(DefiniteError, match="another machine"):
+        database(path, "run 2")
+
+
+def test_a_machine_is_the_same_after_it_was_started_again() -> None:
+    assert is_same_machine("boot-1 id/host", "boot-2 id/host")
+    assert is_same_machine("boot-1 id/container-1", "boot-1 id/container-2")
+    assert not is_same_machine("boot-1 id/host", "boot-2 id/copied-image")
+    assert not is_same_machine("", this_machine())
+
+
+def test_a_database_that_another_machine_has_open_is_not_read_from_here(
+    tmp_path: Path, on_nfs: Any
+) -> None:
+    path = tmp_path / "shop.sqlite"
+    create_database(path, "CREATE TABLE items (name TEXT);", "shop")
+    lock = tmp_path / "shop.sqlite.lock"
+    lock.write_bytes(msgspec.json.encode(ProcessId("another boot", "pid:[1]", 77, 5)))
+    # The holder was killed, or its machine restarted.
+    open_reader(path).close()
+    with lock.open("rb") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert held_elsewhere(lock) == ProcessId("another boot", "pid:[1]", 77, 5)
+        with pytest.raises(
+            DefiniteError, match=r"E_STORE_REFUSED.*process 77 of another machine has it open"
+        ):
+            open_reader(path)
+    owned = database(path, "run")
+    # With an owner on this machine.
+    open_reader(path).close()
+    owned.close()
+    assert RealFiles().held_elsewhere(tmp_path / "missing.lock") == ""
+
+
+def test_the_preflight_check_reports_the_same() -> None:
+    class Reading:
+        def file_system(self) -> str:
+            return "virtiofs"
+
+    found = check_of_doctor(Reading())  # type: ignore[arg-type]
+    assert found.health is Health.BAD
+    assert "virtiofs" in found.found
+    assert "a disk of this machine" in found.do

@@ -1,0 +1,152 @@
+"""Prometheus' text format, and the command that prints it."""
+
+from __future__ import annotations
+
+import io
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from rich.console import Console
+from typer.testing import CliRunner
+
+from raytx.cli.main import cli
+from raytx.cli.status import FALLBACK, tables
+from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.telemetry.prometheus import (
+    TARGETS,
+    agents_of,
+    has_samples,
+    of_deployment,
+    own_lines,
+    scrape,
+    to_text,
+    write_targets,
+)
+from unit.orchestrator.deploy.small_deployment import in_a_process
+
+NAMESPACE = "raytx-5a579b33-623dd8d120a0"
+
+
+def status_of_a_shard() -> dict:
+    figures, histogram = MetricsSnapshot(0), Histogram()
+    figures.value("transactions", 7, saga="buy", outcome="aborted", code='said "no"\\')
+    figures.value("open", 2)
+    histogram.observe(4)
+    figures.histogram("append_ms", histogram)
+    return {"name": "shard-0", "figures": figures.plain()}
+
+
+def test_a_sample_is_one_line_with_its_type_before_it() -> None:
+    lines = to_text(
+        [status_of_a_shard(), {"name": "log", "state": "unreachable"}], NAMESPACE
+    ).splitlines()
+    counted = lines.index(
+        r'ray_raytx_transactions_total{saga="buy",outcome="aborted",code="said \"no\"\\",'
+        r'actor="shard-0",'
+        'deployment="raytx-5a579b33"} 7'
+    )
+    assert lines[counted - 1] == "# TYPE ray_raytx_transactions_total counter"
+    assert "# TYPE ray_raytx_open gauge" in lines
+    assert (
+        'ray_raytx_append_ms_bucket_total{le="7",actor="shard-0",deployment="raytx-5a579b33"} 1'
+        in lines
+    )
+    assert (
+        'ray_raytx_append_ms_bucket_total{le="3",actor="shard-0",deployment="raytx-5a579b33"} 0'
+        in lines
+    )
+    assert 'ray_raytx_append_ms_count_total{actor="shard-0",deployment="raytx-5a579b33"} 1' in lines
+    assert len({line for line in lines if line.startswith("# TYPE")}) == 5
+
+
+def test_without_actors_there_is_no_text() -> None:
+    assert to_text([], "") == to_text([{"name": "log"}], "") == ""
+
+
+def test_of_a_scrape_only_what_is_of_raytx_is_kept() -> None:
+    text = (
+        "# HELP ray_tasks x\nray_tasks 1\n# HELP ray_raytx_open y\n# TYPE ray_raytx_open gauge\n"
+        "ray_raytx_open 3\n"
+    )
+    assert (
+        own_lines(text)
+        == "# HELP ray_raytx_open y\n# TYPE ray_raytx_open gauge\nray_raytx_open 3\n"
+    )
+
+
+@pytest.mark.parametrize(("listens", "cause"), [(False, "refused"), (True, "timed out")])
+def test_an_agent_that_does_not_answer_is_named(listens, cause) -> None:
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        if listens:
+            silent.listen()
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        text = scrape([address], {}, timeout_s=0.05)
+    assert text.startswith(f"# no answer from {address}: ")
+    assert cause in text
+    assert not has_samples(text)
+    assert has_samples(f"{text}ray_raytx_open 3\n")
+
+
+def test_an_agent_that_ends_in_the_middle_of_its_answer_is_named() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as agent, ThreadPoolExecutor() as pool:
+        address = f"127.0.0.1:{agent.getsockname()[1]}"
+        scraped = pool.submit(scrape, [address], {}, timeout_s=60)
+        with agent.accept()[0] as connection:
+            connection.recv(4096)
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nray_raytx_open 3")
+    assert scraped.result().startswith(f"# no answer from {address}: ")
+
+
+def test_agents_of_a_shared_cluster_give_one_text_of_one_deployment() -> None:
+    first = status_of_a_shard()
+    second = first | {"name": "shard-1"}
+    theirs, silent = to_text([first], "raytx-0badcafe-1"), "# no answer from a node\n"
+    scraped = theirs + to_text([first], NAMESPACE) + silent + to_text([second], NAMESPACE)
+    assert of_deployment(scraped, NAMESPACE) == silent + to_text([first, second], NAMESPACE)
+    assert of_deployment(theirs, NAMESPACE) == ""
+
+
+def test_the_table_shows_values_and_quantiles() -> None:
+    console = Console(width=200, file=io.StringIO())
+    console.print(tables({"shard-0": status_of_a_shard()["figures"], "log": None}))
+    shown = console.file.getvalue()
+    (line,) = [line for line in shown.splitlines() if line.startswith("transactions")]
+    assert line.split()[:2] == ["transactions", "shard-0"]
+    assert line.split()[-1] == "7"
+    assert "append_ms" in shown
+    assert "no answer from log" in shown
+
+
+def test_what_ships_is_printed_without_a_deployment() -> None:
+    printed = CliRunner().invoke(cli, ["metrics", "--grafana"])
+    assert json.loads(printed.stdout)["title"] == "raytx"
+    assert "alert: RaytxParked" in CliRunner().invoke(cli, ["metrics", "--alerts"]).stdout
+
+
+def test_the_actors_are_asked_where_the_agents_have_nothing(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(Deployment, "statuses", lambda _: [status_of_a_shard()])
+    with in_a_process(tmp_path, 1):
+        printed = CliRunner().invoke(cli, ["metrics", "--prometheus", "--data", str(tmp_path)])
+    assert printed.stdout.splitlines()[0] == FALLBACK
+    assert has_samples(printed.stdout)
+    assert "no answer" not in printed.stdout
+
+
+def test_nothing_runs_is_exit_code_3(tmp_path) -> None:
+    assert CliRunner().invoke(cli, ["metrics", "--data", str(tmp_path)]).exit_code == 3
+
+
+def test_prometheus_finds_the_agents_in_one_file(tmp_path) -> None:
+    nodes = [
+        {"Alive": True, "NodeManagerAddress": "127.0.0.2", "MetricsExportPort": 40807},
+        {"Alive": False, "NodeManagerAddress": "127.0.0.2", "MetricsExportPort": 40808},
+    ]
+    for _ in range(2):
+        write_targets(tmp_path / TARGETS, agents_of(nodes))
+    assert [path.name for path in tmp_path.iterdir()] == [TARGETS]
+    assert json.loads((tmp_path / TARGETS).read_text()) == [{"targets": ["127.0.0.2:40807"]}]

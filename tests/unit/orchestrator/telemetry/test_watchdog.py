@@ -1,0 +1,426 @@
+"""A process that is alive but makes no progress ends.
+
+It may be in an endless handler, in an event loop that runs no callbacks, or in C code that keeps
+the interpreter's lock. Only the last tests let a process end, one of their own; the others replace
+the function that ends it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+from itertools import count
+
+import msgspec
+import pytest
+from pydantic import BaseModel
+
+from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.service import Call, Service, State
+from raytx.orchestrator.definitions.saga import Context, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import ParticipantSpec
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.telemetry import watchdog as watchdog_module
+from raytx.orchestrator.telemetry.watchdog import CHECKS, ProgressCounter, Watchdog
+from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
+from raytx.orchestrator.wire.ids import make_id, partition_of_key
+from raytx.orchestrator.wire.messages import (
+    ClientBatch,
+    Command,
+    CommandBatch,
+    Kind,
+    ReplyBatch,
+    Status,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.records import (
+    AppendReply,
+    AppendRequest,
+    AppendResult,
+    AppendStatus,
+    Decided,
+    TakeReply,
+    TakeRequest,
+    encode,
+)
+
+STUCK_MS = 60_000
+PAUSE_S = STUCK_MS / 1_000 / CHECKS
+SHORT = Settings(stuck_after_ms=1_000)
+WAIT_S = 30
+
+
+class Ends:
+    """Replaces the function that ends the process."""
+
+    def __init__(self) -> None:
+        self.reported: list[tuple[str, int, str]] = []
+        self.ended = threading.Event()
+
+    def __call__(self, what: str, stuck_ms: int, stack: str) -> None:
+        self.reported.append((what, stuck_ms, stack))
+        self.ended.set()
+
+
+@pytest.fixture
+def ends(monkeypatch: pytest.MonkeyPatch) -> Ends:
+    made = Ends()
+    monkeypatch.setattr(watchdog_module, "_end", made)
+    return made
+
+
+class Rig:
+    """A watchdog that checks when the test says so."""
+
+    def __init__(self) -> None:
+        self.now_s = 1_000.0
+        self.ends, self.jobs = Ends(), ProgressCounter()
+        self.watchdog = Watchdog(STUCK_MS, clock=lambda: self.now_s, end=self.ends)
+        self.watchdog.watch("writer", self.jobs.progress, threading.get_ident)
+
+    async def check(self, times: int = 1, *, pause_s: float = PAUSE_S) -> None:
+        for _ in range(times):
+            self.now_s += pause_s
+            self.watchdog.check()
+            # Lets the event loop run its callbacks.
+            await asyncio.sleep(0)
+
+
+async def test_one_job_without_progress_ends_the_process_and_says_where() -> None:
+    rig = Rig()
+    with rig.jobs:
+        await rig.check(CHECKS)
+        assert not rig.ends.reported
+        await rig.check()
+    ((what, stuck_ms, stack),) = rig.ends.reported
+    assert (what, stuck_ms) == ("writer", STUCK_MS)
+    assert "test_one_job_without_progress_ends_the_process" in stack
+
+
+async def test_many_jobs_and_idle_time_do_not_end_the_process() -> None:
+    rig = Rig()
+    for _ in range(5):
+        with rig.jobs:
+            await rig.check(CHECKS)
+    await rig.check(CHECKS * 5)
+    assert not rig.ends.reported
+
+
+async def test_a_job_that_raises_has_ended() -> None:
+    turns = ProgressCounter()
+    with pytest.raises(OSError, match="gone"), turns:
+        raise OSError("gone")
+    assert turns.progress() is None
+
+
+async def test_a_job_on_the_event_loop_needs_progress_and_is_named_if_it_has_none() -> None:
+    rig = Rig()
+
+    def check() -> None:
+        """Check without letting the event loop run."""
+        rig.now_s += PAUSE_S
+        rig.watchdog.check()
+
+    check()
+    with rig.jobs:
+        for _ in range(5):
+            for _ in range(CHECKS):
+                check()
+            rig.jobs.step()
+        assert not rig.ends.reported
+        for _ in range(CHECKS + 1):
+            check()
+    assert [what for what, _, _ in rig.ends.reported] == ["writer", "event loop"]
+
+
+async def test_time_in_which_the_process_was_stopped_does_not_count() -> None:
+    """SIGSTOP for an hour, a suspended machine, a hundred short stops: each makes a check late."""
+    rig = Rig()
+    with rig.jobs:
+        await rig.check(CHECKS)
+        await rig.check(pause_s=3_600)
+        await rig.check(100, pause_s=PAUSE_S * 2)
+        assert not rig.ends.reported
+        await rig.check()
+    assert rig.ends.reported
+
+
+async def test_a_blocked_event_loop_ends_the_process(ends: Ends) -> None:
+    watchdog = Watchdog(SHORT.stuck_after_ms)
+    watchdog.start()
+    # Blocks the loop until the watchdog detects it.
+    assert ends.ended.wait(WAIT_S)
+    watchdog.close()
+    assert ends.reported[0][0] == "event loop"
+    assert "test_a_blocked_event_loop" in ends.reported[0][2]
+
+
+async def test_a_running_event_loop_does_not_end_the_process(ends: Ends) -> None:
+    watchdog = Watchdog(SHORT.stuck_after_ms)
+    watchdog.start()
+    # Long enough for the watchdog to end the process, if it wrongly would.
+    await asyncio.sleep(1.5)
+    watchdog.close()
+    assert not ends.reported
+
+
+def test_a_closed_event_loop_does_not_end_the_process(ends: Ends) -> None:
+    async def make() -> Watchdog:
+        return Watchdog(STUCK_MS)
+
+    watchdog = asyncio.run(make())
+    for _ in range(CHECKS * 3):
+        watchdog.check()
+    assert not ends.reported
+
+
+# Log, service and shard.
+
+
+class Request(BaseModel):
+    loops: bool = False
+
+
+class Slow(Service):
+    """A service whose prepare waits for ever, or, in a long batch, a little for each message."""
+
+    name = "slow"
+    each_s = 0.0
+    gate = threading.Event()
+
+    def prepare_hold(self, state: State, request: Request) -> Request:
+        if request.loops:
+            assert self.gate.wait(WAIT_S)
+        if self.each_s:
+            threading.Event().wait(self.each_s)
+        state["held"] = 1
+        return request
+
+    def commit_hold(self, state: State, request: Request, result: Request) -> None: ...
+
+    def rollback_hold(self, state: State, request: Request, result: Request) -> None: ...
+
+    async def perform_send(self, call: Call, request: Request) -> Request:
+        assert self.gate.wait(WAIT_S)
+        return request
+
+
+def build(context: Context) -> Request:
+    if context.input.loops:
+        assert Slow.gate.wait(WAIT_S)
+        raise RuntimeError("found out: there is no service to send it to")
+    return context.input
+
+
+order = Saga(
+    name="order",
+    input=Request,
+    steps=[
+        Step(
+            name="hold",
+            service="slow",
+            request=build,
+            compensation="rollback_hold",
+            operation="hold",
+        )
+    ],
+)
+app = App([Slow()], [order])
+
+
+@pytest.fixture
+def gate(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Releases what is stuck once it has been detected, so that the test can end."""
+    monkeypatch.setattr(Slow, "gate", ends.ended)
+    return ends.ended
+
+
+async def found_out(ends: Ends) -> tuple[str, int, str]:
+    await asyncio.to_thread(ends.ended.wait, WAIT_S)
+    return ends.reported[0]
+
+
+def participant(path) -> ServiceActor:
+    create_store(DataDirectory(path).service_path("slow"), Slow().name)
+    return ServiceActor(
+        ParticipantSpec("slow", f"{__name__}:app", str(path), "test", "run", SHORT.pack()), Owner()
+    )
+
+
+class Owner:
+    """A log that accepts every registration."""
+
+    async def register(self, name: str, uuid: str, sequence: int) -> str:
+        return ""
+
+    async def ask(self, inquiries: list) -> list[Command]:
+        return []
+
+
+def prepares(*requests: Request) -> bytes:
+    commands = [
+        Command(
+            make_id(1_000 + n, 3, 1, n), "hold", Kind.PREPARE, 1, 1, "hold", encode_plain(request)
+        )
+        for n, request in enumerate(requests)
+    ]
+    return encode(CommandBatch(1, "shard-0", "a", commands))
+
+
+async def test_a_service_whose_handler_never_returns_ends(
+    tmp_path, ends: Ends, gate: threading.Event, occurred
+) -> None:
+    host = participant(tmp_path)
+    asking = asyncio.ensure_future(host.exchange(prepares(Request(loops=True))))
+    what, _, stack = await found_out(ends)
+    assert what == "writer"
+    assert "in prepare_hold" in stack
+    await asking
+    await host.close()
+    occurred("71")
+
+
+async def test_a_service_whose_calls_to_the_outside_are_blocked_for_ever_ends(
+    tmp_path, ends: Ends, gate: threading.Event
+) -> None:
+    host = participant(tmp_path)
+    command = Command(
+        make_id(1_000, 3, 1, 1), "send", Kind.PERFORM, 1, 1, "send", encode_plain(Request())
+    )
+    asking = asyncio.ensure_future(host.exchange(encode(CommandBatch(1, "s", "a", [command]))))
+    what, _, stack = await found_out(ends)
+    assert what == "calls to the outside"
+    assert "in perform_send" in stack
+    await asking
+    await host.close()
+
+
+async def test_a_long_batch_with_progress_does_not_end_the_process(
+    tmp_path, ends: Ends, monkeypatch
+) -> None:
+    monkeypatch.setattr(Slow, "each_s", 0.2)
+    host = participant(tmp_path)
+    replies = []
+    async with asyncio.timeout(WAIT_S):
+        replies += msgspec.msgpack.decode(
+            await host.exchange(prepares(*[Request()] * 10)), type=ReplyBatch
+        ).replies
+        while sum(reply.status is Status.YES for reply in replies) < 10:
+            answer = await host.exchange(encode(CommandBatch(1, "shard-0", "a", [])))
+            replies += msgspec.msgpack.decode(answer, type=ReplyBatch).replies
+    # Otherwise a shard assumes that the message is lost.
+    assert {reply.status for reply in replies} == {Status.YES, Status.WORKING}
+    assert not ends.reported, "one turn of two seconds, each message a progress"
+    await host.close()
+
+
+async def test_a_log_whose_disk_never_answers_ends(
+    tmp_path, ends: Ends, monkeypatch, occurred
+) -> None:
+    create_log(tmp_path / "log" / "log.sqlite")
+    log = TransactionLog(LogSpec(str(tmp_path), "test", "run", SHORT.pack()))
+    await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run")))
+    commit = log._store.append
+
+    def never(requests, now_ms):
+        assert ends.ended.wait(WAIT_S)
+        return commit(requests, now_ms)
+
+    monkeypatch.setattr(log._store, "append", never)
+    asking = asyncio.ensure_future(log.append(encode(AppendRequest(1, 0, "first", 1, []))))
+    what, _, stack = await found_out(ends)
+    assert what == "writer"
+    assert "in never" in stack
+    await asking
+    log._purging.cancel()
+    log._writer.close()
+    log._readers.shutdown()
+    occurred("71")
+
+
+class Log:
+    """Stores whatever a shard appends."""
+
+    def __init__(self) -> None:
+        self.appended: list[str] = []
+
+    async def take(self, request: TakeRequest) -> TakeReply:
+        return TakeReply(1, [1] * len(request.partitions), [], 0, 0)
+
+    async def load(self, keys: list[str], transactions: list[str]) -> list:
+        return []
+
+    async def append(self, request: AppendRequest) -> AppendReply:
+        self.appended += [type(item.record).__name__ for item in request.records]
+        records = [item.record for item in request.records]
+        return AppendReply(
+            1,
+            [
+                AppendResult(AppendStatus.STORED, record if isinstance(record, Decided) else None)
+                for record in records
+            ],
+        )
+
+
+async def test_a_shard_whose_request_builder_never_returns_ends(
+    tmp_path, ends: Ends, gate: threading.Event, occurred
+) -> None:
+    key = next(f"k{n}" for n in count() if partition_of_key(f"k{n}") % 2 == 0)
+    shard = Shard(ShardSpec(0, 2, f"{__name__}:app", str(tmp_path), "test", "run", SHORT.pack()))
+    shard._log = log = Log()  # type: ignore[assignment] # before its first task runs
+    submit = SubmitRequest(1, key, "order", encode_plain(Request(loops=True)), 30_000)
+    asking = asyncio.ensure_future(shard.exchange(encode(ClientBatch(1, "client", [submit]))))
+    what, _, stack = await found_out(ends)
+    assert what == "event loop"
+    assert "in build" in stack
+    await asking
+    assert log.appended[:2] == ["Begun", "Decided"]
+    shard._watchdog.close()
+    occurred("71")
+
+
+# Processes of their own.
+PROCESS = """
+import asyncio, re, sys, threading
+from raytx.orchestrator.definitions.settings import LogLevel
+from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.orchestrator.telemetry.watchdog import Watchdog
+
+def regular_expression():
+    re.match(r"(a+)+$", "a" * 64 + "b")
+
+def endless():
+    while True:
+        pass
+
+async def main():
+    configure_logging("stuck-one", None, LogLevel.INFO)
+    Watchdog(1_000).start()
+    {stuck}()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(
+    ("stuck", "code", "says"),
+    [
+        ("endless", 1, "CRITICAL stuck-one stuck"),
+        # It keeps the interpreter's lock.
+        ("regular_expression", -signal.SIGPROF, "in regular_expression"),
+    ],
+)
+@pytest.mark.slow
+def test_a_stuck_process_ends_and_says_where(stuck: str, code: int, says: str) -> None:
+    program = [sys.executable, "-c", PROCESS.format(stuck=stuck)]
+    ended = subprocess.run(program, capture_output=True, text=True, timeout=60, check=False)
+    assert ended.returncode == code, ended.stderr
+    assert says in ended.stderr
+    assert f"in {stuck}" in ended.stderr

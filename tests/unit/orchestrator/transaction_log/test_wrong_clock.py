@@ -1,0 +1,169 @@
+"""A wall clock that is wrong and then set right: no key is forgotten early, no offset lasts."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.records import Begun, Decided, Ended, Parked
+from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, Log
+
+STEP = DAY // 2
+PERIOD = 2 * DAY
+ERRORS = [-NOW + DAY, -30 * DAY, -DAY, DAY, 30 * DAY, 3_650 * DAY]
+
+
+class Machine:
+    """A log and a shard with one wall clock, which is wrong by `error_ms`."""
+
+    def __init__(self, log: Log, error_ms: int = 0) -> None:
+        self.log, self.real_ms, self.error_ms = log, NOW, error_ms
+        # When each transaction really ended, by key
+        self.ended: dict[str, int] = {}
+        log.retention_ms, log.clock = PERIOD, lambda: self.real_ms
+        self.restart()
+
+    @property
+    def wall_ms(self) -> int:
+        return self.real_ms + self.error_ms
+
+    def restart(self, down_ms: int = 0) -> None:
+        self.real_ms += down_ms
+        self.log.reopen()
+        self.log.take(f"shard-{self.log.epoch}", now_ms=self.wall_ms)
+
+    def append(self, *records) -> None:
+        shard = f"shard-{self.log.epoch - 1}"
+        results = self.log.append(*records, now_ms=self.wall_ms, incarnation=shard)
+        assert {result.status.name for result in results} <= {"STORED"}
+
+    def commit(self) -> str:
+        at_ms = self.wall_ms
+        txn = self.log.id(max(at_ms, self.log.store.watermark_ms + 1))
+        begun = Begun(txn, txn, b"", "order", 1, b"", at_ms, at_ms + 1, 1)
+        self.append(begun, Decided(txn, COMMIT, at_ms))
+        return txn
+
+    def end(self, txn: str) -> None:
+        self.append(Ended(txn, self.wall_ms))
+        self.ended[txn] = self.real_ms
+
+    def run(self, duration_ms: int) -> None:
+        """Take an order at every step, and check that the keys of the last period are known."""
+        for _ in range(duration_ms // STEP):
+            self.end(self.commit())
+            self.real_ms += STEP
+            self.purge()
+
+    def purge(self) -> None:
+        self.log.store.purge(self.wall_ms, 100)
+        while self.log.store.purge(self.wall_ms, 100):
+            pass
+        young = {key for key, at_ms in self.ended.items() if self.real_ms - at_ms <= PERIOD}
+        assert young <= self.known()
+
+    def known(self) -> set[str]:
+        return set(self.log.store.tables.bound_to(list(self.ended)))
+
+    def set_right(self, *, restart: bool) -> None:
+        """Set the clock, and run until no offset may be left."""
+        self.error_ms = 0
+        if restart:
+            self.restart()
+        self.purge()
+        self.run(2 * PERIOD + STEP)
+        assert self.log.store.watermark_ms == self.real_ms - PERIOD
+
+
+@pytest.fixture
+def log(tmp_path):
+    create_log(tmp_path / "log.sqlite")
+    made = Log(tmp_path / "log.sqlite")
+    yield made
+    made.store.close()
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("error_ms", ERRORS)
+def test_a_new_log_that_begins_with_a_wrong_clock(log, error_ms, restart):
+    machine = Machine(log, error_ms)
+    machine.run(DAY)
+    machine.set_right(restart=restart)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("error_ms", ERRORS)
+def test_a_log_that_restarts_with_a_wrong_clock(log, error_ms, restart):
+    machine = Machine(log)
+    parked = machine.commit()
+    machine.append(Parked(parked, "mail", "E_X", "", NOW))
+    machine.run(2 * PERIOD)
+    machine.error_ms = error_ms
+    machine.restart()
+    machine.end(parked)
+    machine.run(DAY)
+    machine.set_right(restart=restart)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_steps_and_restarts(log, seed):
+    machine, rng = Machine(log), Random(seed)
+    for _ in range(12):
+        machine.error_ms = rng.choice(ERRORS)
+        if rng.random() < 0.5:
+            machine.restart(down_ms=rng.choice([0, DAY, 30 * DAY]))
+        machine.purge()
+        machine.run(rng.choice([STEP, DAY]))
+        machine.error_ms = 0
+        machine.run(rng.choice([STEP, PERIOD]))
+    machine.set_right(restart=False)
+
+
+def test_with_a_steady_clock_keys_go_after_one_period_despite_restarts(log):
+    machine = Machine(log)
+    for _ in range(3 * PERIOD // STEP):
+        machine.run(STEP)
+        machine.restart()
+    assert machine.known() == set(list(machine.ended)[-PERIOD // STEP :])
+
+
+def test_a_shorter_retention_period_applies_at_once(log):
+    machine = Machine(log)
+    machine.run(2 * PERIOD)
+    log.retention_ms = STEP
+    machine.restart()
+    assert log.store.watermark_ms == machine.real_ms - STEP
+
+
+def test_a_transaction_from_the_future_keeps_no_records_but_its_own(log):
+    machine = Machine(log, 3_650 * DAY)
+    machine.run(STEP)
+    machine.set_right(restart=False)
+    with closing(sqlite3.connect(log.path)) as sql:
+        (records,) = sql.execute("SELECT count(*) FROM records").fetchone()
+    assert records == 3 * (1 + PERIOD // STEP)
+    with closing(LogReader(SqliteLogSnapshot(log.path))) as reader:
+        assert reader.verify() == []
+
+
+def test_a_watermark_of_an_earlier_release_goes_on_with_the_running_time(log):
+    with closing(sqlite3.connect(log.path)) as sql, sql:
+        sql.execute("UPDATE meta SET value = ? WHERE name = 'watermark_ms'", (NOW - PERIOD,))
+    machine = Machine(log, 30 * DAY)
+    machine.run(DAY)
+    assert log.store.watermark_ms == machine.real_ms - PERIOD
+
+
+def test_damaged_readings_of_the_clock_are_refused(tmp_path):
+    create_log(path := tmp_path / "log.sqlite")
+    with closing(sqlite3.connect(path)) as sql, sql:
+        sql.execute("INSERT INTO meta VALUES ('retention', x'c1')")
+    with pytest.raises(DefiniteError, match="its meta value 'retention'"):
+        Log(path)

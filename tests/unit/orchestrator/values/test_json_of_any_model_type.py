@@ -1,0 +1,34 @@
+"""A query's answer of any model type reaches an HTTP client in the JSON form of its model."""
+
+import json
+
+import pytest
+
+from raytx.orchestrator.client.json_forms import json_value
+from raytx.orchestrator.values.json_documents import json_form
+from raytx.orchestrator.values.plain import decode_plain, encode_in_order
+from raytx.orchestrator.values.schemas import is_plain_in_json
+from raytx.serve.documents import encode
+from unit.orchestrator.values.test_any_model_type import SEEDS, Nothing, Trip, example
+
+
+def answer_as_json(model, value):
+    desk = Trip(model, value)._desk(result=model)
+    return json_value([model], desk.bound_queries["look"].ask({}, Nothing())[1])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_answer_has_the_json_form_of_its_model(seed):
+    grammar, model, value = example(seed)
+    try:
+        expected = json_form(value, base64=True)
+    except ValueError:
+        # For example binary content in an untyped field
+        expected = None
+    # pydantic's JSON leaves out the fields that a subclass adds, and plain data has them
+    has_more = "subclass" in grammar.used and is_plain_in_json(model)
+    if expected is None or has_more or "growing" in grammar.used:
+        expected = [expected, decode_plain(encode_in_order(value))]
+    else:
+        expected = [expected]
+    assert json.loads(encode(answer_as_json(model, value))) in json.loads(encode(expected))
