@@ -37,8 +37,9 @@ from raytx.orchestrator.rpc.transport import (
     call_until_answered,
     retrieve_exception,
 )
-from raytx.orchestrator.storage.place import Address, DeploymentRecord, Place
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
+from raytx.orchestrator.wire.address import Address
 
 # Between attempts to reconnect to an embedded deployment that restarts
 REJOIN_S = 0.2

@@ -31,8 +31,8 @@ from raytx.orchestrator.rpc.framing import (
 )
 from raytx.orchestrator.rpc.server import is_same_user, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, SharedCall
-from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.address import Address
 
 CONNECT_S_MAX = 3.0
 # After a failure, calls go through Ray for this long before a socket is tried again

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.storage.place import Address
+from raytx.orchestrator.wire.address import Address
 
 SCHEMA_VERSION = 1
 HANDSHAKE_BYTES_MAX = 512

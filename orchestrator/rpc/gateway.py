@@ -17,7 +17,7 @@ from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.server import Endpoint, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
-from raytx.orchestrator.storage.place import Address
+from raytx.orchestrator.wire.address import Address
 
 # Payloads that are too long for a connection between actors come this way
 FRAME_BYTES_MAX = 2**31 - 1

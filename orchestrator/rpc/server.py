@@ -33,9 +33,9 @@ from raytx.orchestrator.rpc.framing import (
     encode,
     frame,
 )
-from raytx.orchestrator.storage.place import Address
 from raytx.orchestrator.storage.processes import boot_id
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.address import Address
 
 HANDSHAKE_S_MAX = 5.0
 # Connections without a handshake at one time

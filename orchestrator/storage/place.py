@@ -21,6 +21,7 @@ from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
+from raytx.orchestrator.wire.address import Address
 
 DIRECTORY_SCHEMA = 1
 # A process that only checks whether the lock is held takes it for a moment.
@@ -444,17 +445,3 @@ def write_durably(path: Path, value: object) -> None:
             Path(draft).unlink(missing_ok=True)
             raise
         REAL_FILES.sync_directory(path.parent)
-
-
-class Address(msgspec.Struct, frozen=True):
-    """Where a process that has found an actor through Ray can connect to it.
-
-    Processes on the same host use the abstract Unix socket at `path` ("" if there is none), and
-    others use TCP. `token` is sent in the `Handshake`.
-    """
-
-    incarnation: str
-    token: bytes
-    path: str = ""
-    host: str = ""
-    port: int = 0

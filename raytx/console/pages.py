@@ -1,15 +1,14 @@
 """The console's rendering, its read-only pages, and the alerts on its overview."""
 
-import json
 import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
-from functools import cache, partial
+from functools import cache
 from typing import Any, NamedTuple
 
-from jinja2 import Environment, PackageLoader, StrictUndefined
+from jinja2 import Environment
 from markupsafe import Markup, escape
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -30,6 +29,7 @@ from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
+from raytx.web.pages import templates_of
 
 # The browser's time zone, stored by the pages' script
 ZONE_COOKIE = "raytx_zone"
@@ -422,19 +422,6 @@ def _templates() -> Environment:
     )
     templates.filters.update(redact=redact, code_marked=code_marked, remedy=remedy_of)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted)
-    return templates
-
-
-def templates_of(package: str) -> Environment:
-    templates = Environment(
-        loader=PackageLoader(package),
-        autoescape=True,
-        undefined=StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-        auto_reload=False,
-    )
-    templates.filters["pretty"] = partial(json.dumps, indent=2, ensure_ascii=False, default=str)
     return templates
 
 

@@ -4,7 +4,6 @@
 """
 
 import hmac
-import ipaddress
 import secrets
 import time
 from collections.abc import Callable
@@ -19,9 +18,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.web.hosts import WRONG_HOST, is_own_host
+from raytx.web.pages import HEADERS
 
 SESSION_S = 12 * 3_600
 NAME_LENGTH_MAX = 64
@@ -31,19 +31,6 @@ BODY_BYTES_MAX = 256 * 1024
 FIELDS_MAX = 2_000
 LOGIN_PATH = "/login"
 STATIC_PREFIX = "/static/"
-WRONG_HOST = 421
-HEADERS = {
-    "content-security-policy": (
-        "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; "
-        "object-src 'none'"
-    ),
-    "x-content-type-options": "nosniff",
-    # With "no-referrer", browsers send "Origin: null" with the console's own forms
-    "referrer-policy": "same-origin",
-    "cross-origin-opener-policy": "same-origin",
-    "cross-origin-resource-policy": "same-origin",
-    "x-frame-options": "DENY",
-}
 _TOKEN_BYTES = 32
 _RENEW = "`raytx console --new-token`"
 _RELOAD_PAGE = """<!doctype html><html lang="en"><meta charset="utf-8">
@@ -109,23 +96,7 @@ class Access:
     secret: str = field(default_factory=lambda: secrets.token_urlsafe(_TOKEN_BYTES))
 
     def is_host(self, header: str) -> bool:
-        """Whether a Host header has a name or address of this console.
-
-        Requests that a web site sends here by DNS rebinding have the site's own name, and are
-        refused. Starlette's TrustedHostMiddleware compares with a list of names only: it cannot
-        accept every address, which a console behind a forwarded port needs.
-        """
-        try:
-            name = urlsplit(f"//{header}").hostname or ""
-        except ValueError:
-            return False
-        if name.rstrip(".").lower() in self.names:
-            return True
-        try:
-            ipaddress.ip_address(name)
-        except ValueError:
-            return False
-        return self.any_address or is_loopback(name)
+        return is_own_host(header, self.names, any_address=self.any_address)
 
     def may_read(self, request: Request) -> bool:
         return self.token is None or bool(request.state.user)

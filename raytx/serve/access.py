@@ -3,7 +3,7 @@
 import hmac
 import re
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Final
 
@@ -12,9 +12,9 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raytx.console.security import WRONG_HOST, Access
 from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.serve.documents import RequestError
+from raytx.web.hosts import WRONG_HOST, is_own_host
 
 TOKEN_CHARS_MIN: Final = 32
 ANY_HOST: Final = "*"
@@ -39,7 +39,9 @@ class HttpAccess:
         names = frozenset(name.lower() for name in allowed_hosts)
         self._any_host = ANY_HOST in names
         # Most requests name the same host
-        self._is_own = lru_cache(HOSTS_KEPT)(Access(names=names | {"localhost"}).is_host)
+        self._is_own = lru_cache(HOSTS_KEPT)(
+            partial(is_own_host, names=names | {"localhost"}, any_address=False)
+        )
 
     def middleware(self) -> list[Middleware]:
         cors = Middleware(

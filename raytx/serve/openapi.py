@@ -18,8 +18,6 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 
 from raytx.actors.runtime.query import Query
 from raytx.actors.service import Service
-from raytx.console.pages import templates_of
-from raytx.console.security import HEADERS
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
@@ -31,6 +29,7 @@ from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER
 from raytx.serve.requests import WAIT_S, WAIT_S_MAX
+from raytx.web.pages import HEADERS, templates_of
 
 Json = dict[str, Any]
 Schemas = dict[tuple[type[BaseModel], JsonSchemaMode], Json]

@@ -20,13 +20,14 @@ from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.deploy.supervisor.cluster import refuse_other_options
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Address, DeploymentRecord, split_settings, stopped
+from raytx.orchestrator.storage.place import DeploymentRecord, split_settings, stopped
 from raytx.orchestrator.storage.postgres import lease as leases
 from raytx.orchestrator.storage.postgres.lease import Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.wire.address import Address
 
 WAIT_S = 60.0
 ELSEWHERE = ProcessId("another boot", "pid:[1]", 7, 1)

@@ -11,7 +11,6 @@ import pytest
 from raytx.console.security import (
     BODY_BYTES_MAX,
     FIELDS_MAX,
-    HEADERS,
     SESSION_S,
     Access,
     AccessToken,
@@ -19,6 +18,7 @@ from raytx.console.security import (
 )
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.web.pages import HEADERS
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
 NEW_ACT = f"/acts/new?act=retry&id={transaction_id(2)}"

@@ -30,7 +30,7 @@ from raytx.orchestrator.rpc.framing import (
 )
 from raytx.orchestrator.rpc.ray_calls import port_maker
 from raytx.orchestrator.rpc.server import UNAUTHENTICATED_MAX, Endpoint, this_host
-from raytx.orchestrator.storage.place import Address
+from raytx.orchestrator.wire.address import Address
 
 
 class Actor:

@@ -1,0 +1,31 @@
+"""The check of the Host header, which protects a local server against DNS rebinding."""
+
+import ipaddress
+from urllib.parse import urlsplit
+
+from raytx.orchestrator.deploy.loopback import is_loopback
+
+WRONG_HOST = 421
+
+
+def is_own_host(header: str, names: frozenset[str], *, any_address: bool) -> bool:
+    """Whether a Host header has one of the server's names or addresses.
+
+    A request that a web site sends by DNS rebinding has the site's own name, and is refused.
+    Starlette's TrustedHostMiddleware only compares with a list of names, so it cannot accept every
+    address, which a server behind a forwarded port needs.
+
+    Args:
+        any_address: accept every IP address, and not only loopback addresses.
+    """
+    try:
+        name = urlsplit(f"//{header}").hostname or ""
+    except ValueError:
+        return False
+    if name.rstrip(".").lower() in names:
+        return True
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return any_address or is_loopback(name)
