@@ -32,7 +32,7 @@ from raytx.orchestrator.runtime.participant import (
     Watch,
 )
 from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.tables import Snapshot
+from raytx.orchestrator.storage.tables import StoreSnapshot
 
 __all__ = ["Call", "NotYet", "Operation", "Refused", "SerializableService", "Service", "State"]
 
@@ -166,7 +166,7 @@ class Service:
         """The class that runs as the service's Ray actor."""
         return ServiceActor
 
-    def reader(self, snapshot: Snapshot) -> LedgerReader:
+    def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
         """Read a snapshot of the service's store; the reader closes it."""
         return StoreReader(snapshot, self.audit)
 

@@ -9,7 +9,7 @@ from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
-from raytx.orchestrator.storage.tables import Snapshot
+from raytx.orchestrator.storage.tables import StoreSnapshot
 
 # With more subtransactions in one transaction, PostgreSQL slows down the reads of all sessions
 SUBTRANSACTIONS_MAX: Final = 64
@@ -64,7 +64,7 @@ class SqlService(Service):
         """See `Service.audit`; `db` shows the app's tables in the snapshot of `rows`."""
         return ServiceAudit({}, [])
 
-    def reader(self, snapshot: Snapshot) -> LedgerReader:
+    def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
         """Read a snapshot of the service's ledger; a copy in a directory lacks the app's tables."""
         from raytx.orchestrator.storage.postgres.app_transaction import call_on_snapshot
         from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot

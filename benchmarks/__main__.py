@@ -13,7 +13,7 @@ import typer
 from rich.console import Console, Group, RenderableType
 from rich.table import Table
 
-from benchmarks.comparisons import BENCHMARKS, STDERR, Comparison, Options, progress
+from benchmarks.comparisons import BENCHMARKS, STDERR, BenchmarkOptions, Comparison, progress
 from benchmarks.paired_runs import (
     FailedRunError,
     Ratio,
@@ -45,7 +45,7 @@ cli = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, add_comp
 # Typer runs the command by calling the class
 @cli.command("run", help=HELP)
 @dataclass(frozen=True, kw_only=True)
-class Command(Options):
+class BenchmarkCommand(BenchmarkOptions):
     def __post_init__(self) -> None:
         if self.name not in BENCHMARKS:
             raise typer.BadParameter(f"{self.name!r} is not one of {', '.join(BENCHMARKS)}")

@@ -17,7 +17,7 @@ from rich.console import Console
 from typer import Argument, Option
 
 from benchmarks.paired_runs import FailedRunError, execute
-from benchmarks.run_plan import ON_DBOS, ON_POSTGRES, Measured, Plan, Scenario, System
+from benchmarks.run_plan import ON_DBOS, ON_POSTGRES, LoadKind, Measured, Plan, System
 from benchmarks.systems.floor import write_history
 from raytx.actors import shop
 from raytx.orchestrator.errors import invalid_input
@@ -56,7 +56,7 @@ class Comparison(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options:
+class BenchmarkOptions:
     """The command line, from which Typer builds its flags."""
 
     name: Annotated[str, Argument(help="Name of the benchmark.", metavar="NAME")]
@@ -132,7 +132,7 @@ class Options:
 # docstring is shown by --help.
 
 
-def systems(asked: Options, _undo: ExitStack) -> Comparison:
+def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """A Saga against a Flow, plain Ray actors without durability, and DBOS.
 
     The other systems are slower, so they get fewer orders, with the same number in flight. DBOS
@@ -146,13 +146,13 @@ def systems(asked: Options, _undo: ExitStack) -> Comparison:
     return Comparison(sides, System.RAYTX.value, THROUGHPUT)
 
 
-def floor(asked: Options, _undo: ExitStack) -> Comparison:
+def floor(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """A deployment against one plain process that makes the same records durable."""
     sides = {"raytx": asked.plan, "floor": replace(asked.plan, system=System.FLOOR, settings=[])}
     return Comparison(sides, "floor", ("orders_per_s", "cpu_us_per_order.total"))
 
 
-def history(asked: Options, undo: ExitStack) -> Comparison:
+def history(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
     """With --transactions stored already, against an empty data directory."""
     span_ms = asked.retention_s * 1_000
     plan = _with_setting(asked.plan, f"retention_ms={span_ms}")
@@ -166,7 +166,7 @@ def history(asked: Options, undo: ExitStack) -> Comparison:
     return Comparison(sides, "empty", (*THROUGHPUT, *shown))
 
 
-def shards(asked: Options, _undo: ExitStack) -> Comparison:
+def shards(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """1, 2 and 4 shards, or the numbers given by --count."""
     sides = {
         f"{count} shard{'s' if count > 1 else ''}": _with_setting(asked.plan, f"shards={count}")
@@ -175,7 +175,7 @@ def shards(asked: Options, _undo: ExitStack) -> Comparison:
     return Comparison(sides, next(iter(sides)), (*THROUGHPUT, "cpu_us_per_order.orchestrator"))
 
 
-def latency(asked: Options, _undo: ExitStack) -> Comparison:
+def latency(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """One order at a time, 16 in flight, and an open loop at half the capacity."""
     plan, rate = asked.plan, asked.rate
     if not rate:
@@ -191,13 +191,13 @@ def latency(asked: Options, _undo: ExitStack) -> Comparison:
     return Comparison(sides, "", ("orders_per_s", *latencies, "lateness_ms.p99"))
 
 
-def memory(asked: Options, _undo: ExitStack) -> Comparison:
+def memory(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """Resident memory of every actor after N orders and after 10 N."""
     plan = replace(asked.plan, further=9 * (asked.plan.orders + asked.plan.warm_up))
     return Comparison({"raytx": plan}, "", ("orders_per_s", "rss_growth_most"))
 
 
-def recovery(asked: Options, _undo: ExitStack) -> Comparison:
+def recovery(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """A shard is killed with all orders open: time until each has its outcome."""
     shown = (
         *("open_at_kill", "kill_to_restart_s"),
@@ -207,9 +207,9 @@ def recovery(asked: Options, _undo: ExitStack) -> Comparison:
     return Comparison({"raytx": replace(asked.plan, kill=True)}, "", shown)
 
 
-def smallbank(asked: Options, _undo: ExitStack) -> Comparison:
+def smallbank(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """Two serializable services against one PostgreSQL at SERIALIZABLE."""
-    plan = replace(asked.plan, scenario=Scenario.SMALLBANK)
+    plan = replace(asked.plan, scenario=LoadKind.SMALLBANK)
     others = _others(asked, (System.POSTGRES, System.POSTGRES_FUNCTIONS))
     sides = {"raytx": _fastest(plan, asked.in_flight or IN_FLIGHT_TRIED)}
     for one in others:
@@ -219,35 +219,35 @@ def smallbank(asked: Options, _undo: ExitStack) -> Comparison:
     return Comparison(sides, "raytx", ("commits_per_s", *THROUGHPUT, *shown, *locks))
 
 
-def steps(asked: Options, _undo: ExitStack) -> Comparison:
+def steps(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """A flow of 1,000 steps against one of 100."""
-    alone = replace(asked.plan, scenario=Scenario.STEPS, concurrency=1)
+    alone = replace(asked.plan, scenario=LoadKind.STEPS, concurrency=1)
     sides = {f"{count:,} steps": replace(alone, steps=count) for count in (100, 1_000)}
     return Comparison(sides, next(iter(sides)), ("latency_ms.p50", "cpu_us_per_order.total"))
 
 
-def sleepers(asked: Options, undo: ExitStack) -> Comparison:
+def sleepers(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
     """A load and a restart beside sleeping flows, which are then approved."""
     with_them = replace(asked.plan, history=_location(asked, undo), sleepers=asked.sleepers)
     # It first gets as many ordinary orders
     without = replace(asked.plan, history=_location(asked, undo), further=asked.sleepers)
     plans = {"no sleepers": without, f"{asked.sleepers:,} sleepers": with_them}
 
-    def in_scenario(scenario: Scenario, prefix: str) -> dict[str, Plan]:
+    def in_scenario(scenario: LoadKind, prefix: str) -> dict[str, Plan]:
         return {prefix + name: replace(one, scenario=scenario) for name, one in plans.items()}
 
     shown = ("orders_per_s", "latency_ms.p99", "cpu_us_per_order.total", "inquiries_per_order")
     return Comparison(
-        in_scenario(Scenario.BESIDE_SLEEPERS, ""),
+        in_scenario(LoadKind.BESIDE_SLEEPERS, ""),
         "no sleepers",
         (*shown, "start_s", *(f"rss_mb.{name}" for name in _SHOP_ACTORS)),
-        first=in_scenario(Scenario.FALL_ASLEEP, "place "),
-        last=in_scenario(Scenario.APPROVE, "approve "),
+        first=in_scenario(LoadKind.FALL_ASLEEP, "place "),
+        last=in_scenario(LoadKind.APPROVE, "approve "),
     )
 
 
 _ALL = systems, floor, history, shards, latency, memory, recovery, smallbank, steps, sleepers
-BENCHMARKS: Mapping[str, Callable[[Options, ExitStack], Comparison]] = {
+BENCHMARKS: Mapping[str, Callable[[BenchmarkOptions, ExitStack], Comparison]] = {
     benchmark.__name__: benchmark for benchmark in _ALL
 }
 
@@ -266,7 +266,7 @@ def missing(system: System) -> str:
     return ""
 
 
-def _others(asked: Options, known: Sequence[System]) -> list[System]:
+def _others(asked: BenchmarkOptions, known: Sequence[System]) -> list[System]:
     chosen = asked.only or known
     if System.RAYTX in chosen:
         problem = "the others are compared with raytx: drop it, or name another one"
@@ -302,12 +302,12 @@ def _with_setting(plan: Plan, setting: str) -> Plan:
     return replace(plan, settings=[*plan.settings, setting])
 
 
-def _directory(asked: Options, undo: ExitStack) -> Path:
+def _directory(asked: BenchmarkOptions, undo: ExitStack) -> Path:
     made = tempfile.TemporaryDirectory(prefix="raytx-bench-", dir=asked.scratch or None)
     return Path(undo.enter_context(made), "data")
 
 
-def _location(asked: Options, undo: ExitStack) -> str:
+def _location(asked: BenchmarkOptions, undo: ExitStack) -> str:
     if not asked.on_postgres:
         return str(_directory(asked, undo))
     url = undo.enter_context(PostgresServer(asked.scratch)).url

@@ -18,7 +18,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.database import open_reader
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 MB = 1 << 20
 LOG_ROLE = "log"
@@ -29,7 +29,7 @@ INDIRECT = "indirect"
 _SIZE = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class CounterReading(msgspec.Struct, frozen=True):
     """Counters at one moment, by actor or database.
 
     `rss`, `written` (/proc/PID/io) and `size` are bytes. Each of the `commits` is one fsync.
@@ -44,7 +44,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     oldest_ms: dict[str, int]
 
 
-def look(statuses: Statuses, data: Path, app: App) -> Snapshot:
+def look(statuses: Statuses, data: Path, app: App) -> CounterReading:
     rss, written = {}, {}
     for status in statuses:
         if status["pid"] is not None:
@@ -61,7 +61,7 @@ def look(statuses: Statuses, data: Path, app: App) -> Snapshot:
         if oldest := select_value(path, f"SELECT min(txn) FROM {table}"):  # noqa: S608 - constants
             oldest_ms[name] = began_ms_of(oldest)
     appends = select_value(directory.log_path, "SELECT COALESCE(SUM(last_sequence), 0) FROM shards")
-    return Snapshot(rss, written, commits, size, appends, oldest_ms)
+    return CounterReading(rss, written, commits, size, appends, oldest_ms)
 
 
 def select_value(database: Path, query: str, *values: object) -> Any:
@@ -78,7 +78,7 @@ def event_times_s(data: Path, name: str) -> Iterator[float]:
                 yield datetime.fromisoformat(event["time"]).timestamp()
 
 
-def figures(before: Snapshot, after: Snapshot, orders: int) -> dict[str, float]:
+def figures(before: CounterReading, after: CounterReading, orders: int) -> dict[str, float]:
     """Return the differences between two snapshots per order, some also by database or actor.
 
     `forgotten_s.NAME` is how much of its history a database has purged meanwhile, in seconds of
@@ -98,7 +98,7 @@ def figures(before: Snapshot, after: Snapshot, orders: int) -> dict[str, float]:
     return found
 
 
-def memory(snapshot: Snapshot, prefix: str) -> dict[str, float]:
+def memory(snapshot: CounterReading, prefix: str) -> dict[str, float]:
     """Return the resident memory in MB, by actor."""
     return {f"{prefix}.{name}": rss / MB for name, rss in snapshot.rss.items()}
 
@@ -132,7 +132,12 @@ def check_stored(
     stored = select_value(
         DataDirectory(data).log_path,
         "SELECT COUNT(*) FROM transactions WHERE txn >= ? AND saga = ? AND state IN (?, ?)",
-        *(oldest_id(began_ms), PLACE_ORDER, State.COMMITTING.value, State.COMMITTED.value),
+        *(
+            oldest_id(began_ms),
+            PLACE_ORDER,
+            TransactionState.COMMITTING.value,
+            TransactionState.COMMITTED.value,
+        ),
     )
     problem = f"clients received {committed} orders as committed, the log has {stored}"
     measured.require(stored == committed, problem)

@@ -10,16 +10,16 @@ from raytx.loadgen.clients.loop import Port
 from raytx.loadgen.clients.measurements import Progress, Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
-from raytx.loadgen.workloads.workload import Feed, Work, Workload, new_run
+from raytx.loadgen.workloads.workload import Feed, ShopWorkload, Work, new_run
 
 PATIENCE_S = 120.0
 SEED_CONCURRENCY = 8
 WEEK_MS = 7 * 24 * 3_600_000
 
 
-def workload_of(plan: Plan) -> Workload:
+def workload_of(plan: Plan) -> ShopWorkload:
     count = plan.warm_up + arriving(plan) + plan.further
-    return Workload(
+    return ShopWorkload(
         make_baskets(count, plan.seed, parse_lines(plan.lines or None)), orders=count, run=new_run()
     )
 
@@ -29,13 +29,13 @@ def arriving(plan: Plan) -> int:
     return _arrivals(plan).expected if plan.rate_per_s else plan.orders
 
 
-def warm_up(port: Port, workload: Workload, plan: Plan) -> int:
+def warm_up(port: Port, workload: ShopWorkload, plan: Plan) -> int:
     """Load the seed data and place the unmeasured orders; return how many of them committed."""
     Driver(port, workload.opening(), concurrency=SEED_CONCURRENCY, patience_s=PATIENCE_S).run()
     return place(port, workload, 0, plan.warm_up, plan.concurrency).orders.committed
 
 
-def place(port: Port, workload: Workload, first: int, count: int, concurrency: int) -> Tally:
+def place(port: Port, workload: ShopWorkload, first: int, count: int, concurrency: int) -> Tally:
     feed = Feed(workload.work, range(first, first + count))
     return Driver(port, feed, concurrency=concurrency, patience_s=PATIENCE_S).run()
 
@@ -48,7 +48,9 @@ def place_all(port: Port, works: Sequence[Work], concurrency: int) -> Tally:
     return driver.run()
 
 
-def measure(port: Port, workload: Workload, plan: Plan, progress: Progress | None = None) -> Tally:
+def measure(
+    port: Port, workload: ShopWorkload, plan: Plan, progress: Progress | None = None
+) -> Tally:
     feed = Feed(workload.work, range(plan.warm_up, plan.warm_up + arriving(plan)))
     common: dict[str, Any] = {"patience_s": PATIENCE_S, "progress": progress}
     if plan.rate_per_s:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from benchmarks.run_plan import ON_DBOS, Measured, Plan, Scenario, System
+from benchmarks.run_plan import ON_DBOS, LoadKind, Measured, Plan, System
 
 # Limit of one run
 TIMEOUT_S = 4 * 3_600.0
@@ -26,18 +26,18 @@ _TAIL_LINES = 12
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
 # Modules in this package: by system, and for raytx by scenario
-_RUNNERS: dict[System | Scenario, str] = {
+_RUNNERS: dict[System | LoadKind, str] = {
     System.PLAIN_RAY: "systems.plain_ray",
     System.FLOOR: "systems.floor",
     System.POSTGRES: "smallbank.on_postgres",
     System.POSTGRES_FUNCTIONS: "smallbank.on_postgres",
     **dict.fromkeys(ON_DBOS, "systems.dbos_workflow"),
-    Scenario.SHOP: "systems.raytx",
-    Scenario.SMALLBANK: "smallbank.on_raytx",
-    Scenario.STEPS: "long_flows",
-    Scenario.FALL_ASLEEP: "sleepers",
-    Scenario.BESIDE_SLEEPERS: "sleepers",
-    Scenario.APPROVE: "sleepers",
+    LoadKind.SHOP: "systems.raytx",
+    LoadKind.SMALLBANK: "smallbank.on_raytx",
+    LoadKind.STEPS: "long_flows",
+    LoadKind.FALL_ASLEEP: "sleepers",
+    LoadKind.BESIDE_SLEEPERS: "sleepers",
+    LoadKind.APPROVE: "sleepers",
 }
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 
-class Scenario(StrEnum):
+class LoadKind(StrEnum):
     SHOP = "shop"
     SMALLBANK = "smallbank"
     STEPS = "steps"
@@ -59,7 +59,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     kill: bool = False
     further: int = 0
     scratch: str = ""
-    scenario: Scenario = Scenario.SHOP
+    scenario: LoadKind = LoadKind.SHOP
     # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform)
     customers: int = 100_000
     zipf: float = 0.0

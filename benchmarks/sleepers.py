@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from benchmarks import inspection, orders
 from benchmarks.inspection import MB, mark_invalid
 from benchmarks.orders import PATIENCE_S, WEEK_MS
-from benchmarks.run_plan import Measured, Plan, Scenario
+from benchmarks.run_plan import LoadKind, Measured, Plan
 from benchmarks.stores import FLOW_SHOP
 from benchmarks.systems.raytx import STATUS_S, deploy, metered
 from raytx.actors.shop.flow import app, review
@@ -34,7 +34,7 @@ from raytx.orchestrator.storage.log_rows import sleepers_of
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 # Otherwise the inquiries after a start would begin only when a short load is over
 INQUIRE_AFTER_MS = 1_000
@@ -45,13 +45,13 @@ WAIT_S_MAX = 600.0
 def run(plan: Plan) -> Measured:
     plan = replace(plan, settings=[f"in_doubt_after_ms={INQUIRE_AFTER_MS}", *plan.settings])
     place, began_s = place_at(plan.history), time.perf_counter()
-    if plan.scenario is Scenario.APPROVE:
+    if plan.scenario is LoadKind.APPROVE:
         return _approve(plan, place)
     with deploy(plan, plan.history, FLOW_SHOP) as client:
         start_s = time.perf_counter() - began_s
         measured = _load(client, plan)
         measured.figures["start_s"] = start_s
-        if plan.scenario is Scenario.FALL_ASLEEP:
+        if plan.scenario is LoadKind.FALL_ASLEEP:
             measured.figures = _place(client, plan, measured)
     if (asleep := _count(place)[0]) != plan.sleepers:
         mark_invalid(measured, f"{asleep} flows are asleep instead of {plan.sleepers}")
@@ -110,7 +110,7 @@ def _approve(plan: Plan, place: Place) -> Measured:
             measured.wall_s = time.perf_counter() - began_s
         with closing(place.read_log()) as log:
             states = log.rows_in("SELECT state FROM transactions WHERE txn IN", ids)
-        measured.committed = sum(state == State.COMMITTED for (state,) in states)
+        measured.committed = sum(state == TransactionState.COMMITTED for (state,) in states)
         measured.figures = {
             "committed": measured.committed,
             "approved_per_s": measured.orders_per_s,

@@ -28,7 +28,7 @@ from benchmarks.stores import FLOW_SHOP, SHOP, BaselineStores
 from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention
-from raytx.loadgen.workloads.workload import Workload
+from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.client.handle import from_message
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
@@ -180,7 +180,9 @@ def measure(count: int, group: int, app: str = SHOP) -> dict[str, float]:
     return found | {MODELS: _modelled(workload, groups * group)}
 
 
-def _staged(data: Path, app: str, workload: Workload, groups: int, group: int) -> dict[str, float]:
+def _staged(
+    data: Path, app: str, workload: ShopWorkload, groups: int, group: int
+) -> dict[str, float]:
     with BaselineStores(data, lambda: time.time_ns() // 1_000_000, app=app) as stores:
         stores.seed(workload)
         stages = Stages(stores)
@@ -195,7 +197,7 @@ def _staged(data: Path, app: str, workload: Workload, groups: int, group: int) -
     return {stage: cpu_s * 1e6 / (groups * group) for stage, cpu_s in stages.cpu_s.items()}
 
 
-def _modelled(workload: Workload, count: int) -> float:
+def _modelled(workload: ShopWorkload, count: int) -> float:
     app = load_app(SHOP)
     models, saga = Models(app, list(workload.seed_inputs())), app.saga("place_order")
     inputs = [workload.work(number).input for number in range(count)]

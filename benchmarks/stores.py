@@ -10,7 +10,7 @@ from typing import Any, Self
 from benchmarks.orders import WEEK_MS
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.store import Retention, Store
-from raytx.loadgen.workloads.workload import Workload
+from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -106,7 +106,7 @@ class BaselineStores:
         assert all(one.status is AppendStatus.STORED for one in reply.results), reply.results[:1]
         return reply.results
 
-    def seed(self, workload: Workload) -> None:
+    def seed(self, workload: ShopWorkload) -> None:
         for number, data in enumerate(workload.seed_inputs()):
             self.load_seed_data(f"{workload.run}-books-{number}", data)
 

@@ -31,7 +31,7 @@ from raytx.orchestrator.telemetry.event_log import EVENTS
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 from raytx.testing.simulation.failure_catalogue import ROWS, Made
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def transaction_table() -> str:
     """What each durable fact does to a transaction; a dash means that it cannot happen there."""
     rows = [
         (state.name, *(_name(TRANSITIONS.get((state, event))) for event in StateEvent))
-        for state in State
+        for state in TransactionState
     ]
     return _table(("State", *(event.value for event in StateEvent)), rows)
 
@@ -278,7 +278,7 @@ def _argument(argument: Any) -> str:
     return f"{name}..." if argument.nargs == -1 else name
 
 
-def _name(state: State | RowState | None) -> str:
+def _name(state: TransactionState | RowState | None) -> str:
     return "-" if state is None else state.name
 
 

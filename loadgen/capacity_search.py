@@ -10,7 +10,7 @@ from rich.console import Console
 from raytx.loadgen.clients.arrivals import RATE_MAX, Arrivals
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import PlacedOrders
-from raytx.loadgen.results.schema import CapacityResult, StepResult
+from raytx.loadgen.results.schema import CapacityResult, RateResult
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import invalid_input
 
@@ -66,7 +66,7 @@ def _checked(rate: float, p99_ms_max: float) -> float:
 
 class _Search:
     def __init__(self, plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> None:
-        self.steps: list[StepResult] = []
+        self.steps: list[RateResult] = []
         self._p99_ms_max, self._run, self._console = p99_ms_max, run, console
         self._step_s = STEP_S if plan.duration_s is None else plan.duration_s
         self._plan = replace(plan, capacity_p99_ms=None, duration_s=None)
@@ -86,14 +86,14 @@ class _Search:
         )
         return self._record(rate_per_s, self._run(replace(self._plan, arrivals=arrivals))).holds
 
-    def _record(self, rate_per_s: float, placed: PlacedOrders) -> StepResult:
+    def _record(self, rate_per_s: float, placed: PlacedOrders) -> RateResult:
         tally = placed.tally
         counts = tally.orders
         refused = counts.outcomes[Answer.REJECTED] + counts.outcomes[Answer.UNKNOWN]
         p99_ms = tally.latency_ms()["p99"]
         expected = rate_per_s * tally.window_s
         kept_up = 0 < tally.ended_in_window >= expected - DEVIATIONS * sqrt(expected) - 1
-        step = StepResult(
+        step = RateResult(
             rate_per_s=round(rate_per_s, 1),
             told_per_s=round(tally.orders_per_s, 1),
             p99_ms=p99_ms,

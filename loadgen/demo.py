@@ -32,7 +32,7 @@ STOCK_SHARE = Decimal("0.98")
 REASONS = {"OUT_OF_STOCK": "out of stock", "SIMULATED_DECLINE": "payment declined"}
 
 
-class Recovery:
+class KillAndRecover:
     """Kills one shard midway, and measures the time until it answers an order placed afterwards."""
 
     def __init__(self, statuses: Statuses, console: Console) -> None:
@@ -82,7 +82,7 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
         with LoadSession(plan, console) as session:
             statuses = session.deployment.statuses(STATUS_TIMEOUT_S)
             console.print(_panel_of_actors(statuses, time.monotonic() - began_s))
-            recovery = Recovery(statuses, console)
+            recovery = KillAndRecover(statuses, console)
             session.run(plan, prepared, recovery.watch)
             summary = session.conclude()
     shown = _overview(summary, recovery) if summary.ok else summary.render()
@@ -111,7 +111,7 @@ def _panel_of_actors(statuses: Statuses, took_s: float) -> Panel:
     return Panel(table, title=f"deployed in {took_s:.1f} s", title_align="left")
 
 
-def _overview(summary: Summary, recovery: Recovery) -> Table:
+def _overview(summary: Summary, recovery: KillAndRecover) -> Table:
     """Return the story of a run that passed its checks; one that failed shows all details."""
     result = summary.result()
     totals = result.audit["totals"]

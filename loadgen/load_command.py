@@ -276,10 +276,10 @@ class LoadCommand:
 def compare_results(first: Result, second: Result, as_json: Json = False) -> None:  # noqa: FBT002
     """Compare two results; each ratio is the second result's value divided by the first's."""
     with report_errors(as_json=as_json):
-        from raytx.loadgen.results.compare import Comparison  # noqa: PLC0415 - as above
+        from raytx.loadgen.results.compare import RunComparison  # noqa: PLC0415 - as above
         from raytx.loadgen.results.schema import LoadResult  # noqa: PLC0415
 
-        comparison = Comparison(LoadResult.read(first), LoadResult.read(second))
+        comparison = RunComparison(LoadResult.read(first), LoadResult.read(second))
     show(comparison, as_json=as_json)
 
 

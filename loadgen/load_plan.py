@@ -23,14 +23,14 @@ from raytx.loadgen.workloads.custom_saga import Samples
 from raytx.loadgen.workloads.online_retail_csv import Return, Trace, match_returns, read_trace
 from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.transfers import Transfers
-from raytx.loadgen.workloads.workload import Source, Workload, new_run
+from raytx.loadgen.workloads.workload import ShopWorkload, Source, new_run
 from raytx.orchestrator.admin.number_text import plain_number
 from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
-from raytx.testing.run_all import Plan, find_sagas
+from raytx.testing.run_all import CheckPlan, find_sagas
 
 ORDERS_DEFAULT: Final = 10_000
 # Above any deployment's throughput: sizes the seed data of a closed loop with a duration
@@ -296,7 +296,7 @@ def _generated(plan: LoadPlan, run: str) -> Source:
         return Samples(app, app.saga(name), orders=orders, run=run, first=first, step=plan.of)
     distinct, profile = min(orders, DISTINCT_MAX), OrderProfile(plan.workload)
     baskets = _cached_baskets(distinct, plan.seed, plan.lines, profile, part=plan.index)
-    return Workload(baskets, orders=orders, run=run, stock_share=plan.stock_share)
+    return ShopWorkload(baskets, orders=orders, run=run, stock_share=plan.stock_share)
 
 
 def app_for(
@@ -329,13 +329,17 @@ def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
     return Prepared(plan, _replay(plan, baskets, run, matched), trace, unmatched)
 
 
-def _replay(plan: LoadPlan, baskets: Baskets, run: str, returns: Sequence[Return] = ()) -> Workload:
+def _replay(
+    plan: LoadPlan, baskets: Baskets, run: str, returns: Sequence[Return] = ()
+) -> ShopWorkload:
     orders = len(baskets) if plan.trace_orders is None else plan.orders_made
-    return Workload(baskets, orders=orders, run=run, returns=returns, stock_share=plan.stock_share)
+    return ShopWorkload(
+        baskets, orders=orders, run=run, returns=returns, stock_share=plan.stock_share
+    )
 
 
 def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
-    app, path, names = find_sagas(Plan(workload, chosen))
+    app, path, names = find_sagas(CheckPlan(workload, chosen))
     if len(names) != 1:
         examples = ", ".join(names) or "no saga"
         raise config_error(
@@ -359,7 +363,7 @@ class DryRun:
         shown = "as many as have an outcome in time" if orders is None else f"{orders:,}"
         self._rows = [("orders", shown), *((name, f"{n:,}") for name, n in contents.items())]
         unmatched = prepared.unmatched_return_lines
-        if unmatched is not None and isinstance(workload, Workload):
+        if unmatched is not None and isinstance(workload, ShopWorkload):
             self._plain["returns"] = {"placed": workload.returns, "unmatched_lines": unmatched}
             self._rows += [("returns", f"{workload.returns:,}; {unmatched:,} lines match no order")]
         if prepared.trace is not None:

@@ -90,7 +90,7 @@ class RetryBudget:
         self._per_s, self._per_first = per_s, percent * 10
         self._millitokens = BUDGET_TOKENS_MAX * 1_000
         self._refilled_ms = 0
-        # First attempts since the last call of `take`; `FlowControl` counts them
+        # First attempts since the last call of `take`; `ServiceLimits` counts them
         self.firsts = 0
 
     def answered(self) -> None:

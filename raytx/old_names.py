@@ -63,7 +63,7 @@ MOVED = {
     "orchestrator.cli": "cli",
     "orchestrator.console": "console",
     "orchestrator.core.flow": "orchestrator.definitions.flow",
-    "orchestrator.core.flow_control": "orchestrator.core.service_limits",
+    "orchestrator.core.service_limits": "orchestrator.core.service_limits",
     "orchestrator.core.flow_progress": "orchestrator.core.flows.progress",
     "orchestrator.core.flow_run": "orchestrator.core.flows.run",
     "orchestrator.core.flow_stages": "orchestrator.core.flows.stages",

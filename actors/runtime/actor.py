@@ -21,7 +21,7 @@ from raytx.actors.runtime.async_calls import (
     Report,
     working,
 )
-from raytx.actors.runtime.batch import UNASKED, BatchRunner, Outcome, Work, finish_first, run_batch
+from raytx.actors.runtime.batch import UNASKED, BatchRunner, Handled, Work, finish_first, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.ledger import Key, answer
@@ -34,7 +34,7 @@ from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
-from raytx.orchestrator.core.service_limits import FlowControlPolicy
+from raytx.orchestrator.core.service_limits import ServiceLimitsPolicy
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.rpc.batching import BatchingServer
@@ -289,7 +289,7 @@ class ServiceActor(Actor):
             operations = self._faults.bound
         if self._settings.tracing is not None:
             operations = self._trace(self._settings.tracing, operations)
-        policy = FlowControlPolicy.of(self._settings).breaker
+        policy = ServiceLimitsPolicy.of(self._settings).breaker
         provider = Provider(self._spec.name, policy, self._monotonic_s)
         held = await self._writer.result(partial(self._open_runner, operations, provider))
         self._async_calls = AsyncCalls(
@@ -401,13 +401,13 @@ class ServiceActor(Actor):
 
     def _run(
         self, works: list[Work], retention: Retention, undo: UndoLog | None, stamp: int
-    ) -> list[Outcome]:
+    ) -> list[Handled]:
         self._runner.undo = undo
         if undo is not None:
             undo.stamp = stamp
         return run_batch(self._runner, self._store, works, retention, self._process.wall_ms())
 
-    def _finish_batch(self, outcomes: list[Outcome]) -> None:
+    def _finish_batch(self, outcomes: list[Handled]) -> None:
         self._meter.finished(len(outcomes), self._monotonic_s())
         self._report(outcomes)
         if self._locking is not None:
@@ -417,7 +417,7 @@ class ServiceActor(Actor):
         if self._pending:
             self._start_batch()
 
-    def _follow_locks(self, runner: SerializableRunner, outcomes: list[Outcome]) -> None:
+    def _follow_locks(self, runner: SerializableRunner, outcomes: list[Handled]) -> None:
         """Send a batch's wounds, and go on tracking the rows that a rollback has left alone."""
         commands = (outcome.work.command for outcome in outcomes)
         rolled_back = [(one.transaction, one.step) for one in commands if one.kind is _ROLLBACK]
@@ -451,12 +451,12 @@ class ServiceActor(Actor):
         self._meter.wounds += sum(inquiry.wound for inquiry in inquiries)
         self._obey(await self._owner.ask_holders(inquiries))
 
-    def _report(self, outcomes: list[Outcome]) -> None:
+    def _report(self, outcomes: list[Handled]) -> None:
         if self._spans is not None:
             self._spans.delivered(outcomes)
         self._deliver(outcomes)
 
-    def _deliver(self, outcomes: list[Outcome]) -> None:
+    def _deliver(self, outcomes: list[Handled]) -> None:
         """Give the replies to their senders, and track the steps that stay prepared.
 
         One loop for all replies: Ray wraps the methods of an actor, which makes each call slow.
@@ -492,7 +492,7 @@ class ServiceActor(Actor):
                 peer, replies if self._faults is None else self._faults.filter_replies(replies)
             )
 
-    def _answered(self, outcomes: list[Outcome]) -> set[Key]:
+    def _answered(self, outcomes: list[Handled]) -> set[Key]:
         """The steps whose external calls have returned, in this batch or for the next one."""
         return {
             (work.command.transaction, work.command.step)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import UNASKED, Outcome, RefusedRequest, Work, call_outside
+from raytx.actors.runtime.batch import UNASKED, Handled, RefusedRequest, Work, call_outside
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
@@ -70,7 +70,7 @@ class AsyncCalls:
         service: str,
         operations: Mapping[str, Operation],
         resume: Callable[[list[Work]], None],
-        reply: Callable[[list[Outcome]], None],
+        reply: Callable[[list[Handled]], None],
         failed: Callable[[BaseException], None],
         *,
         thread: CallThread,
@@ -243,7 +243,7 @@ class AsyncCalls:
             self._cancel(key)
             wait_ms = error.retry_after_ms if isinstance(error, UnknownEffectError) else 0
             self._reply(
-                [Outcome(w, call_failed(w.command, code, message, wait_ms)) for w in waiting]
+                [Handled(w, call_failed(w.command, code, message, wait_ms)) for w in waiting]
             )
 
 

@@ -63,7 +63,7 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     is_only: bool = False
 
 
-class Outcome(msgspec.Struct, frozen=True, gc=False):
+class Handled(msgspec.Struct, frozen=True, gc=False):
     """The reply to a message, None where an external call must be made first."""
 
     work: Work
@@ -72,7 +72,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
 def run_batch(
     runner: BatchRunner, store: Store, works: Sequence[Work], retention: Retention, now_ms: int
-) -> list[Outcome]:
+) -> list[Handled]:
     """Run a batch, even if the disk is full.
 
     On a full disk, the batch runs again in reserved space: commits and rollbacks proceed, and new
@@ -133,7 +133,7 @@ class BatchRunner:
         self.quarantine: Quarantine | None = None
         self.undo: UndoLog | None = None
         self._state_of: Callable[[BatchState], OperationState] = OperationState
-        self._outcomes: list[Outcome] = []
+        self._outcomes: list[Handled] = []
         # Row, request (None where a handler may have changed it) and result of prepared steps
         self._prepared: LruCache[Key, tuple[Row, BaseModel | None, BaseModel | None] | None]
         self._prepared = LruCache(PREPARED_STEPS_MAX)
@@ -145,7 +145,7 @@ class BatchRunner:
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
-    ) -> list[Outcome]:
+    ) -> list[Handled]:
         """Handle a batch, and return an outcome for each message once its effects are durable.
 
         Commits and rollbacks run first; messages of one step keep their order. `now_ms` is Unix
@@ -223,10 +223,12 @@ class BatchRunner:
         """Go back to the stored epochs after a batch that failed; it raises them again."""
         self.fence = Fence(self._store.epochs())
 
-    def _run(self, works: Iterable[Work], now_ms: int, runs: Runs) -> tuple[list[Outcome], Batch]:
+    def _run(
+        self, works: Iterable[Work], now_ms: int, runs: Runs
+    ) -> tuple[list[Handled], ServiceBatch]:
         admitted, outcomes = self._admit(works)
         self._outcomes = outcomes
-        batch = Batch(
+        batch = ServiceBatch(
             self._store, {(w.command.transaction, w.command.step) for w in admitted}, now_ms
         )
         self._store.expect(_requests(admitted, batch.loaded))
@@ -235,10 +237,10 @@ class BatchRunner:
             outcomes[:] = [_with_call(outcome, batch.waiting) for outcome in outcomes]
         return outcomes, batch
 
-    def _handle_all(self, works: list[Work], batch: Batch, runs: Runs) -> None:
-        self._outcomes.extend(Outcome(work, self._handle(work, batch, runs)) for work in works)
+    def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
+        self._outcomes.extend(Handled(work, self._handle(work, batch, runs)) for work in works)
 
-    def _admit(self, works: Iterable[Work]) -> tuple[list[Work], list[Outcome]]:
+    def _admit(self, works: Iterable[Work]) -> tuple[list[Work], list[Handled]]:
         """Answer the messages of outdated senders, and return the others.
 
         All epochs of the batch are read first, so that its order does not matter.
@@ -260,16 +262,16 @@ class BatchRunner:
                 reply = ledger.answer(
                     work.command, Status.VIOLATION, ErrorCode.INVALID_INPUT, message
                 )
-                outcomes.append(Outcome(work, reply))
+                outcomes.append(Handled(work, reply))
         admitted = []
         for partition, work in valid:
             if self.fence.admits(partition, work.command.epoch):
                 admitted.append(work)
             else:
-                outcomes.append(Outcome(work, ledger.fenced(work.command)))
+                outcomes.append(Handled(work, ledger.fenced(work.command)))
         return admitted, outcomes
 
-    def _handle(self, work: Work, batch: Batch, runs: Runs) -> Reply | None:
+    def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         command = work.command
         key = (command.transaction, command.step)
         row = batch.changed.get(key) or batch.loaded.get(key)
@@ -304,7 +306,7 @@ class BatchRunner:
             return row.state is RowState.PREPARED and not self._operation_of(row).is_async
         return action is not Action.TOMBSTONE
 
-    def _prepare(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
+    def _prepare(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         command = work.command
         try:
             operation, request = self._read(command, accepted=row is not None)
@@ -342,14 +344,14 @@ class BatchRunner:
         )
         return batch.vote(command, row)
 
-    def _prepare_again(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
+    def _prepare_again(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Prepare a step for which an external call may have been made."""
         assert row is not None
         self._calling_operation_of(row)
         return self._prepare(work, row, batch)
 
     def _call_first(
-        self, work: Work, operation: Operation, row: Row | None, batch: Batch
+        self, work: Work, operation: Operation, row: Row | None, batch: ServiceBatch
     ) -> Reply | None:
         """Record a prepare before its external call, unless the provider's breaker is open."""
         command = work.command
@@ -360,7 +362,7 @@ class BatchRunner:
             batch.wait(replace(work, is_only=True))
         return None
 
-    def _perform(self, work: Work, _row: Row | None, batch: Batch) -> Reply | None:
+    def _perform(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
         command = work.command
         try:
             operation, request = self._read(command, accepted=work.answer is not UNASKED)
@@ -378,7 +380,7 @@ class BatchRunner:
         state.merge()
         return batch.acknowledge(command, row)
 
-    def _finish(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
+    def _finish(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         assert row is not None
         assert row.state is RowState.PREPARED, row.state
         operation = self._operation_of(row)
@@ -389,7 +391,7 @@ class BatchRunner:
         state.merge()
         return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
 
-    def _finish_outside(self, work: Work, row: Row, batch: Batch) -> Reply | None:
+    def _finish_outside(self, work: Work, row: Row, batch: ServiceBatch) -> Reply | None:
         """Commit or roll back by a call of an `async def` handler; the row follows the call.
 
         What an operator has resolved was done by hand, so the handler must not do it again.
@@ -405,7 +407,7 @@ class BatchRunner:
                 return ledger.answer(command, Status.NO, work.answer.code, work.answer.message)
         return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
 
-    def _rollback_asked(self, work: Work, row: Row | None, batch: Batch) -> Reply | None:
+    def _rollback_asked(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Roll back a prepare for which `ask_x` may have had an external effect.
 
         `ask_x` is called again to know what was done; prepare and rollback follow, which undo it.
@@ -476,10 +478,10 @@ class BatchRunner:
             result or operation.read_result(row.result)
         )
 
-    def _leave_tombstone(self, work: Work, _row: Row | None, batch: Batch) -> Reply:
+    def _leave_tombstone(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply:
         return batch.acknowledge(work.command, ledger.tombstone(work.command, batch.now_ms))
 
-    def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: Batch) -> Reply:
+    def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply:
         """Refuse new work without a row, which would need room too; nothing is held for it."""
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
         message = f"the disk of service {self._service!r} is full: make room"
@@ -497,7 +499,7 @@ class BatchRunner:
             raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
         return operation, read_request(operation, command, accepted=accepted)
 
-    def _refuse(self, command: Command, batch: Batch, code: str, message: str) -> Reply:
+    def _refuse(self, command: Command, batch: ServiceBatch, code: str, message: str) -> Reply:
         """Refuse a request or result that does not fit the service's code."""
         key = (command.transaction, command.step)
         # An ASKED row must be replaced, since its external effect has been undone
@@ -576,7 +578,7 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
     return await operation.call_external(command, request, returned)
 
 
-class Batch:
+class ServiceBatch:
     """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
 
     `waiting` has, for each step, the message that waits for an external call. `locks` has the
@@ -617,7 +619,7 @@ class Batch:
 
 
 # The first argument is the runner
-_Run = Callable[[Any, Work, "Row | None", Batch], "Reply | None"]
+_Run = Callable[[Any, Work, "Row | None", ServiceBatch], "Reply | None"]
 Runs = Mapping[Action, _Run]
 # While the disk is full
 _RUNS_DISK_FULL: Final[Runs] = {
@@ -634,7 +636,9 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
     It changes no row: an ASKED one stays, so that the rollback undoes the external effect.
     """
 
-    def guarded(runner: BatchRunner, work: Work, row: Row | None, batch: Batch) -> Reply | None:
+    def guarded(
+        runner: BatchRunner, work: Work, row: Row | None, batch: ServiceBatch
+    ) -> Reply | None:
         mark = mark_of(work.command)
         if why := quarantine.refusal(mark, retried=work.command.retried):
             return ledger.answer(work.command, Status.NO, ErrorCode.QUARANTINED, why)
@@ -650,15 +654,15 @@ def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]
         yield work.command.request if row is None else row.request
 
 
-def _with_call(outcome: Outcome, waiting: Mapping[Key, Work]) -> Outcome:
+def _with_call(outcome: Handled, waiting: Mapping[Key, Work]) -> Handled:
     command, peer = outcome.work.command, outcome.work.peer
     found = waiting.get((command.transaction, command.step))
     if outcome.reply is not None or found is None or found.command.kind is not command.kind:
         return outcome
-    return Outcome(replace(found, command=command, peer=peer), None)
+    return Handled(replace(found, command=command, peer=peer), None)
 
 
-def _vote_outside(work: Work, operation: Operation, batch: Batch) -> Reply:
+def _vote_outside(work: Work, operation: Operation, batch: ServiceBatch) -> Reply:
     """Vote with what an `async def prepare_x` has returned.
 
     A no leaves the row ASKED if there may be an external effect, so that the rollback undoes it.

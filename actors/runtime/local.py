@@ -13,7 +13,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
-from raytx.actors.runtime.batch import Outcome, Work, call_outside
+from raytx.actors.runtime.batch import Handled, Work, call_outside
 from raytx.actors.runtime.ledger import Key, RowState
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
@@ -80,7 +80,7 @@ class LocalService:
         self._runner = runner_of(service, self._operations, self.store)
         self._retention = Retention()
         self._pending: list[Work] = []
-        self._failed: list[Outcome] = []
+        self._failed: list[Handled] = []
         self._calls = OutsideCalls()
 
     @property
@@ -129,11 +129,11 @@ class LocalService:
                 raise
             for work in self._calls.failed(key):
                 reply = call_failed(work.command, ErrorCode.SERVICE_ERROR, describe_failure(error))
-                self._failed.append(Outcome(work, reply))
+                self._failed.append(Handled(work, reply))
         else:
             self._pending.extend(self._calls.answered(key, found))
 
-    def _mail(self, outcomes: list[Outcome], now_ms: int) -> list[Mail]:
+    def _mail(self, outcomes: list[Handled], now_ms: int) -> list[Mail]:
         by_peer: dict[str, list[Reply]] = {}
         for outcome in outcomes:
             work, reply = outcome.work, outcome.reply

@@ -15,11 +15,11 @@ from pydantic import BaseModel
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import (
     UNASKED,
-    Batch,
     BatchRunner,
-    Outcome,
+    Handled,
     RefusedRequest,
     Runs,
+    ServiceBatch,
     Work,
     encode_result,
     is_fatal,
@@ -85,7 +85,7 @@ class SerializableRunner(BatchRunner):
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
-    ) -> list[Outcome]:
+    ) -> list[Handled]:
         """See `BatchRunner`; the outcomes include those of earlier steps that have waited."""
         try:
             outcomes = super().run(works, retention, now_ms, admitting=admitting)
@@ -142,13 +142,13 @@ class SerializableRunner(BatchRunner):
             transaction, step, epoch, lock.execution, contest.wounds, _shown(contest.key)
         )
 
-    def _handle_all(self, works: list[Work], batch: Batch, runs: Runs) -> None:
+    def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
         """Handle the messages; waiters run after the commits and rollbacks, before new steps."""
         locks, add = self.locks, self._outcomes.append
         for work in works:
             if locks.has_freed and work.command.kind is _PREPARE:
                 self._resume_waiters(batch, runs)
-            add(Outcome(work, self._handle(work, batch, runs)))
+            add(Handled(work, self._handle(work, batch, runs)))
         self._resume_waiters(batch, runs)
         batch.locks = locks.changed
         self._store.change_locks(
@@ -159,11 +159,11 @@ class SerializableRunner(BatchRunner):
             }
         )
 
-    def _resume_waiters(self, batch: Batch, runs: Runs) -> None:
+    def _resume_waiters(self, batch: ServiceBatch, runs: Runs) -> None:
         for waiter in self.locks.unblocked():
-            self._outcomes.append(Outcome(waiter.work, self._resume(waiter, batch, runs)))
+            self._outcomes.append(Handled(waiter.work, self._resume(waiter, batch, runs)))
 
-    def _resume(self, waiter: Waiter, batch: Batch, runs: Runs) -> Reply | None:
+    def _resume(self, waiter: Waiter, batch: ServiceBatch, runs: Runs) -> Reply | None:
         command: Command = waiter.work.command
         if not self.fence.admits(partition_of(command.transaction), command.epoch):
             return ledger.fenced(command)
@@ -176,7 +176,7 @@ class SerializableRunner(BatchRunner):
             self.wait_ms.observe(max(batch.now_ms - waiter.since_ms, 0))
         return reply
 
-    def _handle(self, work: Work, batch: Batch, runs: Runs) -> Reply | None:
+    def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         kind = work.command.kind
         if kind is _COMMIT:
             return self._commit(work.command, batch)
@@ -211,7 +211,7 @@ class SerializableRunner(BatchRunner):
             waiter.work = work
         return _waiting(command, blocker)
 
-    def _transact(self, work: Work, _row: Row | None, batch: Batch) -> Reply | None:
+    def _transact(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Run a step, and vote if it can lock every key that it has used."""
         command = work.command
         operation, request = self._read(command, accepted=False)
@@ -238,13 +238,13 @@ class SerializableRunner(BatchRunner):
         self.locks.hold(lock)
         return ledger.vote(command, row)
 
-    def _seen_by(self, command: Command, batch: Batch) -> BatchState:
+    def _seen_by(self, command: Command, batch: ServiceBatch) -> BatchState:
         """The committed state, with the buffered writes of the step's own execution."""
         if not self.locks.rows_of(command.transaction):
             return batch.state
         return batch.state.layered(self.locks.buffered(command.transaction, command.execution), [])
 
-    def _wait(self, work: Work, modes: Modes, batch: Batch) -> Reply | None:
+    def _wait(self, work: Work, modes: Modes, batch: ServiceBatch) -> Reply | None:
         """Queue the step if one of its locks is not available; None if all are."""
         command = work.command
         blocker = self.locks.blocker(command.transaction, modes)
@@ -254,11 +254,11 @@ class SerializableRunner(BatchRunner):
         self.locks.wait(Waiter(key, command.execution, modes, work, batch.now_ms, blocker.key))
         return _waiting(command, blocker)
 
-    def _refuse(self, command: Command, _batch: Batch, code: str, message: str) -> Reply:
+    def _refuse(self, command: Command, _batch: ServiceBatch, code: str, message: str) -> Reply:
         """Store nothing: a refusal keeps no locks, and may be that of a superseded execution."""
         return ledger.answer(command, Status.NO, code, message)
 
-    def _commit(self, command: Command, batch: Batch) -> Reply:
+    def _commit(self, command: Command, batch: ServiceBatch) -> Reply:
         """Apply all rows of the decided execution in the order in which they ran; drop the rest."""
         key = (command.transaction, command.step)
         own = self.locks.rows_of(command.transaction).get(command.step)
@@ -273,7 +273,7 @@ class SerializableRunner(BatchRunner):
                 batch.put(ledger.finished(lock.row, command, batch.now_ms))
         return ledger.ack(command, batch.changed.get(key) or batch.loaded.get(key))
 
-    def _rollback(self, command: Command, batch: Batch) -> Reply:
+    def _rollback(self, command: Command, batch: ServiceBatch) -> Reply:
         """Drop the rows up to an execution; only the final rollback leaves ledger rows."""
         if 0 < command.execution < ALL_EXECUTIONS:
             self.locks.release(command.transaction, command.execution)
@@ -291,7 +291,7 @@ class SerializableRunner(BatchRunner):
                 batch.put(ledger.finished(lock.row, command, batch.now_ms))
         return ledger.ack(command, None)
 
-    def _ledger_action(self, command: Command, batch: Batch) -> tuple[Row | None, Action]:
+    def _ledger_action(self, command: Command, batch: ServiceBatch) -> tuple[Row | None, Action]:
         key, retention = (command.transaction, command.step), self._store.retention
         row = batch.changed.get(key) or batch.loaded.get(key)
         return row, decide(

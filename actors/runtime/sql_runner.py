@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, Final, Protocol, cast
 
-from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
+from raytx.actors.runtime.batch import BatchRunner, Handled, Work
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
@@ -70,7 +70,7 @@ class SqlBatchRunner(BatchRunner):
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
-    ) -> list[Outcome]:
+    ) -> list[Handled]:
         """See `BatchRunner`; a batch whose transaction is lost runs again."""
         works, pause_s = list(works), 0.0
         self._now_ms, self._losses, self._left_out = now_ms, Counter(), {}

@@ -21,7 +21,7 @@ from raytx.orchestrator.runtime.participant import (
     StepState,
 )
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, Snapshot, StoreError
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, StoreError, StoreSnapshot
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.value_types import has_notes
@@ -37,7 +37,7 @@ class StoreReader:
     """
 
     def __init__(
-        self, snapshot: Snapshot, audit: Callable[..., ServiceAudit] | None = None
+        self, snapshot: StoreSnapshot, audit: Callable[..., ServiceAudit] | None = None
     ) -> None:
         self._sql, self._audit = snapshot, audit
         self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
@@ -154,7 +154,7 @@ class StoreReader:
 class SnapshotState(QueryState):
     """A snapshot of a service's state, read on demand; `items()` streams in key order."""
 
-    def __init__(self, sql: Snapshot) -> None:
+    def __init__(self, sql: StoreSnapshot) -> None:
         table = f"{sql.prefix}state"
         super().__init__(
             lambda key: sql.value(f"SELECT value FROM {table} WHERE key = ?", (key,)),
@@ -172,7 +172,7 @@ class SnapshotState(QueryState):
 
 
 class _StreamedItems(ItemsView[str, Any]):
-    def __init__(self, state: SnapshotState, sql: Snapshot) -> None:
+    def __init__(self, state: SnapshotState, sql: StoreSnapshot) -> None:
         super().__init__(state)
         self._sql = sql
 

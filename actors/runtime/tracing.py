@@ -9,7 +9,7 @@ from opentelemetry import trace
 from opentelemetry.trace import Span, SpanKind, StatusCode
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import Outcome
+from raytx.actors.runtime.batch import Handled
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer
@@ -39,7 +39,7 @@ class ServiceSpans:
         except Exception as error:  # noqa: BLE001 - user code: samplers, processors
             self._fail(error)
 
-    def delivered(self, outcomes: Iterable[Outcome]) -> None:
+    def delivered(self, outcomes: Iterable[Handled]) -> None:
         """End the spans of messages that have a reply."""
         if not self._open:
             return

@@ -21,7 +21,7 @@ import psycopg
 from benchmarks import orders
 from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.smallbank.app import NOT_COVERED, PENALTY_MINOR
-from benchmarks.smallbank.workload import MIX, OPENING_MINOR, Call, calls_of, check_run
+from benchmarks.smallbank.workload import MIX, OPENING_MINOR, BankRequest, calls_of, check_run
 from raytx.loadgen.clients.cpu_usage import CLIENT
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
@@ -120,7 +120,7 @@ class Teller:
             for kind in MIX
         }
 
-    def run(self, call: Call) -> int:
+    def run(self, call: BankRequest) -> int:
         """Return ABORTED, COMMITTED or OVERDRAWN; conflicts are retried."""
         while True:
             try:
@@ -196,7 +196,7 @@ class _Load(NamedTuple):
 _shared: dict[str, Any] = {}
 
 
-def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[Call]) -> _Load:
+def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[BankRequest]) -> _Load:
     """Run calls on `plan.concurrency` connections; the time starts when all are connected."""
     context = multiprocessing.get_context("fork")
     start = context.Barrier(plan.concurrency + 1, timeout=START_S_MAX)
@@ -231,9 +231,9 @@ def _client(url: str, system: System) -> _Report:
         return _Report(outcomes, teller.retries, began_s, time.monotonic(), cpu_s)
 
 
-def _take_chunk() -> Sequence[Call]:
+def _take_chunk() -> Sequence[BankRequest]:
     with _shared["next"].get_lock():
         first = _shared["next"].value
         _shared["next"].value += CHUNK
-    calls: Sequence[Call] = _shared["calls"]
+    calls: Sequence[BankRequest] = _shared["calls"]
     return calls[first : first + CHUNK]

@@ -6,7 +6,7 @@ from benchmarks import inspection
 from benchmarks.orders import place_all
 from benchmarks.run_plan import Measured, Plan, data_directory
 from benchmarks.smallbank.app import app
-from benchmarks.smallbank.workload import OPENING_MINOR, Call, calls_of, check_run
+from benchmarks.smallbank.workload import OPENING_MINOR, BankRequest, calls_of, check_run
 from benchmarks.systems.raytx import deploy, metered
 from raytx.loadgen.workloads.workload import Work
 
@@ -40,7 +40,7 @@ def openings(customers: int) -> list[Work]:
     return works
 
 
-def work_of(number: int, call: Call) -> Work:
+def work_of(number: int, call: BankRequest) -> Work:
     customers = {"customer": str(call.customer), "other": str(call.other)}
     return Work(
         number, call.kind, f"call-{number}", customers | {"amount_minor": call.amount_minor}

@@ -28,7 +28,7 @@ OPENING_MINOR = 3_000_000
 _SIGNS = {"deposit_checking": 1, "transact_savings": -1, "write_check": -1}
 
 
-class Call(NamedTuple):
+class BankRequest(NamedTuple):
     """One transaction. `other` differs from `customer`; only two kinds use it."""
 
     kind: str
@@ -37,17 +37,17 @@ class Call(NamedTuple):
     amount_minor: int
 
 
-def calls_of(plan: Plan) -> list[Call]:
+def calls_of(plan: Plan) -> list[BankRequest]:
     chance = random.Random(plan.seed)
     # Popular customers are scattered, so that they share no page of a table or an index
     customers = chance.sample(range(plan.customers), plan.customers)
     weights = list(accumulate(rank**-plan.zipf for rank in range(1, plan.customers + 1)))
-    calls: list[Call] = []
+    calls: list[BankRequest] = []
     for kind in chance.choices(list(MIX), list(MIX.values()), k=plan.warm_up + plan.orders):
         (customer,) = (other,) = chance.choices(customers, cum_weights=weights)
         while other == customer:
             (other,) = chance.choices(customers, cum_weights=weights)
-        calls.append(Call(kind, customer, other, AMOUNTS_MINOR.get(kind, 0)))
+        calls.append(BankRequest(kind, customer, other, AMOUNTS_MINOR.get(kind, 0)))
     return calls
 
 

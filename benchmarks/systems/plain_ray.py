@@ -40,7 +40,7 @@ def run(plan: Plan) -> Measured:
         ray.shutdown()
 
 
-class Saga:
+class PlainSaga:
     """The orders and the seed data over the four actors."""
 
     def __init__(self, actors: Mapping[str, Any]) -> None:
@@ -88,7 +88,7 @@ def _measure(plan: Plan) -> Measured:
     def adds_up(orders: int) -> bool:
         return all(ray.get([actor.adds_up.remote(orders) for actor in actors.values()]))
 
-    saga = Saga(actors)
+    saga = PlainSaga(actors)
     port = AsyncPort({OPEN_BOOKS: saga.load_seed_data, PLACE_ORDER: saga.place_order})
     measured = rivals.measure(port, plan, adds_up, start_meter)
     measured.figures["ray_cpu_us_per_order"] = measured.cpu_us_per_order.pop(RAY)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import inspection, orders
-from benchmarks.inspection import RAY, Snapshot, event_times_s, memory, select_value
+from benchmarks.inspection import RAY, CounterReading, event_times_s, memory, select_value
 from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, System, data_directory
 from benchmarks.stores import FLOW_SHOP, SHOP
@@ -148,7 +148,7 @@ class _Run:
             measured.figures[f"rss_bytes_per_open.{name}"] = grown / self._plan.orders
         return measured
 
-    def _further(self, before: Snapshot) -> dict[str, float]:
+    def _further(self, before: CounterReading) -> dict[str, float]:
         plan = self._plan
         first = plan.warm_up + orders.arriving(plan)
         tally = orders.place(self._client, self._workload, first, plan.further, plan.concurrency)
@@ -163,7 +163,7 @@ class _Run:
         first, count = self._plan.warm_up, self._plan.orders
         return orders.place(self._client, self._workload, first, count, count), time.time()
 
-    def _look(self) -> Snapshot:
+    def _look(self) -> CounterReading:
         return inspection.look(self._statuses(), self._data, self._client.deployment.app)
 
     def _wait_until_ended(self) -> None:

@@ -24,7 +24,7 @@ from rich.console import Console
 
 from raytx.actors.service import Service
 from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
-from raytx.loadgen.chaos.fault_plan import Kind
+from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused
 from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadProcess
@@ -70,7 +70,7 @@ class Fault(ABC):
     # Set by the runner before the first round
     campaign: Campaign
     # The fault that every round must have had, if there is one
-    kind: Kind | None = None
+    kind: FaultKind | None = None
 
     def __init__(self, options: ChaosOptions, rounds: int) -> None:
         self.options, self.rounds, self.seconds = options, rounds, rounds * ROUND_S

@@ -20,11 +20,18 @@ from raytx.actors.service import Refused
 from raytx.checkers.list_append import FLOW, SIDES
 from raytx.checkers.serial_replay import QueryAnswer
 from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
-from raytx.loadgen.clients.history import Call, HistoryWriter, RecordedClient
+from raytx.loadgen.clients.history import ClientCall, HistoryWriter, RecordedClient
 from raytx.loadgen.workloads.appends import Appends
 from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
-from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, SeedDataFeed, Work, Workload
+from raytx.loadgen.workloads.workload import (
+    PLACE_ORDER,
+    Answer,
+    Feed,
+    SeedDataFeed,
+    ShopWorkload,
+    Work,
+)
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import AnswerHandle, Handle
 from raytx.orchestrator.errors import RaytxError
@@ -116,12 +123,12 @@ def _draw(key: str, what: str) -> int:
     return random.Random(f"{key}/{what}").getrandbits(32)
 
 
-def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> Workload:
+def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> ShopWorkload:
     baskets = make_baskets(min(orders, BASKETS), seed, lines)
-    return Workload(baskets, orders=orders + PROBES, run=run)
+    return ShopWorkload(baskets, orders=orders + PROBES, run=run)
 
 
-def scarce_seed_inputs(workload: Workload) -> list[dict[str, Any]]:
+def scarce_seed_inputs(workload: ShopWorkload) -> list[dict[str, Any]]:
     """Return the seed data with too little stock of some SKUs, so that orders for them abort."""
     inputs = workload.seed_inputs()
     for seed in inputs:
@@ -194,7 +201,7 @@ class ChaosClient:
             self._submit(saga, data, key)
         if draw % CANCELLED_ONE_IN == 1:
             self._count("cancelled")
-            number = self._history.invoke(key, call=Call.CANCEL)
+            number = self._history.invoke(key, call=ClientCall.CANCEL)
             self._client.cancel(key=key).add_done_callback(partial(self._history.done, number))
         if saga in _WAITS and _WAITS[saga][0] in data:
             self._plan_event(key, _WAITS[saga][1])
@@ -236,7 +243,7 @@ class ChaosClient:
                 heapq.heappush(self._events, (time.monotonic() + delay_s, key, event))
 
     def _signal(self, key: str, event: str) -> None:
-        number = self._history.invoke(key, call=Call.SIGNAL)
+        number = self._history.invoke(key, call=ClientCall.SIGNAL)
         verdict = {"approved": _draw(key, "verdict") % 4 > 0}
         sent = self._client.signal(event, verdict, key=key, wait_ms=WAIT_MS)
         sent.add_done_callback(partial(self._on_signalled, number))

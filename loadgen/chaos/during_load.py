@@ -17,7 +17,7 @@ from rich.markup import escape
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     ON_ACTORS,
-    Plan,
+    FaultPlan,
     make_plan,
     parse_kinds,
     refuse_file_faults,
@@ -69,7 +69,7 @@ class PlanText:
             )
         return found
 
-    def plan(self, actors: list[str], *, has_files: bool = True) -> Plan:
+    def plan(self, actors: list[str], *, has_files: bool = True) -> FaultPlan:
         named = parse_kinds(self.faults, ON_ACTORS)
         if not has_files:
             refuse_file_faults(named or ())
@@ -79,7 +79,7 @@ class PlanText:
 
 @dataclass(slots=True)
 class ChaosSummary:
-    plan: Plan | None = None
+    plan: FaultPlan | None = None
     faults: list[InjectedFault] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 

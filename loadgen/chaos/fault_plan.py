@@ -10,7 +10,7 @@ from itertools import cycle, islice
 from raytx.orchestrator.errors import invalid_input
 
 
-class Kind(StrEnum):
+class FaultKind(StrEnum):
     """A fault; the names are what `--faults` takes."""
 
     # SIGKILL of one actor
@@ -52,36 +52,54 @@ class Kind(StrEnum):
 
 
 ONE_ACTOR = frozenset(
-    {Kind.KILL, Kind.RAY_KILL, Kind.STOP, Kind.NESTED, Kind.STRACE, Kind.SLOW_DISK, Kind.DISK_ERROR}
+    {
+        FaultKind.KILL,
+        FaultKind.RAY_KILL,
+        FaultKind.STOP,
+        FaultKind.NESTED,
+        FaultKind.STRACE,
+        FaultKind.SLOW_DISK,
+        FaultKind.DISK_ERROR,
+    }
 )
-HEAD = (Kind.RAYLET, Kind.GCS, Kind.KEEPER)
+HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
 # Faults that a driver in the same process survives
-ON_ACTORS = ONE_ACTOR | {Kind.TOGETHER}
-PLANNED = frozenset(Kind) - {Kind.FAILOVER, Kind.NODE, Kind.ZOMBIE, Kind.PARTITION}
-USUAL = PLANNED - {Kind.FULL_DISK}
+ON_ACTORS = ONE_ACTOR | {FaultKind.TOGETHER}
+PLANNED = frozenset(FaultKind) - {
+    FaultKind.FAILOVER,
+    FaultKind.NODE,
+    FaultKind.ZOMBIE,
+    FaultKind.PARTITION,
+}
+USUAL = PLANNED - {FaultKind.FULL_DISK}
 # Faults of actors that have a database
-DISK_KINDS = frozenset({Kind.STRACE, Kind.SLOW_DISK, Kind.DISK_ERROR})
-LOSES_DRIVER = frozenset({Kind.DRIVER, *HEAD, Kind.ALL})
+DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ERROR})
+LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, FaultKind.ALL})
 # Faults of a node or a database server that the actors survive
-OUTSIDE = frozenset({Kind.FAILOVER, Kind.ZOMBIE, Kind.PARTITION})
+OUTSIDE = frozenset({FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION})
 # Faults that kill no process, or only as a consequence
-LEAVES_ALIVE = OUTSIDE | {Kind.STOP, Kind.SLOW_DISK, Kind.FULL_DISK, Kind.DISK_ERROR}
+LEAVES_ALIVE = OUTSIDE | {
+    FaultKind.STOP,
+    FaultKind.SLOW_DISK,
+    FaultKind.FULL_DISK,
+    FaultKind.DISK_ERROR,
+}
 
 # The frequent faults: their weight in the draw, and the approximate seconds of a step with its
 # recovery, to which the pause is added
 _FREQUENT = {
-    Kind.KILL: (40, 0.6),
-    Kind.RAY_KILL: (12, 0.6),
-    Kind.STOP: (12, 2.6),
-    Kind.NESTED: (12, 1.5),
-    Kind.TOGETHER: (10, 1.2),
-    Kind.STRACE: (12, 2.0),
-    Kind.SLOW_DISK: (4, 3.0),
-    Kind.DISK_ERROR: (4, 2.0),
-    Kind.FULL_DISK: (3, 5.0),
+    FaultKind.KILL: (40, 0.6),
+    FaultKind.RAY_KILL: (12, 0.6),
+    FaultKind.STOP: (12, 2.6),
+    FaultKind.NESTED: (12, 1.5),
+    FaultKind.TOGETHER: (10, 1.2),
+    FaultKind.STRACE: (12, 2.0),
+    FaultKind.SLOW_DISK: (4, 3.0),
+    FaultKind.DISK_ERROR: (4, 2.0),
+    FaultKind.FULL_DISK: (3, 5.0),
 }
 _COST_S = {kind: cost_s for kind, (_, cost_s) in _FREQUENT.items()}
-_COST_S |= {Kind.DRIVER: 4.0} | dict.fromkeys((*HEAD, Kind.ALL), 12.0)
+_COST_S |= {FaultKind.DRIVER: 4.0} | dict.fromkeys((*HEAD, FaultKind.ALL), 12.0)
 _ALL_EVERY_S = 90.0
 _HEAD_EVERY_S = 100.0
 _DRIVER_EVERY_S = 60.0
@@ -96,14 +114,14 @@ _SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class PlannedFault:
     """One fault, which follows `pause_ms` after the last recovery and lasts `hold_ms`.
 
     A nested fault kills `times` times. A disk fault affects call number `at` of the system `calls`.
     """
 
     number: int
-    kind: Kind
+    kind: FaultKind
     pause_ms: int
     actors: tuple[str, ...] = ()
     hold_ms: int = 0
@@ -120,11 +138,11 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class FaultPlan:
     seed: int
-    steps: tuple[Step, ...]
+    steps: tuple[PlannedFault, ...]
 
-    def kinds(self) -> Counter[Kind]:
+    def kinds(self) -> Counter[FaultKind]:
         return Counter(step.kind for step in self.steps)
 
     def __str__(self) -> str:
@@ -133,8 +151,8 @@ class Plan:
 
 
 def make_plan(
-    seed: int, budget_s: float, actors: Sequence[str], kinds: Collection[Kind] = USUAL
-) -> Plan:
+    seed: int, budget_s: float, actors: Sequence[str], kinds: Collection[FaultKind] = USUAL
+) -> FaultPlan:
     """Return a plan that takes about `budget_s`; the same arguments give the same plan.
 
     `actors` lists log and services before the shards. Raises E_INVALID_INPUT if no step fits.
@@ -149,14 +167,16 @@ def make_plan(
         raise invalid_input(f"no fault fits into {budget_s:.0f} s: allow more time")
     victims = _victims(draw, actors)
     steps = (_step(draw, number, kind, actors, victims) for number, kind in enumerate(order, 1))
-    return Plan(seed, tuple(steps))
+    return FaultPlan(seed, tuple(steps))
 
 
-def _rare(draw: random.Random, budget_s: float, kinds: Collection[Kind]) -> list[Kind]:
+def _rare(draw: random.Random, budget_s: float, kinds: Collection[FaultKind]) -> list[FaultKind]:
     """Return the faults that take long and come in fixed numbers, in random order."""
-    found = [Kind.ALL] * max(1, round(budget_s / _ALL_EVERY_S)) if Kind.ALL in kinds else []
-    if Kind.DRIVER in kinds:
-        found += [Kind.DRIVER] * max(1, round(budget_s / _DRIVER_EVERY_S))
+    found = (
+        [FaultKind.ALL] * max(1, round(budget_s / _ALL_EVERY_S)) if FaultKind.ALL in kinds else []
+    )
+    if FaultKind.DRIVER in kinds:
+        found += [FaultKind.DRIVER] * max(1, round(budget_s / _DRIVER_EVERY_S))
     if heads := [kind for kind in HEAD if kind in kinds]:
         least = 1 if set(_FREQUENT) & set(kinds) else len(heads)
         found += islice(cycle(heads), max(least, round(budget_s / _HEAD_EVERY_S)))
@@ -164,7 +184,9 @@ def _rare(draw: random.Random, budget_s: float, kinds: Collection[Kind]) -> list
     return found
 
 
-def _frequent(draw: random.Random, left_s: float, kinds: Sequence[Kind]) -> Iterator[Kind]:
+def _frequent(
+    draw: random.Random, left_s: float, kinds: Sequence[FaultKind]
+) -> Iterator[FaultKind]:
     while kinds:
         kind = draw.choices(kinds, [_FREQUENT[kind][0] for kind in kinds])[0]
         left_s -= _cost_s(kind)
@@ -173,11 +195,13 @@ def _frequent(draw: random.Random, left_s: float, kinds: Sequence[Kind]) -> Iter
         yield kind
 
 
-def _cost_s(kind: Kind) -> float:
+def _cost_s(kind: FaultKind) -> float:
     return _COST_S[kind] + sum(_PAUSE_MS) / 2_000
 
 
-def _spread(draw: random.Random, frequent: list[Kind], rare: list[Kind]) -> list[Kind]:
+def _spread(
+    draw: random.Random, frequent: list[FaultKind], rare: list[FaultKind]
+) -> list[FaultKind]:
     order = list(frequent)
     for index, kind in reversed(list(enumerate(rare))):
         place = (index + draw.uniform(0.3, 0.9)) * len(frequent) / len(rare)
@@ -192,44 +216,44 @@ def _victims(draw: random.Random, actors: Sequence[str]) -> Iterator[str]:
 
 
 def _step(
-    draw: random.Random, number: int, kind: Kind, actors: Sequence[str], victims: Iterator[str]
-) -> Step:
-    step = Step(number, kind, draw.randint(*_PAUSE_MS))
+    draw: random.Random, number: int, kind: FaultKind, actors: Sequence[str], victims: Iterator[str]
+) -> PlannedFault:
+    step = PlannedFault(number, kind, draw.randint(*_PAUSE_MS))
     with_database = [actor for actor in actors if not actor.startswith("shard-")]
-    if kind is Kind.TOGETHER:
+    if kind is FaultKind.TOGETHER:
         many = draw.choice([2, 3, len(with_database), len(actors)])
         return replace(step, actors=tuple(draw.sample(list(actors), min(many, len(actors)))))
     if kind in DISK_KINDS:
         return _disk_step(draw, replace(step, actors=(draw.choice(with_database),)))
-    if kind is Kind.FULL_DISK:
+    if kind is FaultKind.FULL_DISK:
         return replace(step, hold_ms=draw.randint(*_FULL_MS))
     if kind not in ONE_ACTOR:
         return step
     step = replace(step, actors=(next(victims),))
-    if kind is Kind.STOP:
+    if kind is FaultKind.STOP:
         span = _LONG_STOP_MS if draw.random() < _LONG_STOP_SHARE else _STOP_MS
         return replace(step, hold_ms=draw.randint(*span))
-    return replace(step, times=draw.choice([2, 2, 3])) if kind is Kind.NESTED else step
+    return replace(step, times=draw.choice([2, 2, 3])) if kind is FaultKind.NESTED else step
 
 
-def _disk_step(draw: random.Random, step: Step) -> Step:
-    if step.kind is Kind.STRACE:
+def _disk_step(draw: random.Random, step: PlannedFault) -> PlannedFault:
+    if step.kind is FaultKind.STRACE:
         return replace(step, calls=draw.choice([_SYNC_CALLS, _WRITE_CALLS]), at=draw.randint(1, 40))
-    if step.kind is Kind.DISK_ERROR:
+    if step.kind is FaultKind.DISK_ERROR:
         return replace(step, calls=_SYNC_CALLS, at=draw.randint(1, 20))
     return replace(step, calls=_SYNC_CALLS, hold_ms=draw.randint(*_SLOW_MS))
 
 
-def refuse_file_faults(named: Collection[Kind]) -> None:
+def refuse_file_faults(named: Collection[FaultKind]) -> None:
     """Raise E_INVALID_INPUT for faults that a deployment in PostgreSQL cannot have."""
-    if found := sorted((DISK_KINDS | {Kind.FULL_DISK}).intersection(named)):
+    if found := sorted((DISK_KINDS | {FaultKind.FULL_DISK}).intersection(named)):
         raise invalid_input(
             f"faults: {', '.join(found)} need database files, and --data names PostgreSQL: drop "
             "them, or name a directory"
         )
 
 
-def parse_kinds(text: str | None, allowed: Collection[Kind]) -> frozenset[Kind] | None:
+def parse_kinds(text: str | None, allowed: Collection[FaultKind]) -> frozenset[FaultKind] | None:
     """Parse a text such as `kill,stop,all`, or raise E_INVALID_INPUT naming the allowed kinds."""
     if text is None:
         return None

@@ -21,7 +21,7 @@ from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     PLANNED,
     USUAL,
-    Kind,
+    FaultKind,
     make_plan,
     parse_kinds,
     refuse_file_faults,
@@ -110,7 +110,7 @@ class PlannedFaults(Fault):
         self.seconds = minutes * 60
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
         # With a choice of faults, the head may be down most of the time
-        self.required = RequiredFaults(deployments=self._plan.kinds()[Kind.ALL] // 2)
+        self.required = RequiredFaults(deployments=self._plan.kinds()[FaultKind.ALL] // 2)
         if kinds >= USUAL - DISK_KINDS:
             commits = round(self.COMMITS_PER_MINUTE * minutes)
             self.required = RequiredFaults(
@@ -166,15 +166,15 @@ class PlannedFaults(Fault):
         return FaultInjector(campaign.targets, campaign.load, campaign.deployed.up, campaign.record)
 
 
-def possible_kinds(options: ChaosOptions) -> frozenset[Kind]:
+def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
     """Return the faults to plan with; raise if one that was asked for is impossible here."""
     named = parse_kinds(options.faults, PLANNED)
-    full_disk = {Kind.FULL_DISK} if options.disk_mb else set()
+    full_disk = {FaultKind.FULL_DISK} if options.disk_mb else set()
     kinds = named or USUAL | full_disk
     if options.data is not None and place_at(options.data).is_shared:
         refuse_file_faults([*(named or ()), *full_disk])
         return kinds - DISK_KINDS
-    if Kind.FULL_DISK in kinds and not options.disk_mb:
+    if FaultKind.FULL_DISK in kinds and not options.disk_mb:
         message = "full-disk needs a small file system: give --disk-mb 512"
         raise config_error(message)
     if named and kinds & DISK_KINDS and not has_strace():
@@ -191,7 +191,7 @@ class Failovers(Fault):
     that lags loses outcomes, and the deployment must report how many.
     """
 
-    kind = Kind.FAILOVER
+    kind = FaultKind.FAILOVER
     # How long commits wait for a synchronous standby before the crash
     _HELD_MS = (0, 500)
     _OPERATOR_POLL_S = 0.25
@@ -225,7 +225,7 @@ class Failovers(Fault):
         time.sleep((lag_ms or self.draw.randint(*self._HELD_MS)) / 1_000)
         primary.stop()
         self._failovers.append(Failover(safe_ms, time.time_ns() // 1_000_000))
-        fault = InjectedFault(number, Kind.FAILOVER, "database", time.monotonic_ns())
+        fault = InjectedFault(number, FaultKind.FAILOVER, "database", time.monotonic_ns())
         self.campaign.record(fault)
         standby.promote()
         self.campaign.await_recoveries([fault])
@@ -278,7 +278,7 @@ class KilledNodes(Fault):
     again at its address with an empty disk. The GCS keeps nothing.
     """
 
-    kind = Kind.NODE
+    kind = FaultKind.NODE
     # In the order in which they are killed
     WORKER, SUPERVISOR, HEAD = KINDS = ("worker node", "supervisor's node", "head node")
     SUPERVISORS = 2
@@ -309,7 +309,7 @@ class KilledNodes(Fault):
         campaign.view.say(f"killing {ip}, the {kind}, with {', '.join(actors) or 'no actor'}")
         is_idle = kind != self.HEAD and not any(map(is_waited_for, actors))
         name = f"{kind} that no order needs" if is_idle else kind
-        fault = InjectedFault(number, Kind.NODE, name, time.monotonic_ns())
+        fault = InjectedFault(number, FaultKind.NODE, name, time.monotonic_ns())
         self._cluster.kill(ip)
         dead_ns = time.monotonic_ns()
         campaign.record(fault)
@@ -414,7 +414,7 @@ class Zombies(_LostNodes):
     replaced.
     """
 
-    kind = Kind.ZOMBIE
+    kind = FaultKind.ZOMBIE
     _ADDRESSES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
     # How long a zombie may send messages while its successor serves
     _ZOMBIE_MS = (500, 2_500)
@@ -446,7 +446,7 @@ class Zombies(_LostNodes):
         for process in self._stopped:
             send(process, signal.SIGSTOP)
         faults = [
-            InjectedFault(number, Kind.ZOMBIE, actor, at_ns, waited=is_waited_for(actor))
+            InjectedFault(number, FaultKind.ZOMBIE, actor, at_ns, waited=is_waited_for(actor))
             for actor in actors
         ]
         campaign.record(*faults)
@@ -490,7 +490,7 @@ class Partitions(_LostNodes):
     flow again, and the old shards compete with their successors.
     """
 
-    kind = Kind.PARTITION
+    kind = FaultKind.PARTITION
     _HOLD_MS = (300, 1_500)
     # How long a node that Ray has given up may take to exit once it is reachable
     _EXIT_S_MAX = 10.0
@@ -516,7 +516,7 @@ class Partitions(_LostNodes):
         node, shards = self._fullest([self._cluster.nodes[ip] for ip in indexes])
         self._network.drop(indexes[node.ip], drop)
         at_ns = time.monotonic_ns()
-        faults = [InjectedFault(number, Kind.PARTITION, actor, at_ns) for actor in shards]
+        faults = [InjectedFault(number, FaultKind.PARTITION, actor, at_ns) for actor in shards]
         self.campaign.record(*faults)
         self.counts["cuts"] += 1
         if is_long:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import ray
 
-from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, Kind, Step
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.deploy.attachment import Deployment
@@ -48,7 +48,7 @@ class FaultInjector:
         self._healing = threading.Event()
         self.faults: list[InjectedFault] = []
 
-    def inject(self, step: Step) -> list[InjectedFault]:
+    def inject(self, step: PlannedFault) -> list[InjectedFault]:
         self._healing.wait(step.pause_ms / 1_000)
         before = len(self.faults)
         if step.kind in LOSES_DRIVER:
@@ -63,63 +63,65 @@ class FaultInjector:
         """End the fault that lasts; later ones have no pause before them, and end at once."""
         self._healing.set()
 
-    def _harm_actors(self, step: Step) -> None:
+    def _harm_actors(self, step: PlannedFault) -> None:
         # A full disk names no actor, and every order needs the log
         actor = step.actors[0] if step.actors else "log"
         process = self._targets.actor(actor)
         match step.kind:
-            case Kind.KILL | Kind.TOGETHER:
+            case FaultKind.KILL | FaultKind.TOGETHER:
                 # All processes of an actor are killed, so that the next to serve is a successor
                 victims = {name: self._targets.living_processes(name) for name in step.actors}
                 for name, processes in victims.items():
                     self._kill(step, name, *processes)
-            case Kind.RAY_KILL:
+            case FaultKind.RAY_KILL:
                 at_ns = self._load.ray_kill(actor)
                 self._record(step, actor, at_ns, missed=not at_ns)
-            case Kind.NESTED:
+            case FaultKind.NESTED:
                 for _ in range(step.times - 1):
                     self._kill(step, actor, process).waited = False
                     process = self._targets.successor(actor, process, SUCCESSOR_S_MAX)
                 self._kill(step, actor, process)
-            case Kind.FULL_DISK:
+            case FaultKind.FULL_DISK:
                 self._hold(step, actor, full_disk(self._targets.place.path))
             case _ if process is None:
                 self._record(step, actor, missed=True)
-            case Kind.STOP:
+            case FaultKind.STOP:
                 self._hold(step, actor, _stopped(process))
-            case Kind.SLOW_DISK:
+            case FaultKind.SLOW_DISK:
                 self._hold(step, actor, injected(process, step.calls, f"delay_enter={DELAY_US}"))
             case _:
-                fault = "signal=SIGKILL" if step.kind is Kind.STRACE else "error=EIO"
+                fault = "signal=SIGKILL" if step.kind is FaultKind.STRACE else "error=EIO"
                 with injected(process, step.calls, f"{fault}:when={step.at}"):
                     self._record(step, actor, missed=not wait_for_exit(process, STRACE_S_MAX))
 
-    def _lose_driver(self, step: Step) -> None:
+    def _lose_driver(self, step: PlannedFault) -> None:
         at_ns, targets = time.monotonic_ns(), self._targets
         match step.kind:
-            case Kind.DRIVER:
+            case FaultKind.DRIVER:
                 self._record(step, "driver", at_ns, missed=not self._load.kill())
-            case Kind.KEEPER:
+            case FaultKind.KEEPER:
                 self._kill(step, "keeper", targets.record().owner)
                 self._bring_up()
-            case Kind.ALL:
+            case FaultKind.ALL:
                 self._kill(step, "deployment", *targets.all_processes())
                 self._load.kill()
                 self._bring_up()
             case _:
-                server = "raylet" if step.kind is Kind.RAYLET else "gcs_server"
+                server = "raylet" if step.kind is FaultKind.RAYLET else "gcs_server"
                 run = targets.record().run
                 if not self._kill(step, server, targets.server(server)).missed:
                     targets.wait_serving(run, SERVING_S_MAX)
         # Ray would end the driver sooner or later, because its cluster is gone
         self._load.kill()
 
-    def _kill(self, step: Step, actor: str, *processes: ProcessId | None) -> InjectedFault:
+    def _kill(self, step: PlannedFault, actor: str, *processes: ProcessId | None) -> InjectedFault:
         at_ns = time.monotonic_ns()
         alive = [send(process, signal.SIGKILL) for process in processes if process is not None]
         return self._record(step, actor, at_ns, missed=not any(alive))
 
-    def _hold(self, step: Step, actor: str, condition: AbstractContextManager[object]) -> None:
+    def _hold(
+        self, step: PlannedFault, actor: str, condition: AbstractContextManager[object]
+    ) -> None:
         with condition:
             fault = self._record(step, actor)
             self._healing.wait(step.hold_ms / 1_000)
@@ -127,7 +129,7 @@ class FaultInjector:
         fault.at_ns = time.monotonic_ns()
 
     def _record(
-        self, step: Step, actor: str, at_ns: int = 0, *, missed: bool = False
+        self, step: PlannedFault, actor: str, at_ns: int = 0, *, missed: bool = False
     ) -> InjectedFault:
         waited = step.kind in LOSES_DRIVER or is_waited_for(actor)
         at_ns = at_ns or time.monotonic_ns()

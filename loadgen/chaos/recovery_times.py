@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raytx.checkers.list_append import SIDES
-from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, Kind
+from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, FaultKind
 from raytx.orchestrator.wire.ids import partition_of_key
 
 NEEDED_BY_ORDERS = frozenset({"inventory", "payment", "shipping", "database"})
@@ -29,7 +29,7 @@ class InjectedFault:
     """
 
     step: int
-    kind: Kind
+    kind: FaultKind
     actor: str
     at_ns: int
     took_ms: float | None = None

@@ -11,7 +11,7 @@ from rich.live import Live
 from rich.markup import escape
 from rich.table import Table
 
-from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, Kind
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, FaultKind
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.recovery_times import InjectedFault
 from raytx.loadgen.checker.report import verdict
@@ -32,7 +32,7 @@ class RequiredFaults:
 
     kills: int = 0
     deployments: int = 0
-    others: Mapping[Kind, int] = field(default_factory=dict)
+    others: Mapping[FaultKind, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -93,7 +93,7 @@ class ChaosReport:
         required = self.required
         had = [
             ("kills", sum(fault.killed for fault in self.faults), required.kills),
-            ("kills of the whole deployment", kinds[Kind.ALL], required.deployments),
+            ("kills of the whole deployment", kinds[FaultKind.ALL], required.deployments),
             *((f"faults {kind}", kinds[kind], least) for kind, least in required.others.items()),
         ]
         return [
@@ -137,7 +137,7 @@ class ChaosReport:
         found: dict[str, list[float]] = {"all": [], "together": [], "one": []}
         for fault in self.faults:
             if fault.killed and fault.took_ms is not None and fault.kind not in LOSES_DRIVER:
-                groups = ["together"] if fault.kind is Kind.TOGETHER else ["one", fault.role]
+                groups = ["together"] if fault.kind is FaultKind.TOGETHER else ["one", fault.role]
                 for group in ["all", *groups]:
                     found.setdefault(group, []).append(fault.took_ms)
         return found

@@ -7,7 +7,7 @@ import msgspec
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
-from raytx.loadgen.clients.history import Call, History, Operation
+from raytx.loadgen.clients.history import ClientCall, History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
@@ -51,13 +51,13 @@ def check_answers(history: History, found: Transactions, report: CheckReport) ->
     return claims
 
 
-def _gather(claim: Claims, operation: Operation, report: CheckReport) -> None:
+def _gather(claim: Claims, operation: RecordedOperation, report: CheckReport) -> None:
     claim.calls += 1
-    if operation.call is not Call.LOOKUP:
+    if operation.call is not ClientCall.LOOKUP:
         claim.submits += 1
         claim.rejections += operation.outcome is Answer.REJECTED
         claim.conflicts += operation.code == ErrorCode.KEY_CONFLICT
-    if operation.call is Call.SUBMIT and operation.code != ErrorCode.KEY_CONFLICT:
+    if operation.call is ClientCall.SUBMIT and operation.code != ErrorCode.KEY_CONFLICT:
         claim.asked = claim.asked or operation.asked
     if operation.outcome not in (Answer.COMMITTED, Answer.ABORTED):
         return
@@ -113,7 +113,9 @@ def _check_unanswered(
     report.counts[f"unknown_{state}"] += 1
 
 
-def check_events(signals: Iterable[Operation], found: Transactions, report: CheckReport) -> None:
+def check_events(
+    signals: Iterable[RecordedOperation], found: Transactions, report: CheckReport
+) -> None:
     """Check K for events, one to a flow: an accepted one is in the log, and a late one is not."""
     for signal in signals:
         logged = found.by_key.get(signal.key)

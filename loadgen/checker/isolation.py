@@ -24,7 +24,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raytx.checkers.anomalies import Access, Transaction, find_anomalies
+from raytx.checkers.anomalies import Access, ObservedTransaction, find_anomalies
 from raytx.loadgen.checker.balances import transitions_of
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
@@ -150,7 +150,7 @@ class VersionCheck:
 
     def _readers(
         self, service: str, reads: Iterable[Read], chains: Mapping[str, _Chain]
-    ) -> Iterator[Transaction]:
+    ) -> Iterator[ObservedTransaction]:
         before = ""
         for number, read in enumerate(reads, 1):
             name = f"read {number} of {service}"
@@ -161,7 +161,7 @@ class VersionCheck:
                     accesses.append(Access(key, versions[0]))
                 elif not versions:
                     self._unexplained(service, name, key, value, chains[key])
-            yield Transaction(name, reads=accesses, after=[before] if before else [])
+            yield ObservedTransaction(name, reads=accesses, after=[before] if before else [])
             self._report.counts["versions_read"] += len(accesses)
             before = name
 
@@ -234,7 +234,7 @@ def _after(value: Value, change: Value) -> Value:
     return tuple(one + more for one, more in zip(value or (0,) * len(change), change, strict=True))  # type: ignore[operator]
 
 
-def _writers(service: str, chains: Mapping[str, _Chain]) -> Iterator[Transaction]:
+def _writers(service: str, chains: Mapping[str, _Chain]) -> Iterator[ObservedTransaction]:
     """Yield the transitions, with a barrier after each millisecond that has any."""
     by_ms: defaultdict[int, list[Access]] = defaultdict(list)
     for name, chain in chains.items():
@@ -245,9 +245,9 @@ def _writers(service: str, chains: Mapping[str, _Chain]) -> Iterator[Transaction
         names = []
         for access in by_ms[ms]:
             names.append(f"{access.key}@{ms}")
-            yield Transaction(names[-1], writes=[access], after=before)
+            yield ObservedTransaction(names[-1], writes=[access], after=before)
         barrier = f"{service}@{ms}"
-        yield Transaction(barrier, after=names)
+        yield ObservedTransaction(barrier, after=names)
         before = [barrier]
 
 

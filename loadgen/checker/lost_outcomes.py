@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from raytx.loadgen.clients.history import History, Operation
+from raytx.loadgen.clients.history import History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.storage.place import Loss
 
@@ -23,7 +23,7 @@ class Failover(NamedTuple):
     stopped_ms: int
 
 
-class Comparison(NamedTuple):
+class OutcomeComparison(NamedTuple):
     """The outcomes that callers lost in one failover, and the lost decisions that were reported.
 
     `problem` says what is wrong with the report, or is empty.
@@ -39,7 +39,7 @@ def settle_losses(
     decided_ms: Mapping[str, int],
     failovers: Sequence[Failover],
     losses: Sequence[Loss],
-) -> list[Comparison]:
+) -> list[OutcomeComparison]:
     """Compare each failover (oldest first) with its report, and mark lost outcomes as unknown.
 
     This changes `history`, so that the other checks judge only the surviving outcomes. `decided_ms`
@@ -47,7 +47,7 @@ def settle_losses(
     """
     safe_ms, stopped_ms = [one.safe_ms for one in failovers], [one.stopped_ms for one in failovers]
     # By failover; -1 is the time before the first one
-    lost: defaultdict[int, list[Operation]] = defaultdict(list)
+    lost: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
     waiting: defaultdict[int, set[str]] = defaultdict(set)
     reported: defaultdict[int, list[Loss]] = defaultdict(list)
     for one in history.operations:
@@ -66,7 +66,9 @@ def settle_losses(
     return found
 
 
-def _compare(lost: Sequence[Operation], waiting: int, losses: Sequence[Loss]) -> Comparison:
+def _compare(
+    lost: Sequence[RecordedOperation], waiting: int, losses: Sequence[Loss]
+) -> OutcomeComparison:
     count, reported = len({one.transaction for one in lost}), sum(one.decisions for one in losses)
     problem = ""
     if not all(one.is_counted for one in losses):
@@ -76,4 +78,4 @@ def _compare(lost: Sequence[Operation], waiting: int, losses: Sequence[Loss]) ->
         problem = f"callers lost {count} outcomes, but {reported} decisions are reported"
     elif any(one.ended_ms < losses[0].kept_ms for one in lost):
         problem = "an outcome is lost that a caller got before the reported time"
-    return Comparison(count, reported, problem)
+    return OutcomeComparison(count, reported, problem)

@@ -12,7 +12,7 @@ from raytx.checkers.list_append import SIDES, Observed, Read, check_appends, ope
 from raytx.checkers.serial_replay import TakenSnapshot, replay_serially
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Stores, Transactions
-from raytx.loadgen.clients.history import History, Operation, Snapshot
+from raytx.loadgen.clients.history import History, RecordedOperation, SnapshotRead
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
@@ -74,7 +74,7 @@ def _first_of_run(history: History, found: Transactions) -> str:
 
 def check_lists(history: History, report: CheckReport) -> None:
     """Check G from the results that the callers of the workload `append` have received."""
-    by_key: dict[str, list[Operation]] = {}
+    by_key: dict[str, list[RecordedOperation]] = {}
     for operation in history.operations:
         if operation.input is not None:
             by_key.setdefault(operation.key, []).append(operation)
@@ -87,7 +87,7 @@ def check_lists(history: History, report: CheckReport) -> None:
     report.counts["list_transactions"] += len(by_key)
 
 
-def _transaction(key: str, submits: Collection[Operation]) -> Observed:
+def _transaction(key: str, submits: Collection[RecordedOperation]) -> Observed:
     answered = [one for one in submits if one.outcome in _COMMITTED]
     results = {step: result for one in answered for step, result in (one.results or {}).items()}
     committed = _COMMITTED[answered[0].outcome] if answered else None
@@ -102,7 +102,7 @@ def _transaction(key: str, submits: Collection[Operation]) -> Observed:
     )
 
 
-def _snapshot(number: int, snapshot: Snapshot) -> Observed:
+def _snapshot(number: int, snapshot: SnapshotRead) -> Observed:
     reads = [
         Read(key, values)
         for one in snapshot.answers

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers, is_number
 from raytx.loadgen.tables.table import (
-    Row,
     Table,
     TableError,
     TableFormat,
+    TableRow,
     counts_up,
     has_width,
     is_empty,
@@ -110,14 +110,14 @@ def _read(layout: _Layout, form: TableFormat) -> Recorded:
     return Recorded(starts_ns, counts, count < 0, notes)
 
 
-def _check_width(row: Row, width: int, last: int) -> None:
+def _check_width(row: TableRow, width: int, last: int) -> None:
     if row.problem:
         raise ValueError(row.problem)
     if len(row.cells) <= last or not has_width([*row.cells, *[""] * width], width):
         raise ValueError(f"it has {len(row.cells)} cells, the header has {width}")
 
 
-def _time(row: Row, positions: Sequence[int]) -> str:
+def _time(row: TableRow, positions: Sequence[int]) -> str:
     parts = [row.cells[at].strip() for at in positions]
     if not all(parts):
         raise ValueError("'' is not a time: fill the cell, or remove the row")
@@ -184,7 +184,7 @@ def _find(table: Table, form: TableFormat) -> _Layout:
     return _choose_columns(table, header.line, names, body, form)
 
 
-def _find_header(head: Sequence[Row]) -> Row | None:
+def _find_header(head: Sequence[TableRow]) -> TableRow | None:
     """Return the row of names above the first values; None where the first row has values."""
     rows = _below_titles(head[:_HEADER_ROWS_MAX])
     named = list(map(_has_no_value, rows))
@@ -200,7 +200,7 @@ def _find_header(head: Sequence[Row]) -> Row | None:
     raise _UnfitError("it has no column of times such as 12.5 or 2010-12-01 08:26:00")
 
 
-def _below_titles(rows: Sequence[Row]) -> Sequence[Row]:
+def _below_titles(rows: Sequence[TableRow]) -> Sequence[TableRow]:
     """Skip titles with a date or a number, such as "Exported,2024-01-31", above known names."""
     titles = list(takewhile(_may_be_title, rows[:-1]))
     header = max(filter(_has_no_value, titles), key=_names, default=None)
@@ -215,18 +215,18 @@ def _below_titles(rows: Sequence[Row]) -> Sequence[Row]:
     return rows[valued[-1] + 1 :]
 
 
-def _may_be_title(row: Row) -> bool:
+def _may_be_title(row: TableRow) -> bool:
     first, *others = row.cells or [""]
     return not _is_value(first) or (is_day(first) and not "".join(others).strip())
 
 
-def _names(row: Row) -> tuple[int, int]:
+def _names(row: TableRow) -> tuple[int, int]:
     """Return how many names a row has, and how many of them are known."""
     filled = [plain_name(cell) for cell in row.cells if cell.strip()]
     return len(filled), sum(name in COUNTS or name in TIMES for name in filled)
 
 
-def _best_header(rows: Sequence[Row]) -> Row:
+def _best_header(rows: Sequence[TableRow]) -> TableRow:
     best = max(rows, key=_names)
     lines = [str(row.line) for row in rows if _names(row) == _names(best)]
     if len(lines) > 1 and len(best.cells) > 1:
@@ -234,7 +234,7 @@ def _best_header(rows: Sequence[Row]) -> Row:
     return best
 
 
-def _has_no_value(row: Row) -> bool:
+def _has_no_value(row: TableRow) -> bool:
     return not row.problem and not any(map(_is_value, row.cells))
 
 
@@ -260,7 +260,7 @@ _BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])")
 
 
 class _Column:
-    def __init__(self, at: int, name: str, body: Sequence[Row], numbers: Numbers) -> None:
+    def __init__(self, at: int, name: str, body: Sequence[TableRow], numbers: Numbers) -> None:
         self.at, self.name, self.plain, self._numbers = at, name.strip(), plain_name(name), numbers
         self.cells = ["".join(row.cells[at : at + 1]).strip() for row in body]
         self.is_dated, self.is_numeric = is_date(self.cells[0]), is_number(self.cells[0])
@@ -301,7 +301,7 @@ class _Column:
 
 
 def _choose_columns(
-    table: Table, line: int, header: Sequence[str], body: Sequence[Row], form: TableFormat
+    table: Table, line: int, header: Sequence[str], body: Sequence[TableRow], form: TableFormat
 ) -> _Layout:
     """Choose by `--column`, or else by the header and the first rows."""
     columns = [_Column(at, name, body, table.numbers(form)) for at, name in enumerate(header)]

@@ -16,7 +16,7 @@ Statuses = Sequence[Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class CpuSample:
     """CPU seconds by role at `at_ns`, and the machine's busy share since the last sample."""
 
     at_ns: int
@@ -35,7 +35,7 @@ class Usage:
     cpu_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     restarts: int = 0
     notes: list[str] = field(default_factory=list)
-    samples: list[Sample] = field(default_factory=list)
+    samples: list[CpuSample] = field(default_factory=list)
     deaths: list[tuple[int, str]] = field(default_factory=list)
 
     def us_per_order(self, orders: int) -> dict[str, float]:
@@ -83,7 +83,7 @@ class Meter:
         first = statuses()
         self._restarts = _restarts(first)
         self._watch([*first, status_of(CLIENT, CLIENT, os.getpid())], from_birth=False)
-        self._usage.samples.append(Sample(time.perf_counter_ns(), self._spent(), 0.0))
+        self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), 0.0))
 
     def sample(self) -> None:
         """Read the CPU times; while a process is gone, look for its successor.
@@ -100,7 +100,7 @@ class Meter:
         if self._missing and self._requested is None:
             self._requested = self._executor.submit(self._statuses)
         busy = psutil.cpu_percent() / 100
-        self._usage.samples.append(Sample(time.perf_counter_ns(), self._spent(), busy))
+        self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), busy))
 
     def end_clients(self) -> None:
         """Stop counting clients: after the last outcome they only wait for the deployment."""

@@ -41,7 +41,7 @@ FLUSH_US = 500_000
 CHECKED_FIELD = "amount_minor"
 
 
-class Call(StrEnum):
+class ClientCall(StrEnum):
     SUBMIT = "submit"
     LOOKUP = "lookup"
     CANCEL = "cancel"
@@ -49,43 +49,43 @@ class Call(StrEnum):
     SIGNAL = "signal"
 
 
-class Event(msgspec.Struct, tag_field="type", omit_defaults=True, gc=False):
+class HistoryLine(msgspec.Struct, tag_field="type", omit_defaults=True, gc=False):
     """One line; `mono_us` is the machine's monotonic clock in µs, `wall_ms` Unix time in ms."""
 
     mono_us: int
     wall_ms: int
 
 
-class Opened(Event, tag="opened", kw_only=True, gc=False):
+class Opened(HistoryLine, tag="opened", kw_only=True, gc=False):
     """First line of a process: operations that are open in the same file stay unknown."""
 
     process: str
     schema: int = HISTORY_SCHEMA
 
 
-class Closed(Event, tag="closed", gc=False):
+class Closed(HistoryLine, tag="closed", gc=False):
     """Last line of a process that was not killed: none of its events is missing."""
 
 
-class Invoke(Event, tag="invoke", kw_only=True, gc=False):
+class Invoke(HistoryLine, tag="invoke", kw_only=True, gc=False):
     """A request is about to be sent; `asked` holds the integers that the checker compares."""
 
     number: int
     key: str
-    call: Call = Call.SUBMIT
+    call: ClientCall = ClientCall.SUBMIT
     saga: str = ""
     asked: dict[str, int] = {}
     # Only where the checker judges by the callers' observations, like `Ok.results`
     input: Any = None
 
 
-class Ok(Event, tag="ok", kw_only=True, gc=False):
+class Ok(HistoryLine, tag="ok", kw_only=True, gc=False):
     number: int
     transaction: str
     results: dict[str, Any] | None = None
 
 
-class Fail(Event, tag="fail", kw_only=True, gc=False):
+class Failed(HistoryLine, tag="fail", kw_only=True, gc=False):
     """The request has no effect: aborted if it has a transaction, else refused before it began."""
 
     number: int
@@ -93,12 +93,12 @@ class Fail(Event, tag="fail", kw_only=True, gc=False):
     transaction: str = ""
 
 
-class Unknown(Event, tag="unknown", kw_only=True, gc=False):
+class Unknown(HistoryLine, tag="unknown", kw_only=True, gc=False):
     number: int
     code: str = ""
 
 
-class Read(Event, tag="read", kw_only=True):
+class Read(HistoryLine, tag="read", kw_only=True):
     """One snapshot of one service's database, taken while its owner was running.
 
     `held` has the units (or minor units) of prepared rows by transaction and SKU (or account),
@@ -111,7 +111,7 @@ class Read(Event, tag="read", kw_only=True):
     phases: dict[str, str] = {}
 
 
-class Snapshot(Event, tag="snapshot", kw_only=True):
+class SnapshotRead(HistoryLine, tag="snapshot", kw_only=True):
     """The answers of `client.snapshot`, which was called at `began_us`, and its position."""
 
     began_us: int
@@ -119,7 +119,7 @@ class Snapshot(Event, tag="snapshot", kw_only=True):
     answers: list[QueryAnswer]
 
 
-class Note(Event, tag="note", kw_only=True):
+class Note(HistoryLine, tag="note", kw_only=True):
     """Something that happened during the run: killed, recovered, healed, measured."""
 
     what: str
@@ -127,10 +127,10 @@ class Note(Event, tag="note", kw_only=True):
     values: dict[str, int] = {}
 
 
-Line = Opened | Closed | Invoke | Ok | Fail | Unknown | Read | Snapshot | Note
+Line = Opened | Closed | Invoke | Ok | Failed | Unknown | Read | SnapshotRead | Note
 
 
-class Operation(msgspec.Struct, gc=False):
+class RecordedOperation(msgspec.Struct, gc=False):
     """One request and its outcome, which is UNKNOWN if the history has no last event for it.
 
     `transaction` is empty if the client got none. Times are Unix ms, and µs of the monotonic
@@ -138,7 +138,7 @@ class Operation(msgspec.Struct, gc=False):
     """
 
     process: str
-    call: Call
+    call: ClientCall
     key: str
     saga: str
     asked: dict[str, int]
@@ -160,12 +160,12 @@ class History(msgspec.Struct):
     missing.
     """
 
-    operations: list[Operation] = msgspec.field(default_factory=list)
+    operations: list[RecordedOperation] = msgspec.field(default_factory=list)
     reads: list[Read] = msgspec.field(default_factory=list)
     notes: list[Note] = msgspec.field(default_factory=list)
     killed: list[str] = msgspec.field(default_factory=list)
-    signals: list[Operation] = msgspec.field(default_factory=list)
-    snapshots: list[Snapshot] = msgspec.field(default_factory=list)
+    signals: list[RecordedOperation] = msgspec.field(default_factory=list)
+    snapshots: list[SnapshotRead] = msgspec.field(default_factory=list)
 
     def noted(self, what: str) -> list[Note]:
         return [note for note in self.notes if note.what == what]
@@ -199,7 +199,7 @@ class HistoryWriter:
         self,
         key: str,
         *,
-        call: Call = Call.SUBMIT,
+        call: ClientCall = ClientCall.SUBMIT,
         saga: str = "",
         asked: Mapping[str, int] | None = None,
         data: Any = None,
@@ -220,7 +220,7 @@ class HistoryWriter:
 
     def fail(self, number: int, code: str, transaction: str = "") -> None:
         """Record that the request has no effect: aborted with a transaction, else refused."""
-        self._add(Fail(*_now(), number=number, code=code, transaction=transaction))
+        self._add(Failed(*_now(), number=number, code=code, transaction=transaction))
 
     def unknown(self, number: int, code: str = "") -> None:
         self._add(Unknown(*_now(), number=number, code=code))
@@ -244,7 +244,7 @@ class HistoryWriter:
         self._add(Read(*_now(), service=service, **seen))
 
     def snapshot(self, began_us: int, sequence: int, answers: list[QueryAnswer]) -> None:
-        self._add(Snapshot(*_now(), began_us=began_us, sequence=sequence, answers=answers))
+        self._add(SnapshotRead(*_now(), began_us=began_us, sequence=sequence, answers=answers))
 
     def note(self, what: str, about: str = "", values: Mapping[str, int] | None = None) -> None:
         self._add(Note(*_now(), what=what, about=about, values=dict(values or {})))
@@ -262,7 +262,7 @@ class HistoryWriter:
                 self._flush()
                 self._file.close()
 
-    def _add(self, event: Event) -> None:
+    def _add(self, event: HistoryLine) -> None:
         line = self._encode(event)
         with self._lock:
             self._lines.append(line)
@@ -292,7 +292,7 @@ def read_history(paths: Iterable[Path]) -> History:
 
 
 def _read_file(path: Path, history: History) -> None:
-    process, begun = "", dict[int, Operation]()
+    process, begun = "", dict[int, RecordedOperation]()
     for line in _lines(path):
         match line:
             case Opened():
@@ -302,11 +302,11 @@ def _read_file(path: Path, history: History) -> None:
                 process = ""
             case Invoke():
                 begun[line.number] = operation = _begin(process, line)
-                is_signal = line.call is Call.SIGNAL
+                is_signal = line.call is ClientCall.SIGNAL
                 (history.signals if is_signal else history.operations).append(operation)
             case Read():
                 history.reads.append(line)
-            case Snapshot():
+            case SnapshotRead():
                 history.snapshots.append(line)
             case Note():
                 history.notes.append(line)
@@ -318,20 +318,22 @@ def _read_file(path: Path, history: History) -> None:
     history.killed += [process] if process else []
 
 
-def _begin(process: str, line: Invoke) -> Operation:
-    operation = Operation(process, line.call, line.key, intern(line.saga), line.asked, line.wall_ms)
+def _begin(process: str, line: Invoke) -> RecordedOperation:
+    operation = RecordedOperation(
+        process, line.call, line.key, intern(line.saga), line.asked, line.wall_ms
+    )
     operation.invoked_us, operation.input = line.mono_us, line.input
     return operation
 
 
-def _end(operation: Operation, line: Ok | Fail | Unknown) -> None:
+def _end(operation: RecordedOperation, line: Ok | Failed | Unknown) -> None:
     operation.ended_ms, operation.ended_us = line.wall_ms, line.mono_us
     if isinstance(line, Ok):
         operation.outcome, operation.transaction = Answer.COMMITTED, line.transaction
         operation.results = line.results
         return
     operation.code = intern(line.code)
-    if isinstance(line, Fail):
+    if isinstance(line, Failed):
         operation.outcome = Answer.ABORTED if line.transaction else Answer.REJECTED
         operation.transaction = line.transaction
 

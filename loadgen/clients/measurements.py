@@ -23,7 +23,7 @@ _COARSE_BITS: Final = 8
 
 
 @dataclass(slots=True)
-class Counts:
+class RunCounts:
     """Outcomes of one kind of transactions, with the codes of those that did not commit."""
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
@@ -46,7 +46,7 @@ class Counts:
     def decided(self) -> int:
         return self.committed + self.outcomes[Answer.ABORTED]
 
-    def take(self, other: Counts) -> None:
+    def take(self, other: RunCounts) -> None:
         self.outcomes.update(other.outcomes)
         self.aborted_by_code.update(other.aborted_by_code)
         self.rejected_by_code.update(other.rejected_by_code)
@@ -84,7 +84,7 @@ class Tally:
     """
 
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
-    by_saga: defaultdict[str, Counts] = field(default_factory=lambda: defaultdict(Counts))
+    by_saga: defaultdict[str, RunCounts] = field(default_factory=lambda: defaultdict(RunCounts))
     latencies: HdrHistogram = field(
         default_factory=lambda: HdrHistogram(1, LATENCY_US_MAX, LATENCY_DIGITS)
     )
@@ -97,8 +97,8 @@ class Tally:
     lateness_us: Counter[int] = field(default_factory=Counter)
 
     @property
-    def orders(self) -> Counts:
-        found = Counts()
+    def orders(self) -> RunCounts:
+        found = RunCounts()
         for saga in self.orders_are & self.by_saga.keys():
             found.take(self.by_saga[saga])
         return found

@@ -14,7 +14,7 @@ from raytx.orchestrator.admin.number_text import plain_number
 IGNORED = frozenset({"data", "history"})
 
 
-class Comparison:
+class RunComparison:
     def __init__(self, first: LoadResult, second: LoadResult) -> None:
         self._first, self._second = first, second
         roles = sorted(first.cpu_us_per_order | second.cpu_us_per_order)

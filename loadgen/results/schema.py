@@ -54,7 +54,7 @@ class MarkResult(_Part):
     what: str
 
 
-class StepResult(_Part):
+class RateResult(_Part):
     """One rate that a capacity search tried; 0 is the closed loop that it began with.
 
     `told_per_s` counts orders with an outcome, `refused` those that were rejected or had none. A
@@ -73,7 +73,7 @@ class CapacityResult(_Part):
 
     p99_ms_max: float
     rate_per_s: float
-    steps: list[StepResult]
+    steps: list[RateResult]
 
 
 class LoadResult(_Part):

@@ -18,8 +18,8 @@ from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant, verdict
 from raytx.loadgen.checker.serializability import SERIAL
-from raytx.loadgen.clients.cpu_usage import Sample, Usage
-from raytx.loadgen.clients.measurements import NS, Counts, Second, Tally
+from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
+from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.errors import ErrorCode
@@ -183,7 +183,7 @@ class Summary:
         ]
 
     def _returns(self) -> dict[str, Any]:
-        counts = self.tally.by_saga.get(RETURN_ITEMS, Counts())
+        counts = self.tally.by_saga.get(RETURN_ITEMS, RunCounts())
         return {
             "placed": counts.outcomes.total(),
             **_counts(counts),
@@ -267,7 +267,7 @@ def _listed(values: Mapping[str, float], decimals: int) -> str:
     return "  ".join(f"{name} {value:,.{decimals}f}" for name, value in values.items())
 
 
-def _counts(counts: Counts) -> dict[str, Any]:
+def _counts(counts: RunCounts) -> dict[str, Any]:
     return {
         "committed": counts.outcomes[Answer.COMMITTED],
         "aborted": counts.outcomes[Answer.ABORTED],
@@ -321,7 +321,7 @@ def marks_of(
 class _CpuTimeline:
     """CPU time between any two moments, interpolated between the samples."""
 
-    def __init__(self, samples: Sequence[Sample]) -> None:
+    def __init__(self, samples: Sequence[CpuSample]) -> None:
         self._samples, self._times_ns = samples, [sample.at_ns for sample in samples]
 
     def within(self, begin_ns: int, end_ns: int) -> tuple[dict[str, float], float | None]:

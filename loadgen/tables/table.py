@@ -36,7 +36,7 @@ _ROW_LINES_MAX = 1_000
 _DIGIT, _LETTER = re.compile(r"\d"), re.compile(r"[^\W\d_]")
 
 
-class Row(NamedTuple):
+class TableRow(NamedTuple):
     """One row: the number of its first line in the file, and its cells or why it has none."""
 
     line: int
@@ -44,13 +44,13 @@ class Row(NamedTuple):
     problem: str = ""
 
 
-def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator[Row]:
+def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator[TableRow]:
     """Yield the rows of a text from line number `first`; an unclosed quote affects one line."""
     left, number = _Lines(lines), first
     for line in left:
         if '"' not in line:
             text = line.rstrip("\r\n")
-            yield Row(number, text.split(separator) if text else [])
+            yield TableRow(number, text.split(separator) if text else [])
             number += 1
             continue
         taken, row = _quoted(line, left, separator, number)
@@ -78,7 +78,7 @@ class _Lines:
         self._back += reversed(lines)
 
 
-def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[list[str], Row]:
+def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[list[str], TableRow]:
     """Return the row that begins with a line, and the lines that it consists of."""
     taken: list[str] = []
 
@@ -90,13 +90,13 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
     try:
         cells = next(csv.reader(take(), delimiter=separator, strict=True, skipinitialspace=True))
     except csv.Error as error:
-        return taken, Row(number, [], OPEN_QUOTE if len(taken) > 1 else f"not CSV ({error})")
+        return taken, TableRow(number, [], OPEN_QUOTE if len(taken) > 1 else f"not CSV ({error})")
     if any(_is_row(line, cells, separator) for line in taken[1:]):
-        return taken, Row(number, [], OPEN_QUOTE)
-    return taken, Row(number, cells)
+        return taken, TableRow(number, [], OPEN_QUOTE)
+    return taken, TableRow(number, cells)
 
 
-def _with_escaped_quotes(line: str, separator: str, number: int) -> Row | None:
+def _with_escaped_quotes(line: str, separator: str, number: int) -> TableRow | None:
     """Return the row of a line that has a backslash before quote marks within its cells.
 
     This is how R's write.table, MySQL and Spark escape them.
@@ -254,8 +254,8 @@ class Table:
     """
 
     name: str
-    head: Sequence[Row]
-    rows: Callable[[], Iterator[Row]]
+    head: Sequence[TableRow]
+    rows: Callable[[], Iterator[TableRow]]
     separator: str | None = None
 
     def numbers(self, form: TableFormat) -> Numbers:
@@ -302,7 +302,7 @@ def check_text(cell: str) -> str:
     return cell
 
 
-def is_empty(row: Row) -> bool:
+def is_empty(row: TableRow) -> bool:
     return not row.problem and not any(cell.strip() for cell in row.cells)
 
 
@@ -311,7 +311,7 @@ def has_width(cells: Sequence[str], width: int) -> bool:
     return len(cells) >= width and not any(cell.strip() for cell in cells[width:])
 
 
-def counts_up(rows: Sequence[Row]) -> bool:
+def counts_up(rows: Sequence[TableRow]) -> bool:
     """Return whether the first column is an index that counts the rows from 0 or 1."""
     firsts = [row.cells[0].strip() for row in rows if row.cells]
     return any(
@@ -338,7 +338,7 @@ def _texts(text: io.TextIOWrapper) -> list[Table]:
     return [table(separator) for separator in separators]
 
 
-def _filled(rows: Iterator[Row]) -> list[Row]:
+def _filled(rows: Iterator[TableRow]) -> list[TableRow]:
     return [row for row in islice(rows, HEAD_LINES) if not is_empty(row)]
 
 
@@ -363,10 +363,10 @@ def _sheets(data: bytes, wanted: str | None) -> list[Table]:
     ]
 
 
-def _rows(sheet: CalamineSheet) -> Iterator[Row]:
+def _rows(sheet: CalamineSheet) -> Iterator[TableRow]:
     begin = 0 if sheet.start is None else sheet.start[0]
     for number, cells in enumerate(sheet.iter_rows(), begin + 1):
-        yield Row(number, [_text(cell) for cell in cells])
+        yield TableRow(number, [_text(cell) for cell in cells])
 
 
 def _text(cell: Any) -> str:

@@ -23,10 +23,10 @@ from raytx.actors.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
 from raytx.loadgen.tables.numbers import COMMA, AmbiguousError
 from raytx.loadgen.tables.table import (
     READ_ERRORS,
-    Row,
     Table,
     TableError,
     TableFormat,
+    TableRow,
     check_text,
     counts_up,
     has_width,
@@ -185,13 +185,13 @@ class _Header:
     width: int
     at: tuple[int, ...]
 
-    def rows(self) -> Iterator[Row]:
+    def rows(self) -> Iterator[TableRow]:
         return (row for row in self.table.head if row.line > self.line and not row.problem)
 
 
 def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
     found: list[_Header] = []
-    nearest: tuple[list[str], Row] | None = None
+    nearest: tuple[list[str], TableRow] | None = None
     for table in tables:
         for row in table.head:
             at = tuple(_position(row.cells, name, form.columns.get(name)) for name in COLUMNS)
@@ -207,7 +207,7 @@ def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
     return found[0] if found else _no_header(nearest)
 
 
-def _no_header(nearest: tuple[list[str], Row] | None) -> NoReturn:
+def _no_header(nearest: tuple[list[str], TableRow] | None) -> NoReturn:
     needed = ", ".join(_REQUIRED)
     if nearest is None:
         raise TableError(f"it is empty; it needs a header naming {needed}")
@@ -257,7 +257,7 @@ class _Sorter:
         self._notes: dict[str, CreditNote] = {}
         self._sequence = _Sequence(header)
 
-    def add(self, row: Row) -> None:
+    def add(self, row: TableRow) -> None:
         self.trace.rows += 1
         try:
             reason = self._sort(row)
@@ -279,7 +279,7 @@ class _Sorter:
             self.trace.bad.append(problem)
         return Skipped.BAD_ROW
 
-    def _sort(self, row: Row) -> Skipped | None:
+    def _sort(self, row: TableRow) -> Skipped | None:
         if row.problem:
             raise _BadRowError(row.problem)
         cells, at = row.cells, self._at

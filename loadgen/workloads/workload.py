@@ -100,7 +100,7 @@ def new_run() -> str:
     return token.translate(str.maketrans("0123456789abcdef", "abcdefghijklmnop"))
 
 
-class Workload(Source):
+class ShopWorkload(Source):
     """The shop's transactions, by number: orders first, then the returns.
 
     The baskets repeat with new ids if there are more `orders`. The token `run` makes ids and keys
@@ -200,7 +200,7 @@ class OrderFeed(Feed):
     Other returns are `skipped`. `outcomes` has one byte, an `Answer`, per order that was taken.
     """
 
-    def __init__(self, workload: Workload) -> None:
+    def __init__(self, workload: ShopWorkload) -> None:
         super().__init__(workload.work, self._orders())
         self.outcomes = bytearray()
         self._workload = workload

@@ -19,8 +19,8 @@ import msgspec
 from raytx.orchestrator.admin.audit_rules import (
     LOCKED,
     Check,
+    ExpectedRows,
     Found,
-    Plan,
     Violation,
     judge,
     judge_unknown,
@@ -38,7 +38,12 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.records import FlowRecords, Resolved, State, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    FlowRecords,
+    Resolved,
+    StoredTransaction,
+    TransactionState,
+)
 
 # Called with the stage, the transactions judged so far, and their total.
 Progress = Callable[[str, int, int], None]
@@ -53,9 +58,11 @@ STALE_LOCK_MS_MAX: Final = 10 * 60_000
 _LOADED_AT_ONCE: Final = 32
 
 _SEVERITY: Final = {check: rank for rank, check in enumerate(Check)}
-_STATES: Final = {state.name.lower(): state for state in State}
-_OPEN: Final = frozenset({State.PREPARING, State.COMMITTING, State.ABORTING})
-_DECIDED: Final = frozenset(State) - {State.PREPARING}
+_STATES: Final = {state.name.lower(): state for state in TransactionState}
+_OPEN: Final = frozenset(
+    {TransactionState.PREPARING, TransactionState.COMMITTING, TransactionState.ABORTING}
+)
+_DECIDED: Final = frozenset(TransactionState) - {TransactionState.PREPARING}
 
 
 class SagaCounts(msgspec.Struct):
@@ -240,12 +247,12 @@ class _Audit:
         self._purged_below = oldest_id(later.watermark_ms)
         self._app = app
         self._plans = {
-            (saga.name, saga.version): Plan(saga.name, saga.steps, app.serializable)
+            (saga.name, saga.version): ExpectedRows(saga.name, saga.steps, app.serializable)
             for saga in app.sagas
             if not isinstance(saga, Flow)
         }
         # A key that was cancelled before it was submitted has a transaction without steps.
-        self._plans["", 0] = Plan("", ())
+        self._plans["", 0] = ExpectedRows("", ())
         self._ledgers = [_Ledger(name, reader, self.report) for name, reader in ledgers.items()]
         self._keys = array("q")
         self._undefined: Counter[tuple[str, int]] = Counter()
@@ -375,13 +382,13 @@ class _Audit:
             )
             self.report.add(Violation(Check.ONE_DECISION, summary.transaction, text))
 
-    def _count(self, summary: TransactionSummary, state: State) -> None:
+    def _count(self, summary: TransactionSummary, state: TransactionState) -> None:
         counts = self.report.by_saga.get(summary.saga)
         if counts is None:
             counts = self.report.by_saga[summary.saga] = SagaCounts()
-        if state is State.COMMITTED:
+        if state is TransactionState.COMMITTED:
             counts.committed += 1
-        elif state is State.ABORTED:
+        elif state is TransactionState.ABORTED:
             counts.aborted += 1
         else:
             counts.open += 1
@@ -407,7 +414,9 @@ class _Audit:
             for one in steps[:LISTED_MAX]
         ]
 
-    def _plan(self, summary: TransactionSummary, stored: StoredTransaction | None) -> Plan | None:
+    def _plan(
+        self, summary: TransactionSummary, stored: StoredTransaction | None
+    ) -> ExpectedRows | None:
         plan = self._plans.get((summary.saga, summary.version))
         if stored is not None and stored.flow is not None:
             plan = plan_of(self._app, stored, self._earlier_records(stored))
@@ -417,7 +426,7 @@ class _Audit:
 
     def _earlier_records(self, stored: StoredTransaction) -> FlowRecords | None:
         """Return a flow's records as of before the ledgers were opened, if their votes matter."""
-        is_committed = stored.state in (State.COMMITTING, State.COMMITTED)
+        is_committed = stored.state in (TransactionState.COMMITTING, TransactionState.COMMITTED)
         if is_committed or self._earlier.last_record == self._later.last_record:
             return None
         earlier = self._earlier.stored(stored.begun.transaction)
@@ -428,7 +437,7 @@ class _Audit:
         """When the newest transaction began; unlike the clock, it stands still during a stop."""
         return max(one.began_ms for one in self._later.find(TransactionQuery(limit=1)))
 
-    def _earlier_state(self, transaction: str) -> State | None:
+    def _earlier_state(self, transaction: str) -> TransactionState | None:
         stored = self._earlier.stored(transaction)
         return stored.state if stored is not None else None
 

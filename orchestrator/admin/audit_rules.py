@@ -20,8 +20,8 @@ from raytx.orchestrator.wire.records import (
     FlowEnd,
     FlowRecords,
     LoggedStep,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 ABSENT: Final = ""
@@ -95,7 +95,7 @@ class Planned(NamedTuple):
     role: Role
 
 
-class Plan:
+class ExpectedRows:
     """The rows that a transaction must have; `serializable` names the services that lock."""
 
     __slots__ = ("committed", "is_flow", "saga", "serializable", "steps")
@@ -115,7 +115,7 @@ class Plan:
         self.committed = {
             (service, name, operation, "DONE" if role is Role.AFTER_COMMIT else "COMMITTED")
             for name, (service, operation, role) in self.steps.items()
-            if ABSENT not in _ROWS[role][State.COMMITTED]
+            if ABSENT not in _ROWS[role][TransactionState.COMMITTED]
         }
 
 
@@ -124,49 +124,72 @@ _NO_HOLD: Final = _NO_ROW | {"REFUSED", "ROLLED_BACK"}
 _UNDECIDED: Final = _NO_ROW | {"ASKED", "PREPARED", LOCKED, "REFUSED"}
 _UNDOING: Final = _UNDECIDED | _NO_HOLD
 _DONE: Final = frozenset({"DONE"})
-_NEVER: Final = dict.fromkeys(State, _NO_ROW)
+_NEVER: Final = dict.fromkeys(TransactionState, _NO_ROW)
 _PREPARED_STEP: Final = {
-    State.PREPARING: _UNDECIDED,
-    State.COMMITTING: frozenset({"PREPARED", LOCKED, "COMMITTED"}),
-    State.COMMITTED: frozenset({"COMMITTED"}),
-    State.ABORTING: _UNDOING,
-    State.ABORTED: _NO_HOLD,
+    TransactionState.PREPARING: _UNDECIDED,
+    TransactionState.COMMITTING: frozenset({"PREPARED", LOCKED, "COMMITTED"}),
+    TransactionState.COMMITTED: frozenset({"COMMITTED"}),
+    TransactionState.ABORTING: _UNDOING,
+    TransactionState.ABORTED: _NO_HOLD,
 }
 # The row states that fit each state of the transaction.
-_ROWS: Final[Mapping[Role, Mapping[State, frozenset[str]]]] = {
+_ROWS: Final[Mapping[Role, Mapping[TransactionState, frozenset[str]]]] = {
     Role.PREPARED: _PREPARED_STEP,
     Role.HELD: {
         **_PREPARED_STEP,
-        State.PREPARING: frozenset({"PREPARED"}),
+        TransactionState.PREPARING: frozenset({"PREPARED"}),
         # An inquiry can roll back a cancelled sleeper before its wake protects the row from purges.
-        State.ABORTING: _NO_ROW | {"PREPARED", "ROLLED_BACK"},
-        State.ABORTED: frozenset({"ROLLED_BACK"}),
+        TransactionState.ABORTING: _NO_ROW | {"PREPARED", "ROLLED_BACK"},
+        TransactionState.ABORTED: frozenset({"ROLLED_BACK"}),
     },
-    Role.ABANDONED: {**_PREPARED_STEP, State.COMMITTING: _UNDOING, State.COMMITTED: _NO_HOLD},
+    Role.ABANDONED: {
+        **_PREPARED_STEP,
+        TransactionState.COMMITTING: _UNDOING,
+        TransactionState.COMMITTED: _NO_HOLD,
+    },
     Role.ABANDONED_EARLY: {
-        **dict.fromkeys(State, _UNDOING),
-        State.COMMITTED: _NO_HOLD,
-        State.ABORTED: _NO_HOLD,
+        **dict.fromkeys(TransactionState, _UNDOING),
+        TransactionState.COMMITTED: _NO_HOLD,
+        TransactionState.ABORTED: _NO_HOLD,
     },
-    Role.AFTER_COMMIT: {**_NEVER, State.COMMITTING: _NO_ROW | _DONE, State.COMMITTED: _DONE},
-    Role.AFTER_ABORT: {**_NEVER, State.ABORTING: _NO_ROW | _DONE, State.ABORTED: _DONE},
+    Role.AFTER_COMMIT: {
+        **_NEVER,
+        TransactionState.COMMITTING: _NO_ROW | _DONE,
+        TransactionState.COMMITTED: _DONE,
+    },
+    Role.AFTER_ABORT: {
+        **_NEVER,
+        TransactionState.ABORTING: _NO_ROW | _DONE,
+        TransactionState.ABORTED: _DONE,
+    },
     Role.MAYBE_AFTER_ABORT: {
         **_NEVER,
-        State.ABORTING: _NO_ROW | _DONE,
-        State.ABORTED: _NO_ROW | _DONE,
+        TransactionState.ABORTING: _NO_ROW | _DONE,
+        TransactionState.ABORTED: _NO_ROW | _DONE,
     },
 }
 # The states that a transaction has had, the present one included.
-_PATHS: Final[Mapping[State, tuple[State, ...]]] = {
-    State.PREPARING: (State.PREPARING,),
-    State.COMMITTING: (State.PREPARING, State.COMMITTING),
-    State.COMMITTED: (State.PREPARING, State.COMMITTING, State.COMMITTED),
-    State.ABORTING: (State.PREPARING, State.ABORTING),
-    State.ABORTED: (State.PREPARING, State.ABORTING, State.ABORTED),
+_PATHS: Final[Mapping[TransactionState, tuple[TransactionState, ...]]] = {
+    TransactionState.PREPARING: (TransactionState.PREPARING,),
+    TransactionState.COMMITTING: (TransactionState.PREPARING, TransactionState.COMMITTING),
+    TransactionState.COMMITTED: (
+        TransactionState.PREPARING,
+        TransactionState.COMMITTING,
+        TransactionState.COMMITTED,
+    ),
+    TransactionState.ABORTING: (TransactionState.PREPARING, TransactionState.ABORTING),
+    TransactionState.ABORTED: (
+        TransactionState.PREPARING,
+        TransactionState.ABORTING,
+        TransactionState.ABORTED,
+    ),
 }
-_ENDED: Final = frozenset({State.COMMITTED, State.ABORTED})
+_ENDED: Final = frozenset({TransactionState.COMMITTED, TransactionState.ABORTED})
 # The state of an ended transaction before every service had acknowledged.
-_UNFINISHED: Final = {State.COMMITTED: State.COMMITTING, State.ABORTED: State.ABORTING}
+_UNFINISHED: Final = {
+    TransactionState.COMMITTED: TransactionState.COMMITTING,
+    TransactionState.ABORTED: TransactionState.ABORTING,
+}
 # ASKED means that an external call may have reserved something.
 _HELD_ROWS: Final = frozenset({"PREPARED", "ASKED", LOCKED})
 _DECIDED_ROWS: Final = frozenset({"COMMITTED", "ROLLED_BACK", "DONE"})
@@ -195,7 +218,9 @@ def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
     return merge(rows, locks, key=lambda found: found.row.transaction) if locks else rows
 
 
-def plan_of(app: App, stored: StoredTransaction, voted: FlowRecords | None = None) -> Plan | None:
+def plan_of(
+    app: App, stored: StoredTransaction, voted: FlowRecords | None = None
+) -> ExpectedRows | None:
     """Return a transaction's plan, or None if it needs a saga version that the app lacks.
 
     A flow's plan comes from its records. If the ledgers were opened before those were read, `voted`
@@ -207,7 +232,7 @@ def plan_of(app: App, stored: StoredTransaction, voted: FlowRecords | None = Non
     )
     if stored.flow is None:
         is_defined = saga is not None and not isinstance(saga, Flow)
-        return Plan(begun.saga, saga.steps, serializable) if saga and is_defined else None
+        return ExpectedRows(begun.saga, saga.steps, serializable) if saga and is_defined else None
     steps = _flow_steps(stored, stored.flow, voted or stored.flow)
     deployed = (
         {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
@@ -216,16 +241,16 @@ def plan_of(app: App, stored: StoredTransaction, voted: FlowRecords | None = Non
     for name, one in (logged | (deployed or {})).items():
         is_certain = name in logged and (deployed is None or name in deployed)
         steps.setdefault(name, one if is_certain else one._replace(role=Role.MAYBE_AFTER_ABORT))
-    return Plan(begun.saga, steps, serializable)
+    return ExpectedRows(begun.saga, steps, serializable)
 
 
 def judge(
     transaction: str,
-    state: State,
-    plan: Plan | None,
+    state: TransactionState,
+    plan: ExpectedRows | None,
     rows: Sequence[Found],
     *,
-    earlier: Callable[[], State | None],
+    earlier: Callable[[], TransactionState | None],
     purged: bool,
     resolved: Collection[str] = (),
     execution: int = 0,
@@ -244,11 +269,15 @@ def judge(
         at_rest: whether inquiries have had the time to remove the lock rows of executions that the
             transaction's shard no longer knew of when it ended.
     """
-    if state is State.COMMITTED and plan is not None and len(rows) == len(plan.committed):
+    if (
+        state is TransactionState.COMMITTED
+        and plan is not None
+        and len(rows) == len(plan.committed)
+    ):
         observed = {(one[0], one[1].step, one[1].operation, one[1].state) for one in rows}
         if observed == plan.committed:
             return _CLEAN
-    execution = execution if State.COMMITTING in _PATHS[state] else 0
+    execution = execution if TransactionState.COMMITTING in _PATHS[state] else 0
     own = [found for found in rows if not _is_superseded(found, plan, execution)]
     violations = list(_check_definition(transaction, plan, rows, own))
     suspects = [
@@ -291,7 +320,9 @@ def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> l
     return violations
 
 
-def states_between(earlier: State | None, now: State) -> tuple[State, ...]:
+def states_between(
+    earlier: TransactionState | None, now: TransactionState
+) -> tuple[TransactionState, ...]:
     """Return the states from `earlier` (None: not begun) to `now`, both included."""
     path = _PATHS[now]
     return path[path.index(earlier) :] if earlier in path else path if earlier is None else (now,)
@@ -303,22 +334,22 @@ class _Case(NamedTuple):
     role: Role
     row_state: str
 
-    def fits(self, state: State) -> bool:
+    def fits(self, state: TransactionState) -> bool:
         return self.row_state in _ROWS[self.role][state]
 
-    def may_await_inquiry(self, state: State) -> bool:
+    def may_await_inquiry(self, state: TransactionState) -> bool:
         """A late prepare, or one from a crashed shard, can leave a lock row without an owner."""
-        is_undone = state is State.ABORTED or self.role is Role.ABANDONED
+        is_undone = state is TransactionState.ABORTED or self.role is Role.ABANDONED
         return self.row_state == LOCKED and is_undone
 
-    def violation(self, transaction: str, state: State) -> Violation:
+    def violation(self, transaction: str, state: TransactionState) -> Violation:
         has = {ABSENT: "has no row", LOCKED: "has a lock row"}.get(
             self.row_state, f"is {self.row_state}"
         )
         text = f"step {self.step!r} at {self.service} {has}, but the transaction is {state.name}"
         if (
             self.role in (Role.ABANDONED, Role.ABANDONED_EARLY)
-            and State.COMMITTING in _PATHS[state]
+            and TransactionState.COMMITTING in _PATHS[state]
         ):
             text += " without this step"
         elif self.role is Role.HELD:
@@ -330,18 +361,20 @@ class _Case(NamedTuple):
                 else "its hold will never be released"
             )
             return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: {effect}")
-        if self.row_state in _DECIDED_ROWS and state is State.PREPARING:
+        if self.row_state in _DECIDED_ROWS and state is TransactionState.PREPARING:
             text += ": it acted on a decision that is not stored"
             return Violation(Check.DURABILITY, transaction, text)
         return Violation(Check.ATOMICITY, transaction, text)
 
 
 def _cases(
-    state: State, plan: Plan | None, rows: Sequence[Found], own: Sequence[Found]
+    state: TransactionState, plan: ExpectedRows | None, rows: Sequence[Found], own: Sequence[Found]
 ) -> Iterator[_Case]:
     planned = plan.steps if plan else {}
     by_step = {found.row.step: found for found in own}
-    performed = Role.AFTER_ABORT if State.ABORTING in _PATHS[state] else Role.AFTER_COMMIT
+    performed = (
+        Role.AFTER_ABORT if TransactionState.ABORTING in _PATHS[state] else Role.AFTER_COMMIT
+    )
     for step in {**planned, **by_step}:
         found = by_step.get(step)
         row_state = found.row.state if found else ABSENT
@@ -355,7 +388,7 @@ def _cases(
             yield _Case(row.step, service, Role.ABANDONED, row.state)
 
 
-def _is_superseded(found: Found, plan: Plan | None, execution: int) -> bool:
+def _is_superseded(found: Found, plan: ExpectedRows | None, execution: int) -> bool:
     """Return whether a row belongs to an execution that the log does not describe.
 
     A flow's locking steps are logged only with its decision, and may differ between executions.
@@ -369,7 +402,7 @@ def _is_superseded(found: Found, plan: Plan | None, execution: int) -> bool:
 
 
 def _check_definition(
-    transaction: str, plan: Plan | None, rows: Sequence[Found], own: Sequence[Found]
+    transaction: str, plan: ExpectedRows | None, rows: Sequence[Found], own: Sequence[Found]
 ) -> Iterator[Violation]:
     locked = {(service, row.step) for service, row in rows if row.state == LOCKED}
     for service, row in rows:

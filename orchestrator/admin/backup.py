@@ -36,11 +36,11 @@ from raytx.orchestrator.storage.place import (
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
-from raytx.orchestrator.storage.sqlite.snapshots import Snapshot, take_snapshots
+from raytx.orchestrator.storage.sqlite.snapshots import QuerySnapshot, take_snapshots
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
 from raytx.orchestrator.transaction_log.queries import counts_of
-from raytx.orchestrator.transaction_log.reader import LogReader, Position
+from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
 
 # Called with the database that is being copied, the bytes copied so far, and their total.
 Progress = Callable[[str, int, int], None]
@@ -105,7 +105,7 @@ class _Moment(msgspec.Struct):
     taken_ms: int
     manifest: Manifest
     record: DeploymentRecord | None
-    snapshots: list[Snapshot]
+    snapshots: list[QuerySnapshot]
 
 
 def _copy_files(
@@ -154,7 +154,7 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
 
 
 def _copy_databases(
-    directory: DataDirectory, draft: Path, snapshots: list[Snapshot], progress: Progress
+    directory: DataDirectory, draft: Path, snapshots: list[QuerySnapshot], progress: Progress
 ) -> int:
     """Copy all databases; returns their length in bytes."""
     sizes = [snapshot.size for snapshot in snapshots]
@@ -275,7 +275,7 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
             if archive is not None:
                 target.store_code(record.code, archive)
         if webhooks is not None and webhooks["log"] == log.uuid:
-            sent = log.resume(Position(webhooks.get("history", 0), webhooks["sequence"]))
+            sent = log.resume(ReadPosition(webhooks.get("history", 0), webhooks["sequence"]))
             target.write_note(
                 WEBHOOKS, webhooks | {"log": manifest.log, "history": 0, "sequence": sent.sequence}
             )

@@ -48,9 +48,9 @@ from raytx.orchestrator.wire.records import (
     Resolved,
     Signalled,
     Staged,
-    State,
     StepAnswer,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 from raytx.orchestrator.wire.trace_context import parse
@@ -418,7 +418,7 @@ def _steps(
     logged = _flow_steps(stored.begun, stored.flow, stored.decided) if stored.flow else []
     # Two executions of a flow may have run the same step name at different services.
     views = {(one.step, one.service): one for one in (*logged, *defined)}
-    has_committed = stored.state in (State.COMMITTING, State.COMMITTED)
+    has_committed = stored.state in (TransactionState.COMMITTING, TransactionState.COMMITTED)
     for service, row in rows:
         is_done = row.state == "DONE"
         planned = views.get((row.step, service)) or StepView(
@@ -547,7 +547,7 @@ def _json(value: Any) -> Any:
     return value
 
 
-class Phase(StrEnum):
+class LanePhase(StrEnum):
     # For the steps before it.
     WAIT = "waits"
     # From when the prepare could be sent to the stored vote.
@@ -565,13 +565,13 @@ class Phase(StrEnum):
 class Span(msgspec.Struct, frozen=True):
     """One phase of a step; `going` means that it has not ended yet."""
 
-    phase: Phase
+    phase: LanePhase
     from_ms: int
     to_ms: int
     going: bool = False
 
 
-class Lane(msgspec.Struct, frozen=True):
+class TimelineLane(msgspec.Struct, frozen=True):
     step: str
     service: str
     spans: list[Span]
@@ -580,7 +580,7 @@ class Lane(msgspec.Struct, frozen=True):
     wait: StageView | None = None
 
 
-def lanes(view: Timeline, now_ms: int) -> list[Lane]:
+def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
     """Return the spans of every step; those that have not ended extend to `now_ms`."""
     by_name = {one.step: one for one in view.steps}
     found = []
@@ -588,18 +588,18 @@ def lanes(view: Timeline, now_ms: int) -> list[Lane]:
         before = [by_name[name] for name in step.after if name in by_name]
         spans = (_perform_spans if step.is_performed else _spans)(step, before, view, now_ms)
         parked = [one.at_ms for one in view.events if (one.what, one.step) == ("parked", step.step)]
-        found.append(Lane(step.step, step.service, _without_overlaps(spans), parked))
+        found.append(TimelineLane(step.step, step.service, _without_overlaps(spans), parked))
     # Insert each wait before the first step that started after it.
     for stage in reversed(view.flow.stages if view.flow else []):
         if stage.wait is not None:
             later = (at for at, step in enumerate(view.steps) if _follows(step, stage))
-            span = _span(Phase.SLEEP, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
-            lane = Lane(stage.wait.event or "timer", "wait", [span], [], stage)
+            span = _span(LanePhase.SLEEP, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
+            lane = TimelineLane(stage.wait.event or "timer", "wait", [span], [], stage)
             found.insert(next(later, len(view.steps)), lane)
     return found
 
 
-def times_of(view: Timeline, drawn: Sequence[Lane]) -> set[int]:
+def times_of(view: Timeline, drawn: Sequence[TimelineLane]) -> set[int]:
     """Return every time that a picture of these lanes shows, none before the transaction began."""
     times = {view.began_ms, view.decided_ms, view.ended_ms}
     for lane in drawn:
@@ -619,19 +619,23 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
     if could_start:
         ready_ms = max(votes, default=step.started_ms or view.began_ms)
     if ready_ms > view.began_ms:
-        yield Span(Phase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
+        yield Span(LanePhase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
     if could_start and not step.is_tombstone:
         voted_ms = 0 if step.state == "ASKED" else step.prepared_ms
-        yield _span(Phase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms)
+        yield _span(
+            LanePhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
+        )
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
         # A flow rolls back an abandoned step without waiting for its decision
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
             until_ms = step.finished_ms if is_early else view.decided_ms
-            yield _span(Phase.HELD, step.prepared_ms, until_ms, 0, now_ms)
+            yield _span(LanePhase.HELD, step.prepared_ms, until_ms, 0, now_ms)
         if view.decided_ms and not is_early:
             phase = (
-                Phase.COMMIT if view.decision == "COMMIT" and not step.abandoned else Phase.ROLLBACK
+                LanePhase.COMMIT
+                if view.decision == "COMMIT" and not step.abandoned
+                else LanePhase.ROLLBACK
             )
             finished_ms = 0 if step.state == "PREPARED" else step.finished_ms
             yield _span(phase, view.decided_ms, finished_ms, view.ended_ms, now_ms)
@@ -649,15 +653,15 @@ def _perform_spans(
     if step.finished_ms:
         # It waits only for the steps whose results it reads.
         ready_ms = min(ready_ms, step.finished_ms)
-    yield Span(Phase.WAIT, view.began_ms, ready_ms)
-    yield _span(Phase.PERFORM, ready_ms, step.finished_ms, view.ended_ms, now_ms)
+    yield Span(LanePhase.WAIT, view.began_ms, ready_ms)
+    yield _span(LanePhase.PERFORM, ready_ms, step.finished_ms, view.ended_ms, now_ms)
 
 
 def _voted_yes(step: StepView) -> bool:
     return step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and not step.is_tombstone
 
 
-def _span(phase: Phase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
+def _span(phase: LanePhase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
     """Return a span that ends at `to_ms`, or else at `cut_ms`; with neither, it is ongoing."""
     if to_ms or cut_ms:
         return Span(phase, from_ms, max(to_ms or cut_ms, from_ms))

@@ -22,26 +22,26 @@ class Attempts:
         self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions
     ) -> None:
         self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._flow_control = delivery.flow_control
+        self._service_limits = delivery.service_limits
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         progress.answered_attempt = progress.attempt
         progress.earlier_tries, progress.outside_calls = progress.tries, 0
         if reply.status is Status.NOT_SERVING:
-            self._flow_control.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
+            self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
         progress.waits = False
         # A commit or rollback has to succeed: if it cannot be done yet, it is parked in the end
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
             note_wait(txn, progress, reply.message, self._call.wall_ms)
-        self._flow_control.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
+        self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """The service works on the step: repeat the message only if an external call hangs."""
         progress.answered_attempt, progress.working = progress.attempt, True
         progress.outside_calls = reply.calls
-        self._flow_control.on_working(progress, self._call.now_ms)
+        self._service_limits.on_working(progress, self._call.now_ms)
         policy = (
             progress.step.prepare_retry
             if progress.phase is Phase.SENT

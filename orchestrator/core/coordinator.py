@@ -38,11 +38,11 @@ from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.service_limits import (
-    FLOW_CONTROL,
+    SERVICE_LIMITS,
     BreakerReport,
-    FlowControl,
-    FlowControlPolicy,
     Overload,
+    ServiceLimits,
+    ServiceLimitsPolicy,
 )
 from raytx.orchestrator.core.states import RunState, Trust
 from raytx.orchestrator.core.timers import Timers
@@ -82,8 +82,8 @@ from raytx.orchestrator.wire.records import (
     Resolved,
     Signalled,
     Staged,
-    State,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 
@@ -115,7 +115,7 @@ class Coordinator:
         external: Collection[tuple[str, str]] = (),
         serializable: Collection[str] = (),
         quarantine_after: int = 5,
-        flow_control: FlowControlPolicy = FLOW_CONTROL,
+        service_limits: ServiceLimitsPolicy = SERVICE_LIMITS,
         apply_wait_ms: int = APPLY_WAIT_MS,
     ) -> None:
         self.watermark_ms = 0
@@ -138,7 +138,7 @@ class Coordinator:
         self._timers = Timers()
         self._open = OpenTransactions()
         self._call = CoreCall()
-        self._delivery = Delivery(self._call, self._timers, flow_control)
+        self._delivery = Delivery(self._call, self._timers, service_limits)
         shared = self._call, self._delivery, self._open
         self._protocol = TwoPhaseCommit(
             *shared, serializable=serializable, apply_wait_ms=apply_wait_ms
@@ -381,7 +381,7 @@ class Coordinator:
         transactions = self._open.by_id.values()
         for txn in transactions:
             txn.check()
-        self.flow_control.check(step for txn in transactions for step in txn.steps.values())
+        self.service_limits.check(step for txn in transactions for step in txn.steps.values())
 
     @property
     def next_due_ms(self) -> int | None:
@@ -421,14 +421,14 @@ class Coordinator:
         return self._sleepers.crowded
 
     @property
-    def flow_control(self) -> FlowControl:
-        return self._protocol.flow_control
+    def service_limits(self) -> ServiceLimits:
+        return self._protocol.service_limits
 
     @property
     def breakers(self) -> dict[str, BreakerReport]:
         return {
             name: report._replace(since_ms=report.since_ms and report.since_ms + self.clock_step_ms)
-            for name, report in self._protocol.flow_control.breakers().items()
+            for name, report in self._protocol.service_limits.breakers().items()
         }
 
     @property
@@ -446,17 +446,17 @@ class Coordinator:
     @property
     def overloaded(self) -> dict[str, str]:
         """The sagas that are refused as overloaded, with the reason."""
-        flow_control = self._protocol.flow_control
+        service_limits = self._protocol.service_limits
         if len(self._open) >= self._open_max:
             return dict.fromkeys(self._needs, _SHARD_IS_FULL)
-        if not self._open.waiting and not flow_control.may_find_overload(
+        if not self._open.waiting and not service_limits.may_find_overload(
             self._waiting_max, self._outside_max
         ):
             return {}
         return {
             saga: overload.why
             for saga, needs in self._needs.items()
-            if (overload := self._overload_of(saga)) and not flow_control.is_down(needs.required)
+            if (overload := self._overload_of(saga)) and not service_limits.is_down(needs.required)
         }
 
     def _start_call(self, now_ms: int) -> Effects:
@@ -517,15 +517,18 @@ class Coordinator:
             return database_away(caller.number, self.log_waits_for)
         if self._call.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
-        flow_control, needs = self._protocol.flow_control, self._needs.get(saga, admission.NO_NEEDS)
-        if flow_control.open_breakers and (
-            down := flow_control.find_down(needs.required, self._call.now_ms)
+        service_limits, needs = (
+            self._protocol.service_limits,
+            self._needs.get(saga, admission.NO_NEEDS),
+        )
+        if service_limits.open_breakers and (
+            down := service_limits.find_down(needs.required, self._call.now_ms)
         ):
             return rejection(
                 caller,
                 ErrorCode.UNAVAILABLE,
                 f"{down} does not answer",
-                flow_control.retry_after_ms,
+                service_limits.retry_after_ms,
                 down,
             )
         if self._paused and (why := self._paused.refusal_of(saga, needs.services)):
@@ -536,7 +539,7 @@ class Coordinator:
         """Why new transactions of this saga are refused: too many of them, or of others, wait."""
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
-        return self._protocol.flow_control.find_overload(
+        return self._protocol.service_limits.find_overload(
             self._needs.get(saga, admission.NO_NEEDS).operations,
             self._waiting_max,
             self._outside_max,
@@ -593,7 +596,7 @@ class Coordinator:
 
     def _answer(self, stored: StoredTransaction, subscribers: list[Subscriber]) -> None:
         """Answer callers with a transaction from the log; this never resumes a flow."""
-        has_ended = stored.state in (State.COMMITTED, State.ABORTED)
+        has_ended = stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
         if stored.flow is None or has_ended or stored.begun.transaction in self._open.by_id:
             self._recovery.answer(stored, subscribers, self.watermark_ms)
         else:

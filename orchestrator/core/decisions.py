@@ -45,7 +45,7 @@ class Decisions:
     ) -> None:
         self._call, self._delivery, self._open = call, delivery, open_transactions
         self._attempts, self._executions, self._finishing = attempts, executions, finishing
-        self._flow_control = delivery.flow_control
+        self._service_limits = delivery.service_limits
 
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
@@ -180,7 +180,7 @@ class Decisions:
     def start_over(self, txn: Transaction) -> None:
         """Forget the votes and attempts of a parked transaction, as a restart does."""
         for progress in txn.steps.values():
-            self._flow_control.stop_waiting(progress)
+            self._service_limits.stop_waiting(progress)
         if txn.flow is not None:
             txn.flow.due_ms = 0
         txn.start_over()
@@ -204,7 +204,7 @@ class Decisions:
                 # Nothing is left that could take its vote
                 txn.move_step(progress, StepEvent.FAIL)
             if progress.awaits_service or progress.awaits_outside:
-                self._flow_control.stop_waiting(progress)
+                self._service_limits.stop_waiting(progress)
         self._executions.release_idle(txn)
         self._attempts.review_waits(txn)
         wall_ms = self._call.wall_ms

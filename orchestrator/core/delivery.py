@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
-from raytx.orchestrator.core.service_limits import FlowControl, FlowControlPolicy
+from raytx.orchestrator.core.service_limits import ServiceLimits, ServiceLimitsPolicy
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 # The id of a timer that concerns no transaction
 NO_TRANSACTION = ""
@@ -24,8 +24,8 @@ _PREPARE = Kind.PREPARE
 class Delivery:
     """Turns a step's progress into commands; it never decides which message a step gets."""
 
-    def __init__(self, call: CoreCall, timers: Timers, policy: FlowControlPolicy) -> None:
-        self.flow_control = FlowControl(policy, call.log)
+    def __init__(self, call: CoreCall, timers: Timers, policy: ServiceLimitsPolicy) -> None:
+        self.service_limits = ServiceLimits(policy, call.log)
         # Services that get no prepare and no perform, since an operator paused them
         self.paused: frozenset[str] = frozenset()
         self._call, self._timers = call, timers
@@ -37,7 +37,7 @@ class Delivery:
         progress.kind, progress.request = kind, request
         progress.attempt = progress.answered_attempt = 0
         progress.outside_calls = progress.earlier_tries = progress.polls = 0
-        if not self.flow_control.open_breakers or not self.blocked_by_breaker(txn, progress):
+        if not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
             self.send(txn, progress)
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
@@ -48,7 +48,7 @@ class Delivery:
         progress.attempt = attempt = progress.attempt + 1
         progress.working = False
         policy = step.prepare_retry if kind is _PREPARE else step.finish_retry
-        progress.due_ms = due_ms = now_ms + self.flow_control.on_send(progress, policy, now_ms)
+        progress.due_ms = due_ms = now_ms + self.service_limits.on_send(progress, policy, now_ms)
         if due_ms < txn.armed_ms:
             self.arm(txn, due_ms)
         exclusive = False
@@ -85,7 +85,7 @@ class Delivery:
     def withdraw(self, txn: Transaction, progress: StepProgress) -> None:
         """Stop sending a step's message; the shell may keep it for its next connection."""
         progress.due_ms = progress.timeout_ms = NEVER_MS
-        self.flow_control.stop_waiting(progress)
+        self.service_limits.stop_waiting(progress)
         self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
 
     def retry_at(self, txn: Transaction, progress: StepProgress, after_ms: int) -> None:
@@ -118,10 +118,10 @@ class Delivery:
 
     def blocked_by_breaker(self, txn: Transaction, progress: StepProgress) -> bool:
         """Whether to look at the message later, since the service's circuit breaker is open."""
-        wait_ms = self.flow_control.breaker_wait_ms(txn.id, progress, self._call.now_ms)
+        wait_ms = self.service_limits.breaker_wait_ms(txn.id, progress, self._call.now_ms)
         if not wait_ms:
             return False
-        if txn.state is State.PREPARING and not progress.error_code:
+        if txn.state is TransactionState.PREPARING and not progress.error_code:
             progress.error_code, progress.error_message = (
                 ErrorCode.UNAVAILABLE,
                 "its circuit breaker is open",
@@ -148,10 +148,10 @@ class Delivery:
         )
 
     def _postponed(self, txn: Transaction, progress: StepProgress) -> bool:
-        if self.flow_control.open_breakers and self.blocked_by_breaker(txn, progress):
+        if self.service_limits.open_breakers and self.blocked_by_breaker(txn, progress):
             return True
         now_ms, step = self._call.now_ms, progress.step
-        if not progress.attempt or self.flow_control.may_retry(progress, now_ms):
+        if not progress.attempt or self.service_limits.may_retry(progress, now_ms):
             return False
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         # Spread, so that postponed messages do not all come back at the same time

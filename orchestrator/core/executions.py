@@ -18,10 +18,10 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
+    AwaitedLock,
     Execution,
     StepProgress,
     Transaction,
-    Waiter,
 )
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
@@ -109,9 +109,9 @@ class Executions:
         if step.name not in waiters:
             self.waits[step.service] += 1
         since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
-        waiters[step.name] = Waiter(lock, since_ms)
+        waiters[step.name] = AwaitedLock(lock, since_ms)
         progress.answered_attempt, progress.error_code = progress.attempt, ""
-        self._delivery.flow_control.on_lock_wait(progress, self._call.now_ms)
+        self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
         self._give_way_if_due(txn)
 

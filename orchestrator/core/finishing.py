@@ -28,10 +28,14 @@ from raytx.orchestrator.core.transaction import (
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import Ended, Parked, State
+from raytx.orchestrator.wire.records import Ended, Parked, TransactionState
 
 # Bound once: see `two_phase_commit`
-_PREPARING, _COMMITTING, _ABORTING = State.PREPARING, State.COMMITTING, State.ABORTING
+_PREPARING, _COMMITTING, _ABORTING = (
+    TransactionState.PREPARING,
+    TransactionState.COMMITTING,
+    TransactionState.ABORTING,
+)
 _WAITING, _FINISHING = Phase.WAITING, Phase.FINISHING
 _RUNNING = RunState.RUNNING
 _SUSPECT, _QUARANTINED = Trust.SUSPECT, Trust.QUARANTINED
@@ -56,7 +60,7 @@ class Finishing:
         self._call, self._delivery, self._open = call, delivery, open_transactions
         self._attempts, self._serializable = attempts, serializable
         self.apply_wait_ms = apply_wait_ms
-        self._flow_control = delivery.flow_control
+        self._service_limits = delivery.service_limits
         self.counts = Counts()
         # Set by `Recovery`: gets a decided suspect when it has a request to build
         self.request_trial: Callable[[Transaction], None]
@@ -92,7 +96,7 @@ class Finishing:
             return
         txn.move_step(progress, _ACKNOWLEDGE)
         progress.due_ms = NEVER_MS
-        self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+        self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
         if txn.decided is None:
             return
         if progress.result is None:
@@ -205,7 +209,7 @@ class Finishing:
         """Remove a transaction that has ended, sleeps, or belongs to another shard."""
         for progress in txn.steps.values():
             if progress.awaits_service or progress.awaits_outside:
-                self._flow_control.stop_waiting(progress)
+                self._service_limits.stop_waiting(progress)
         if txn.flow is not None:
             txn.flow.stop()
         self._open.forget(txn)
@@ -214,7 +218,7 @@ class Finishing:
         if reply.status is Status.VIOLATION and txn.decided is not None:
             # Retrying it would not help
             progress.due_ms = NEVER_MS
-            self._flow_control.on_transient(progress, self._call.now_ms)
+            self._service_limits.on_transient(progress, self._call.now_ms)
             self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
         elif reply.status is Status.WORKING:
             self._attempts.on_working(txn, progress, reply)
@@ -249,7 +253,7 @@ class Finishing:
         progress.parked = txn.may_be_parked = True
         self._open.update_slot(txn)
         # It may take long, and must not keep new transactions out meanwhile
-        self._flow_control.stop_waiting(progress)
+        self._service_limits.stop_waiting(progress)
         self._call.append(
             Parked.park(
                 txn.id,

@@ -31,12 +31,12 @@ from raytx.orchestrator.definitions.saga import BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.messages import Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision, State, StepAnswer
+from raytx.orchestrator.wire.records import Decided, Decision, StepAnswer, TransactionState
 
 # Refusals that come from the app's code not fitting a request, and not from a business rule
 _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
 # Bound once: see `two_phase_commit`
-_PREPARING = State.PREPARING
+_PREPARING = TransactionState.PREPARING
 _YES = Status.YES
 _SEND_PREPARE, _VOTE_YES = StepEvent.SEND_PREPARE, StepEvent.VOTE_YES
 
@@ -71,13 +71,13 @@ class Prepares:
     ) -> None:
         self._call, self._delivery = call, delivery
         self._attempts, self._executions, self._decisions = attempts, executions, decisions
-        self._flow_control, self._serializable = delivery.flow_control, executions.serializable
+        self._service_limits, self._serializable = delivery.service_limits, executions.serializable
         # Set by `FlowStages`
         self.flows: FlowDriver
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
         """Send a step's first prepare, unless the breaker of its service holds it back."""
-        if self._flow_control.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
+        if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo
             return
         step = progress.step
@@ -100,7 +100,7 @@ class Prepares:
             return
         status = reply.status
         if status is _YES:
-            self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             txn.move_step(progress, _VOTE_YES)
             txn.set_result(progress, reply.result)
             progress.due_ms = NEVER_MS
@@ -108,7 +108,7 @@ class Prepares:
                 self._executions.on_yes(txn, progress)
             self._on_yes(txn, progress)
         elif status in (Status.NO, Status.VIOLATION):
-            self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             self._fail_step(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
         elif reply.lock is not None:
             self._executions.on_wait(txn, progress, reply.lock)
@@ -126,7 +126,7 @@ class Prepares:
             # Its timer repeats the rollback
             progress.answered_attempt = max(progress.answered_attempt, reply.attempt)
             return
-        self._flow_control.on_answer(progress, reply.attempt, self._call.now_ms)
+        self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
         if not self._executions.on_released(txn, progress):
             return
         if txn.flow is not None:

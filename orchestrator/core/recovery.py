@@ -54,8 +54,8 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Parked,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 # How long an undecided suspect is tried alone at most
@@ -157,7 +157,7 @@ class Recovery:
         if not self._release(txn):
             return
         txn.deadline_ms = self._call.now_ms + txn.duration_ms
-        stored = StoredTransaction(txn.begun, State.PREPARING)
+        stored = StoredTransaction(txn.begun, TransactionState.PREPARING)
         txn.move_run(RunEvent.QUEUE)
         if txn.trust is Trust.QUARANTINED and txn.flow is not None and txn.flow.has_slept:
             txn.trust = Trust.SUSPECT
@@ -365,7 +365,11 @@ class Recovery:
         saga = self._sagas.get((begun.saga, begun.version))
         if isinstance(saga, Flow) is not begun.is_flow:
             saga = None
-        if begun.is_flow or stored.state is not State.COMMITTED or stored.decided is None:
+        if (
+            begun.is_flow
+            or stored.state is not TransactionState.COMMITTED
+            or stored.decided is None
+        ):
             return saga
         outline = stored.decided.outline
         if not outline or (saga is not None and saga.outline == outline):
@@ -390,7 +394,7 @@ class Recovery:
         for resolved in stored.resolved:
             if resolved.step in txn.steps:
                 txn.resolve(txn.steps[resolved.step])
-        if stored.state in (State.COMMITTED, State.ABORTED):
+        if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
             txn.reopen_for_results()
         for parked in stored.parked:
             if parked.step in txn.steps:
@@ -471,10 +475,10 @@ class Recovery:
         A committed saga has results, which only the ledgers store. Below the watermark they may
         have forgotten them, and the outcome says that they are missing.
         """
-        if stored.state is State.COMMITTED and stored.flow is None:
+        if stored.state is TransactionState.COMMITTED and stored.flow is None:
             is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
             return is_expired or self._definition_of(stored) is None
-        return stored.state in (State.COMMITTED, State.ABORTED)
+        return stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
 
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]

@@ -32,7 +32,7 @@ _SENT = Phase.SENT
 
 
 @dataclass(frozen=True, slots=True)
-class FlowControlPolicy:
+class ServiceLimitsPolicy:
     """Limits for a service that answers badly; `Settings` describes them."""
 
     repeats_per_s: int = BUDGET_PER_S
@@ -40,14 +40,14 @@ class FlowControlPolicy:
     breaker: BreakerPolicy = BREAKER
 
     @classmethod
-    def of(cls, settings: Settings) -> FlowControlPolicy:
+    def of(cls, settings: Settings) -> ServiceLimitsPolicy:
         breaker = BreakerPolicy(
             settings.breaker_failures, settings.breaker_silent_ms, settings.breaker_probe_ms
         )
         return cls(settings.repeats_per_s, settings.repeats_percent, breaker)
 
 
-FLOW_CONTROL = FlowControlPolicy()
+SERVICE_LIMITS = ServiceLimitsPolicy()
 
 
 class Overload(NamedTuple):
@@ -70,7 +70,7 @@ class BreakerReport(NamedTuple):
     retry_after_ms: int
 
 
-class FlowControl:
+class ServiceLimits:
     """Limits for each service, so that a slow or failed one does not affect the others.
 
     Each service has a bulkhead, which refuses new transactions while too many steps wait for it; a
@@ -80,7 +80,7 @@ class FlowControl:
     `NotYet` are not counted, and have a retry budget of their own.
     """
 
-    def __init__(self, policy: FlowControlPolicy, log: Callable[[LogEvent], None]) -> None:
+    def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
         # Breakers that are open or half open
         self.open_breakers = 0
         # Steps whose service waits for an external call

@@ -1,15 +1,15 @@
 """The state machines of the commit protocol, each as a table.
 
-A transaction has a `State`, which follows the log, and a `RunState`, which says what this shard is
-doing with it. Each of its steps has a `Phase`. A pair that a table lacks is impossible:
-`Transaction` raises `InvariantViolation` for it, and changes nothing.
+A transaction has a `TransactionState`, which follows the log, and a `RunState`, which says what
+this shard is doing with it. Each of its steps has a `Phase`. A pair that a table lacks is
+impossible: `Transaction` raises `InvariantViolation` for it, and changes nothing.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 
 class StateEvent(StrEnum):
@@ -20,13 +20,13 @@ class StateEvent(StrEnum):
     ALL_ACKNOWLEDGED = "all acknowledged"
 
 
-TRANSITIONS: dict[tuple[State, StateEvent], State] = {
-    (State.PREPARING, StateEvent.COMMIT_DURABLE): State.COMMITTING,
-    (State.PREPARING, StateEvent.ABORT_DURABLE): State.ABORTING,
-    (State.COMMITTING, StateEvent.COMMIT_DURABLE): State.COMMITTING,
-    (State.COMMITTING, StateEvent.ALL_ACKNOWLEDGED): State.COMMITTED,
-    (State.ABORTING, StateEvent.ABORT_DURABLE): State.ABORTING,
-    (State.ABORTING, StateEvent.ALL_ACKNOWLEDGED): State.ABORTED,
+TRANSITIONS: dict[tuple[TransactionState, StateEvent], TransactionState] = {
+    (TransactionState.PREPARING, StateEvent.COMMIT_DURABLE): TransactionState.COMMITTING,
+    (TransactionState.PREPARING, StateEvent.ABORT_DURABLE): TransactionState.ABORTING,
+    (TransactionState.COMMITTING, StateEvent.COMMIT_DURABLE): TransactionState.COMMITTING,
+    (TransactionState.COMMITTING, StateEvent.ALL_ACKNOWLEDGED): TransactionState.COMMITTED,
+    (TransactionState.ABORTING, StateEvent.ABORT_DURABLE): TransactionState.ABORTING,
+    (TransactionState.ABORTING, StateEvent.ALL_ACKNOWLEDGED): TransactionState.ABORTED,
 }
 
 

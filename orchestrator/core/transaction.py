@@ -50,11 +50,22 @@ from raytx.orchestrator.wire.messages import (
     OutcomeStatus,
     StepResult,
 )
-from raytx.orchestrator.wire.records import WAKE_DEADLINE_MS, Begun, Decided, Decision, State
+from raytx.orchestrator.wire.records import (
+    WAKE_DEADLINE_MS,
+    Begun,
+    Decided,
+    Decision,
+    TransactionState,
+)
 
 NEVER_MS = 1 << 62
 # Bound once, since these are needed for every message: see `two_phase_commit`
-_PREPARING, _WAITING, _VOTED, _DONE = State.PREPARING, Phase.WAITING, Phase.YES, Phase.DONE
+_PREPARING, _WAITING, _VOTED, _DONE = (
+    TransactionState.PREPARING,
+    Phase.WAITING,
+    Phase.YES,
+    Phase.DONE,
+)
 _PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
 _QUEUED, _FINISHING = RunState.QUEUED, Phase.FINISHING
 # By decision
@@ -81,7 +92,7 @@ class Transaction(msgspec.Struct, eq=False):
     partition: int = 0
     # The validated model, for the request builders
     input: Any = None
-    state: State = State.PREPARING
+    state: TransactionState = TransactionState.PREPARING
     run_state: RunState = RunState.NEW
     trust: Trust = Trust.TRUSTED
     # Other systems may have acted on a decision that the log has lost: only an operator may abort
@@ -119,7 +130,7 @@ class Transaction(msgspec.Struct, eq=False):
     # If `steps` is empty because the saga is unknown: the resolved steps, and whether each one's
     # ledger has yet to agree
     resolved_steps: dict[str, bool] = {}
-    # By step: see `waiting`
+    # By step: see `not_yet`
     waits: dict[str, Wait] = {}
 
     def __post_init__(self) -> None:
@@ -418,7 +429,7 @@ class Transaction(msgspec.Struct, eq=False):
 
 class StepProgress(msgspec.Struct, eq=False):
     step: Step | StagedStep
-    # Of the step's service; `FlowControl` sets it at the first message
+    # Of the step's service; `ServiceLimits` sets it at the first message
     load: ServiceLoad | None = None
     phase: Phase = Phase.WAITING
     # Of the message under way, or of the next one
@@ -443,7 +454,7 @@ class StepProgress(msgspec.Struct, eq=False):
     # An operator says that it is done: it counts as acknowledged before its ledger agrees
     resolved: bool = False
     first_sent_ms: int = 0
-    # It counts among the steps that wait for its service: see `FlowControl`
+    # It counts among the steps that wait for its service: see `ServiceLimits`
     awaits_service: bool = False
     # It counts among those whose service waits for an external call or a lock
     awaits_outside: bool = False
@@ -464,7 +475,7 @@ class StepProgress(msgspec.Struct, eq=False):
         return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
 
 
-class Waiter(NamedTuple):
+class AwaitedLock(NamedTuple):
     """The lock that a step waits for, and since when it has waited, in Unix ms."""
 
     lock: LockWait
@@ -480,7 +491,7 @@ class Execution(msgspec.Struct, eq=False):
     # An older transaction waits for one of its locks
     is_wounded: bool = False
     # By step
-    waiters: dict[str, Waiter] = {}
+    waiters: dict[str, AwaitedLock] = {}
     # Steps of the previous execution whose rollback has not been acknowledged
     releasing: int = 0
     # When it has held locks for too long, on the shard's clock
@@ -490,7 +501,7 @@ class Execution(msgspec.Struct, eq=False):
 
 
 class ServiceLoad:
-    """What one shard knows about one service; `FlowControl` maintains it."""
+    """What one shard knows about one service; `ServiceLimits` maintains it."""
 
     __slots__ = (
         "answer_ms",

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.states import Phase, RunEvent, RunState
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, pending_kind
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Reply, Status
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 # A timer takes memory until it is due, and most flows end or sleep long before their deadline
 FIRST_TIMER_MS = 1_000
@@ -44,7 +44,7 @@ class TwoPhaseCommit:
         apply_wait_ms: int,
     ) -> None:
         self._call, self._delivery = call, delivery
-        self.flow_control = delivery.flow_control
+        self.service_limits = delivery.service_limits
         self.executions = executions = Executions(call, delivery, serializable)
         shared = call, delivery, open_transactions
         self.attempts = attempts = Attempts(*shared)
@@ -101,7 +101,11 @@ class TwoPhaseCommit:
         now_ms = self._call.now_ms
         if txn.flow is not None and 0 < txn.flow.due_ms <= now_ms:
             self.prepares.flows.on_due(txn)
-        if txn.state is State.PREPARING and txn.deciding is None and now_ms >= txn.expires_ms:
+        if (
+            txn.state is TransactionState.PREPARING
+            and txn.deciding is None
+            and now_ms >= txn.expires_ms
+        ):
             self.prepares.abort_at_deadline(txn)
         # A flow that gives up on a step may add others
         for progress in list(txn.steps.values()):
@@ -127,7 +131,7 @@ class TwoPhaseCommit:
             return
         unanswered = progress.attempt > progress.answered_attempt and not by_operator
         if unanswered:
-            self.flow_control.on_timeout(txn.id, progress, self._call.now_ms)
+            self.service_limits.on_timeout(txn.id, progress, self._call.now_ms)
         if progress.phase is Phase.SENT:
             self.prepares.resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.WAITING:
@@ -143,7 +147,7 @@ class TwoPhaseCommit:
     def _rearm(self, txn: Transaction) -> None:
         txn.armed_ms = NEVER_MS
         due_ms = min((min(p.due_ms, p.timeout_ms) for p in txn.steps.values()), default=NEVER_MS)
-        if txn.state is State.PREPARING and txn.deciding is None:
+        if txn.state is TransactionState.PREPARING and txn.deciding is None:
             due_ms = min(due_ms, txn.expires_ms, (txn.flow and txn.flow.due_ms) or NEVER_MS)
         self._delivery.arm(txn, due_ms)
 

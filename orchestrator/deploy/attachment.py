@@ -36,7 +36,7 @@ from raytx.orchestrator.errors import (
     config_error,
 )
 from raytx.orchestrator.rpc.framing import Payload, encode
-from raytx.orchestrator.rpc.gateway import Call
+from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.runtime.app import App, load_app, same_app
 from raytx.orchestrator.runtime.input_shape import Shape
 from raytx.orchestrator.runtime.own_deployment import is_actor_of
@@ -132,7 +132,7 @@ class Deployment:
 
         The result is None for a call that was not answered in time; it may still have run.
         """
-        return self._ask([("call", encode(Call(*call))) for call in calls], timeout_s)
+        return self._ask([("call", encode(ForwardedCall(*call))) for call in calls], timeout_s)
 
     def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
         """Return {role, name, pid, node, epoch, state, restarts, detail} for each actor.

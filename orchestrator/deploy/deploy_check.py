@@ -46,7 +46,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import count_sleepers, load_stored, sleepers_of
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
 from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_lock_rows
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, Snapshot, StoreError
+from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, StoreError, StoreSnapshot
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
 from raytx.orchestrator.values.plain import encode_unchecked
@@ -161,7 +161,7 @@ def next_requests(
         yield requests._replace(has_drifted=replay.has_drifted(requests))
 
 
-def unfinished_in(log: Snapshot) -> list[Unfinished]:
+def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
     """Return the transactions that shards work on, and each version's oldest sleepers, by id."""
     select = "SELECT txn, saga, version FROM transactions WHERE"
     try:
@@ -279,7 +279,7 @@ def _replays(
             starting("")
 
 
-def _stored_rows(ledgers: Mapping[str, Snapshot], ids: Sequence[str]) -> dict[str, _Rows]:
+def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> dict[str, _Rows]:
     found: dict[str, _Rows] = defaultdict(lambda: _Rows([], []))
     for service, ledger in ledgers.items():
         query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants

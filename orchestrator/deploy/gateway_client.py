@@ -29,7 +29,7 @@ from raytx.orchestrator.rpc.framing import (
     encode,
     frame,
 )
-from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, Call
+from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, ForwardedCall
 from raytx.orchestrator.rpc.server import is_same_user
 from raytx.orchestrator.rpc.transport import (
     CALL_S_MAX,
@@ -39,7 +39,7 @@ from raytx.orchestrator.rpc.transport import (
 )
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 # Between attempts to reconnect to an embedded deployment that restarts
 REJOIN_S = 0.2
@@ -212,7 +212,7 @@ def silence_of(record: DeploymentRecord, name: str) -> str:
 
 
 def ask(
-    address: Address | None, requests: Sequence[tuple[str, Payload]], timeout_s: float
+    address: ActorAddress | None, requests: Sequence[tuple[str, Payload]], timeout_s: float
 ) -> list[bytes | None]:
     """Call a gateway's methods concurrently, from a thread without an event loop.
 
@@ -250,7 +250,9 @@ class GatewayPort:
         try:
             async with asyncio.timeout(self.timeout_s):
                 session = await self._transport.session()
-                return await session.call("call", encode(Call(self._actor, self._method, payload)))
+                return await session.call(
+                    "call", encode(ForwardedCall(self._actor, self._method, payload))
+                )
         except TimeoutError:
             raise unreachable_error(f"{self._actor} did not answer in time") from None
 

@@ -32,7 +32,7 @@ from raytx.orchestrator.rpc.framing import (
 from raytx.orchestrator.rpc.server import is_same_user, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, SharedCall
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 CONNECT_S_MAX = 3.0
 # After a failure, calls go through Ray for this long before a socket is tried again
@@ -265,7 +265,7 @@ def leave_sessions_to_parent() -> None:
         session.leave_to_parent()
 
 
-async def open_session(address: Address, session: Session) -> None:
+async def open_session(address: ActorAddress, session: Session) -> None:
     """Connect and send the handshake; raises OSError unless this user's process listens there."""
     loop = asyncio.get_running_loop()
     # Connect the socket here: not every event loop supports addresses in the abstract namespace

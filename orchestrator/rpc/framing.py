@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 SCHEMA_VERSION = 1
 HANDSHAKE_BYTES_MAX = 512
@@ -125,4 +125,4 @@ encode = msgspec.msgpack.Encoder().encode
 HANDSHAKES = msgspec.msgpack.Decoder(Handshake)
 REQUESTS = msgspec.msgpack.Decoder(Request)
 RESPONSES = msgspec.msgpack.Decoder(Response)
-ADDRESSES = msgspec.msgpack.Decoder(Address)
+ADDRESSES = msgspec.msgpack.Decoder(ActorAddress)

@@ -17,7 +17,7 @@ from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.server import Endpoint, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 # Payloads that are too long for a connection between actors come this way
 FRAME_BYTES_MAX = 2**31 - 1
@@ -25,7 +25,7 @@ FRAME_BYTES_MAX = 2**31 - 1
 FIRST_USER_S_MAX = 30.0
 
 
-class Call(msgspec.Struct, frozen=True, array_like=True):
+class ForwardedCall(msgspec.Struct, frozen=True, array_like=True):
     """A call of an actor's method that the gateway makes for a client."""
 
     actor: str
@@ -73,7 +73,9 @@ class Gateway:
             target=self._loop.run_forever, name="raytx-gateway", daemon=True
         )
         self._thread.start()
-        self.address: Address = asyncio.run_coroutine_threadsafe(self._open(), self._loop).result()
+        self.address: ActorAddress = asyncio.run_coroutine_threadsafe(
+            self._open(), self._loop
+        ).result()
 
     def close(self) -> None:
         asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
@@ -81,11 +83,11 @@ class Gateway:
         self._thread.join()
         self._loop.close()
 
-    async def _open(self) -> Address:
+    async def _open(self) -> ActorAddress:
         self._make_port = self._transport()
         if self._unused is not None:
             self._loop.call_later(FIRST_USER_S_MAX, self._end_if_unused)
-        address: Address = ADDRESSES.decode(await self._endpoint.address(self._clients_host))
+        address: ActorAddress = ADDRESSES.decode(await self._endpoint.address(self._clients_host))
         return address
 
     async def _close(self) -> None:
@@ -141,4 +143,4 @@ class Gateway:
             self._unused()
 
 
-_CALLS = msgspec.msgpack.Decoder(Call)
+_CALLS = msgspec.msgpack.Decoder(ForwardedCall)

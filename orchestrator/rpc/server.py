@@ -35,7 +35,7 @@ from raytx.orchestrator.rpc.framing import (
 )
 from raytx.orchestrator.storage.processes import boot_id
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 HANDSHAKE_S_MAX = 5.0
 # Connections without a handshake at one time
@@ -72,7 +72,7 @@ class Endpoint:
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}
 
     async def address(self, host: str) -> bytes:
-        """Return the encoded `Address` for a process whose `this_host()` is `host`.
+        """Return the encoded `ActorAddress` for a process whose `this_host()` is `host`.
 
         The address is empty if this process cannot listen now; calls then go through Ray.
         """
@@ -91,11 +91,11 @@ class Endpoint:
             if self._servers.get(same_host) is listening:
                 # The next request for the address tries again
                 del self._servers[same_host]
-            return encode(Address(self.incarnation, self.token))
+            return encode(ActorAddress(self.incarnation, self.token))
         if same_host:
-            return encode(Address(self.incarnation, self.token, path=self._path))
+            return encode(ActorAddress(self.incarnation, self.token, path=self._path))
         name, port = server.sockets[0].getsockname()[:2]
-        return encode(Address(self.incarnation, self.token, host=name, port=port))
+        return encode(ActorAddress(self.incarnation, self.token, host=name, port=port))
 
     async def close(self) -> None:
         self.closed = True

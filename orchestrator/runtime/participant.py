@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.tables import Snapshot
+from raytx.orchestrator.storage.tables import StoreSnapshot
 
 # Consequences for `refuse_own_tables`
 NOT_ON_A_DIRECTORY = (
@@ -151,7 +151,7 @@ class Participant(Protocol):
     def actor_class(self) -> type:
         """Return the class that runs as a Ray actor, constructed as `cls(ParticipantSpec)`."""
 
-    def reader(self, snapshot: Snapshot) -> LedgerReader:
+    def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
         """Read a snapshot of the service's store; the reader closes it."""
 
     def local(self, journal: Journal, watch: Watch | None = None) -> LocalParticipant:

@@ -136,7 +136,7 @@ def _services(
         figures.value("outstanding", caller.outstanding, service=name)
     for name, report in core.breakers.items():
         figures.value("breaker", _BREAKERS[BreakerState(report.state)], service=name)
-    for name, service in core.flow_control.services.items():
+    for name, service in core.service_limits.services.items():
         figures.value("waiting", service.waiting, service=name)
         for phase, answers in (("prepare", service.prepared), ("finish", service.finished)):
             for step, histogram in answers.items():

@@ -34,8 +34,8 @@ from raytx.orchestrator.wire.records import (
     Record,
     Resolved,
     Staged,
-    State,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
@@ -267,7 +267,7 @@ class ShardSpans:
 
     def _continue(self, stored: StoredTransaction) -> _Traced | None:
         # One that has ended is kept only until its ledgers agree; its spans are written
-        if stored.state in (State.COMMITTED, State.ABORTED):
+        if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
             return None
         traced = self._follow(stored.begun, recovered=stored.flow is None)
         if traced is not None and stored.flow is not None:

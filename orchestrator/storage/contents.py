@@ -20,7 +20,7 @@ from raytx.orchestrator.storage.tables import (
     PURGED,
     SLEEPER_COLUMNS,
     Columns,
-    Snapshot,
+    StoreSnapshot,
 )
 
 # A row may have a megabyte
@@ -71,7 +71,7 @@ _META: Final = (
 )
 
 
-def chunks_of(kind: str, snapshot: Snapshot) -> Iterator[tuple[Table, list[Columns]]]:
+def chunks_of(kind: str, snapshot: StoreSnapshot) -> Iterator[tuple[Table, list[Columns]]]:
     for table in _LOG if kind == LOG_KIND else _SERVICE:
         rows = snapshot.stream(
             f"SELECT {table.columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"
@@ -80,11 +80,11 @@ def chunks_of(kind: str, snapshot: Snapshot) -> Iterator[tuple[Table, list[Colum
             yield table, chunk
 
 
-def meta_of(snapshot: Snapshot) -> dict[str, Any]:
+def meta_of(snapshot: StoreSnapshot) -> dict[str, Any]:
     return {name: snapshot.meta[name] for name in _META if name in snapshot.meta}
 
 
-def digest_of(kind: str, snapshot: Snapshot) -> bytes:
+def digest_of(kind: str, snapshot: StoreSnapshot) -> bytes:
     """A digest of the whole content: the same for a store and its copy in any engine."""
     digest = hashlib.blake2b(msgspec.msgpack.encode(meta_of(snapshot)))
     for table, chunk in chunks_of(kind, snapshot):

@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
-from raytx.orchestrator.storage.tables import LOG_KIND, Snapshot, service_kind, service_of
+from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind, service_of
 
 
 class DataDirectory(Place):
@@ -86,15 +86,19 @@ class DataDirectory(Place):
         return SqliteServiceSnapshot(self.service_path(name))
 
     @contextmanager
-    def read_all(self) -> Iterator[Mapping[str, Snapshot]]:
+    def read_all(self) -> Iterator[Mapping[str, StoreSnapshot]]:
         manifest = self.manifest()
         with ExitStack() as stack:
-            found: dict[str, Snapshot] = {LOG_KIND: stack.enter_context(closing(self.read_log()))}
+            found: dict[str, StoreSnapshot] = {
+                LOG_KIND: stack.enter_context(closing(self.read_log()))
+            }
             for name in manifest.services if manifest else ():
                 found[service_kind(name)] = stack.enter_context(closing(self.read_service(name)))
             yield found
 
-    def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
+    def load(
+        self, snapshots: Mapping[str, StoreSnapshot], progress: Callable[[str], None]
+    ) -> Manifest:
         manifest = self.create_stores(filter(None, map(service_of, snapshots)))
         for kind, snapshot in snapshots.items():
             progress(kind)

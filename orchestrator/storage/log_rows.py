@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import Snapshot, Sql
+from raytx.orchestrator.storage.tables import Sql, StoreSnapshot
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import (
     RECORD_SCHEMA,
@@ -31,8 +31,8 @@ from raytx.orchestrator.wire.records import (
     Resolved,
     Signalled,
     Staged,
-    State,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 
@@ -140,7 +140,7 @@ def load_stored(
         history = parkings.get(begun.transaction, [])
         stored = StoredTransaction(
             begun,
-            State(state),
+            TransactionState(state),
             None if decided is None else as_decided(decided),
             ended_ms,
             list(_parked_in(history).values()),
@@ -289,7 +289,7 @@ class LogLookups(Protocol):
 class SqlLookups:
     """`LogLookups` on a snapshot of a database, which it closes."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: StoreSnapshot) -> None:
         self._sql, self.last_record = snapshot, snapshot.meta["last_record"]
 
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:

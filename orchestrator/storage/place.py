@@ -20,8 +20,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
+from raytx.orchestrator.wire.address import ActorAddress
 
 DIRECTORY_SCHEMA = 1
 # A process that only checks whether the lock is held takes it for a moment.
@@ -134,7 +134,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     dashboard: str = ""
     processes: list[ProcessId] = []
     warnings: list[str] = []
-    gateway: Address | None = None
+    gateway: ActorAddress | None = None
     # See `shape_of`
     input_shapes: dict[str, dict[str, dict[str, list[str]]]] = {}
     servers: dict[str, int] = {}
@@ -240,26 +240,28 @@ class Place(ABC):
         """Become the owner of a service's store for one run; a `StoreError` can be retried."""
 
     @abstractmethod
-    def read_log(self) -> Snapshot:
+    def read_log(self) -> StoreSnapshot:
         """Take a snapshot of the log's store."""
 
-    def read_log_of_any_release(self) -> Snapshot:
+    def read_log_of_any_release(self) -> StoreSnapshot:
         """Like `read_log`, also for a log that no start has migrated yet; it may lack indexes."""
         return self.read_log()
 
     @abstractmethod
-    def read_service(self, name: str) -> Snapshot:
+    def read_service(self, name: str) -> StoreSnapshot:
         """Take a snapshot of a service's store."""
 
     @abstractmethod
-    def read_all(self) -> AbstractContextManager[Mapping[str, Snapshot]]:
+    def read_all(self) -> AbstractContextManager[Mapping[str, StoreSnapshot]]:
         """Snapshots of all stores by kind, the log's first.
 
         They show a single moment if the location is shared, or if nothing runs on it.
         """
 
     @abstractmethod
-    def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
+    def load(
+        self, snapshots: Mapping[str, StoreSnapshot], progress: Callable[[str], None]
+    ) -> Manifest:
         """Create the stores of an empty location from another location's `read_all`."""
 
     def unload(self) -> None:  # noqa: B027 - a directory is loaded as a draft, which is removed

@@ -2,7 +2,7 @@
 
 A *store* is the data of the log or of one service. One process owns it, and writes it in *write
 transactions*: `begin`, reads, one `write` with all changes, and `commit`. Any process may read a
-`Snapshot` of it.
+`StoreSnapshot` of it.
 """
 
 from __future__ import annotations
@@ -485,7 +485,7 @@ class Sql(ABC):
         return rows[0][0] if rows else None
 
 
-class Snapshot(Sql):
+class StoreSnapshot(Sql):
     """A consistent view of a store, with or without an owner; `meta` includes its "uuid"."""
 
     meta: Mapping[str, Any]

@@ -61,8 +61,8 @@ from raytx.orchestrator.wire.records import (
     Resolved,
     Signalled,
     Staged,
-    State,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 
@@ -81,10 +81,10 @@ LAG_MS_MAX = 60_000
 EVENTS_MAX = 1_024
 # By decision, and by whether the transaction has ended.
 _STATES: Final = {
-    (Decision.COMMIT, False): State.COMMITTING,
-    (Decision.COMMIT, True): State.COMMITTED,
-    (Decision.ABORT, False): State.ABORTING,
-    (Decision.ABORT, True): State.ABORTED,
+    (Decision.COMMIT, False): TransactionState.COMMITTING,
+    (Decision.COMMIT, True): TransactionState.COMMITTED,
+    (Decision.ABORT, False): TransactionState.ABORTING,
+    (Decision.ABORT, True): TransactionState.ABORTED,
 }
 
 
@@ -101,7 +101,7 @@ class Known(NamedTuple):
     acts: list[Act]
 
 
-class Batch:
+class AppendBatch:
     """Applies append requests in order, and collects their changes.
 
     It modifies `memory` and `known` in place. `changes` is complete after `finish`, and
@@ -247,7 +247,7 @@ class Batch:
             transaction.parked = {}
             self._parked[record.transaction] = 0
         committed = transaction.decided.decision is Decision.COMMIT
-        state = State.COMMITTED if committed else State.ABORTED
+        state = TransactionState.COMMITTED if committed else TransactionState.ABORTED
         ended_ms = ended_at_ms(record, self._now_ms, self._watermark_ms)
         self._changes.ended.append((int(state), self._store(record), ended_ms, record.transaction))
         self._ended[record.transaction] = transaction, ended_ms
@@ -500,13 +500,19 @@ class Batch:
         transaction.decided = record
         if record.decision is Decision.COMMIT:
             self._changes.committed.append(
-                (int(State.COMMITTING), sequence, record.at_ms, record.attempts, record.transaction)
+                (
+                    int(TransactionState.COMMITTING),
+                    sequence,
+                    record.at_ms,
+                    record.attempts,
+                    record.transaction,
+                )
             )
             self._index.add(COMMITTED, record.transaction)
         else:
             self._changes.aborted.append(
                 (
-                    int(State.ABORTING),
+                    int(TransactionState.ABORTING),
                     sequence,
                     record.at_ms,
                     record.attempts,
@@ -547,7 +553,9 @@ class Batch:
         decided = transaction.decided
         return StoredTransaction(
             self._new.get(txn) or self._stored[txn].begun,
-            _STATES[decided.decision, txn in self._ended] if decided else State.PREPARING,
+            _STATES[decided.decision, txn in self._ended]
+            if decided
+            else TransactionState.PREPARING,
             decided,
             ended_ms,
             list(transaction.parked.values()),
@@ -559,17 +567,17 @@ class Batch:
 
 # Plain functions, since a table of bound methods would form a reference cycle: the batch, with all
 # its rows, would stay in memory until the garbage collector runs.
-_HANDLERS: Final[Mapping[type, Callable[[Batch, Any], AppendResult]]] = {
-    Begun: Batch._begun,  # noqa: SLF001
-    Decided: Batch._decided,  # noqa: SLF001
-    Ended: Batch._end,  # noqa: SLF001
-    Parked: Batch._park,  # noqa: SLF001
-    CancelledKey: Batch._cancel_key,  # noqa: SLF001
-    Resolved: Batch._resolve,  # noqa: SLF001
-    Act: Batch._act,  # noqa: SLF001
-    Staged: Batch._stage,  # noqa: SLF001
-    Woken: Batch._wake,  # noqa: SLF001
-    Signalled: Batch._signal,  # noqa: SLF001
+_HANDLERS: Final[Mapping[type, Callable[[AppendBatch, Any], AppendResult]]] = {
+    Begun: AppendBatch._begun,  # noqa: SLF001
+    Decided: AppendBatch._decided,  # noqa: SLF001
+    Ended: AppendBatch._end,  # noqa: SLF001
+    Parked: AppendBatch._park,  # noqa: SLF001
+    CancelledKey: AppendBatch._cancel_key,  # noqa: SLF001
+    Resolved: AppendBatch._resolve,  # noqa: SLF001
+    Act: AppendBatch._act,  # noqa: SLF001
+    Staged: AppendBatch._stage,  # noqa: SLF001
+    Woken: AppendBatch._wake,  # noqa: SLF001
+    Signalled: AppendBatch._signal,  # noqa: SLF001
 }
 
 

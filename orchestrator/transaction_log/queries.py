@@ -32,12 +32,12 @@ from raytx.orchestrator.storage.log_rows import (
     service_term,
     waits_in,
 )
-from raytx.orchestrator.storage.tables import ASLEEP, Snapshot, Sql
+from raytx.orchestrator.storage.tables import ASLEEP, Sql, StoreSnapshot
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id, oldest_id
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import WAKE_CANCELLED, Parked, State
+from raytx.orchestrator.wire.records import WAKE_CANCELLED, Parked, TransactionState
 
 LIMIT_MAX = 10_000
 # A drain names at most this many of the transactions that it leaves open.
@@ -46,8 +46,8 @@ LEFT_MAX = 1_000
 NAMED_MAX = 10
 # The beginning of an id finds its transaction from this many digits on; fewer are likely a typo.
 BEGINNING_MIN = 4
-STATES = {state.name.lower(): state for state in State}
-NAMES = [state.name.lower() for state in sorted(State)]
+STATES = {state.name.lower(): state for state in TransactionState}
+NAMES = [state.name.lower() for state in sorted(TransactionState)]
 # States that few transactions are in, found by the index of open transactions.
 _OPEN_STATES = {"open", "preparing", "committing", "aborting"}
 COLUMNS = (
@@ -130,7 +130,7 @@ class TransactionSummary(msgspec.Struct, frozen=True):
     wait: FlowWait | None = None
 
 
-class Waiting(NamedTuple):
+class WaitingSteps(NamedTuple):
     """The transactions that wait at one step: how many, and the one that has waited longest."""
 
     service: str
@@ -159,7 +159,7 @@ class Backlog(NamedTuple):
     oldest_unfinished_ms: int = 0
     parked: Mapping[tuple[str, str], int] = {}
     parked_more: bool = False
-    waiting: Sequence[Waiting] = ()
+    waiting: Sequence[WaitingSteps] = ()
     sleepers: Mapping[tuple[str, int], int] = {}
     parked_messages: Mapping[tuple[str, str], str] = {}
 
@@ -167,7 +167,7 @@ class Backlog(NamedTuple):
 NO_BACKLOG = Backlog()
 
 
-def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
+def find(sql: StoreSnapshot, query: TransactionQuery) -> list[TransactionSummary]:
     """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
     if not 1 <= query.limit <= LIMIT_MAX:
         raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {query.limit}")
@@ -185,7 +185,9 @@ def find(sql: Snapshot, query: TransactionQuery) -> list[TransactionSummary]:
     return [_details(sql, row) for row in rows]
 
 
-def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> TransactionSummary | None:
+def lookup(
+    sql: StoreSnapshot, transaction: str, query: TransactionQuery
+) -> TransactionSummary | None:
     """Find one transaction, if it matches the query."""
     only: Conditions = [("txn = ?", [transaction])]
     for conditions in _alternatives(sql, query):
@@ -197,7 +199,7 @@ def lookup(sql: Snapshot, transaction: str, query: TransactionQuery) -> Transact
     return None
 
 
-def named(sql: Snapshot, text: str) -> list[str]:
+def named(sql: StoreSnapshot, text: str) -> list[str]:
     """Find up to `NAMED_MAX` transactions that a text identifies, newest first.
 
     The text is an id in any letter case, the start of an id, an idempotency key or a business key.
@@ -220,10 +222,12 @@ def named(sql: Snapshot, text: str) -> list[str]:
 def counts_of(sql: Sql) -> dict[str, int]:
     """Count the transactions in each state."""
     rows = sql.rows("SELECT state, COUNT(*) FROM transactions GROUP BY state")
-    return dict.fromkeys(STATES, 0) | {State(state).name.lower(): count for state, count in rows}
+    return dict.fromkeys(STATES, 0) | {
+        TransactionState(state).name.lower(): count for state, count in rows
+    }
 
 
-def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
+def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     rows = sql.rows(_OPEN)
     parkings = records_of(sql, "parkings", [txn for txn, *_ in rows])
     waits = {txn: waits_in(history) for txn, history in parkings.items()}
@@ -248,12 +252,14 @@ def backlog_of(sql: Snapshot, now_ms: int) -> Backlog:
     )
 
 
-def _by_step(waits: list[Parked]) -> tuple[Waiting, ...]:
+def _by_step(waits: list[Parked]) -> tuple[WaitingSteps, ...]:
     steps: dict[tuple[str, str], list[Parked]] = {}
     for record in sorted(waits, key=lambda record: record.at_ms):
         steps.setdefault((record.service, record.step), []).append(record)
     return tuple(
-        Waiting(*step, 1 + len(others), oldest.transaction, oldest.at_ms, redact(oldest.message))
+        WaitingSteps(
+            *step, 1 + len(others), oldest.transaction, oldest.at_ms, redact(oldest.message)
+        )
         for step, (oldest, *others) in steps.items()
     )
 
@@ -287,7 +293,7 @@ def summary_of(row: Row) -> TransactionSummary:
     return TransactionSummary(*fields)
 
 
-def _details(sql: Snapshot, row: Row) -> TransactionSummary:
+def _details(sql: StoreSnapshot, row: Row) -> TransactionSummary:
     summary, txn = summary_of(row), row[0]
     wait = records_of(sql, "sleepers", [txn])[txn][0].wait if summary.sleeping else None
     return msgspec.structs.replace(summary, parked_steps=_parked_of(sql, row), wait=wait)
@@ -298,7 +304,7 @@ def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
     return f"{len(found)} or more" if len(found) >= limit else str(len(found))
 
 
-def _ids(sql: Snapshot, condition: str, *values: str) -> list[str]:
+def _ids(sql: StoreSnapshot, condition: str, *values: str) -> list[str]:
     return [row[0] for row in _rows(sql, [(condition, [*values])], NAMED_MAX)]
 
 
@@ -309,7 +315,7 @@ def _spellings(key: str) -> list[str]:
     )
 
 
-def _rows(sql: Snapshot, conditions: Conditions, limit: int | None) -> Iterator[Row]:
+def _rows(sql: StoreSnapshot, conditions: Conditions, limit: int | None) -> Iterator[Row]:
     where = f"WHERE {' AND '.join(text for text, _ in conditions)} " if conditions else ""
     values = [value for _, values in conditions for value in values]
     query = f"SELECT {COLUMNS} FROM transactions {where}ORDER BY txn DESC"  # noqa: S608 - constant conditions
@@ -319,7 +325,7 @@ def _rows(sql: Snapshot, conditions: Conditions, limit: int | None) -> Iterator[
 
 
 def _rows_by_index(
-    sql: Snapshot, query: TransactionQuery, conditions: Conditions, terms: list[str]
+    sql: StoreSnapshot, query: TransactionQuery, conditions: Conditions, terms: list[str]
 ) -> Iterator[Row]:
     """Search the time buckets that have all terms, from the newest one."""
     oldest, below = _bounds(query)
@@ -354,7 +360,7 @@ def _index_terms(query: TransactionQuery) -> list[str]:
     return terms + [state for state in (COMMITTED, ABORTED) if state == query.state]
 
 
-def _alternatives(sql: Snapshot, query: TransactionQuery) -> list[Conditions]:
+def _alternatives(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
     """The query's conditions, once for each index that finds some of its rows."""
     found = [_conditions(query) + part for part in _parts(query)]
     if not query.key:
@@ -391,7 +397,7 @@ def _sleeper_condition(query: TransactionQuery) -> str:
     return f"txn IN (SELECT txn FROM sleepers WHERE wake_ms = {WAKE_CANCELLED})"  # noqa: S608 - constant
 
 
-def _parked_rows(sql: Snapshot, query: TransactionQuery, only: Conditions) -> Iterator[Row]:
+def _parked_rows(sql: StoreSnapshot, query: TransactionQuery, only: Conditions) -> Iterator[Row]:
     """Transactions with a parked step of the query's code and service: all parked ones are read."""
     plain = msgspec.structs.replace(query, code=None, service=None, parked=True)
     for conditions in _alternatives(sql, plain):
@@ -403,7 +409,7 @@ def _parked_rows(sql: Snapshot, query: TransactionQuery, only: Conditions) -> It
                 yield row
 
 
-def _parked_of(sql: Snapshot, row: Row) -> list[Parked]:
+def _parked_of(sql: StoreSnapshot, row: Row) -> list[Parked]:
     return list(load_parked(sql, row[0]).values()) if row[-1] > 0 else []
 
 

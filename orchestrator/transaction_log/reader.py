@@ -28,7 +28,7 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.tables import CUTS, Snapshot
+from raytx.orchestrator.storage.tables import CUTS, StoreSnapshot
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
     LIMIT_MAX,
@@ -61,7 +61,7 @@ class StoredRecord(msgspec.Struct, frozen=True):
     record: Record
 
 
-class Position(NamedTuple):
+class ReadPosition(NamedTuple):
     """How far a log was read: the sequence of a record, and the history in which it has that."""
 
     history: int
@@ -76,7 +76,7 @@ def _stored_record(sequence: int, data: bytes) -> StoredRecord:
 class LogReader:
     """One snapshot of a transaction log, from `Place.read_log`; the reader closes it."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: StoreSnapshot) -> None:
         self._sql = snapshot
         self.uuid: str = snapshot.meta["uuid"]
         self.watermark_ms: int = snapshot.meta["watermark_ms"]
@@ -179,16 +179,16 @@ class LogReader:
         return starmap(_stored_record, self._sql.stream(query, (sequence,)))
 
     @property
-    def end(self) -> Position:
+    def end(self) -> ReadPosition:
         """The position after the newest record."""
-        return Position(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
+        return ReadPosition(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
 
-    def resume(self, position: Position) -> Position:
+    def resume(self, position: ReadPosition) -> ReadPosition:
         """Where to continue reading: after a failover, new records reuse lost numbers."""
         cuts = [
             last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
         ]
-        return Position(self.end.history, min(position.sequence, self.last_record, *cuts))
+        return ReadPosition(self.end.history, min(position.sequence, self.last_record, *cuts))
 
     def lookup(
         self, transaction: str, query: TransactionQuery | None = None
@@ -236,7 +236,7 @@ Change = tuple[StoredRecord, TransactionSummary]
 class LogFollower:
     """Reads records as they become durable, until `limit_s` has passed; it closes the snapshot."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: StoreSnapshot) -> None:
         self._reader = LogReader(snapshot)
         self._position = self._reader.end
 

@@ -11,14 +11,14 @@ from typing import Final
 import msgspec
 
 from raytx.orchestrator.storage.log_rows import count_sleepers
-from raytx.orchestrator.storage.tables import LogChanges, LogTables, Snapshot
+from raytx.orchestrator.storage.tables import LogChanges, LogTables, StoreSnapshot
 from raytx.orchestrator.wire.records import StoredTransaction
 
 Counts = dict[tuple[str, int], int]
 _NAME: Final = "sleepers"
 
 
-def sleeper_counts(log: Snapshot) -> Counts:
+def sleeper_counts(log: StoreSnapshot) -> Counts:
     return _stored_or(log.meta.get(_NAME), lambda: count_sleepers(log))
 
 

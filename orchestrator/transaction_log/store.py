@@ -25,7 +25,7 @@ from raytx.orchestrator.storage.tables import (
     StoreFullError,
     SupersededError,
 )
-from raytx.orchestrator.transaction_log.append import Batch, Known, act_row
+from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.wire.ids import epoch_of
@@ -231,7 +231,7 @@ class LogStore:
                     for r, new in zip(requests, fresh, strict=True)
                 ]
             )
-            batch = Batch(
+            batch = AppendBatch(
                 self._memory,
                 known,
                 changes,

@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.log_rows import (
     is_whole,
     stored_act,
 )
-from raytx.orchestrator.storage.tables import ASLEEP, Snapshot
+from raytx.orchestrator.storage.tables import ASLEEP, StoreSnapshot
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.records import (
@@ -40,14 +40,14 @@ from raytx.orchestrator.wire.records import (
     Resolved,
     Signalled,
     Staged,
-    State,
+    TransactionState,
     Woken,
 )
 
 PROBLEMS_MAX = 100
 _CHUNK = 1_000
-_FINAL = {Decision.COMMIT: State.COMMITTED, Decision.ABORT: State.ABORTED}
-_DECIDED = {Decision.COMMIT: State.COMMITTING, Decision.ABORT: State.ABORTING}
+_FINAL = {Decision.COMMIT: TransactionState.COMMITTED, Decision.ABORT: TransactionState.ABORTED}
+_DECIDED = {Decision.COMMIT: TransactionState.COMMITTING, Decision.ABORT: TransactionState.ABORTING}
 
 
 class _Row(NamedTuple):
@@ -62,13 +62,13 @@ class _Row(NamedTuple):
     ended_sequence: int
 
 
-def problems(sql: Snapshot) -> list[str]:
+def problems(sql: StoreSnapshot) -> list[str]:
     """Return the first `PROBLEMS_MAX` problems; none if the log is intact."""
     return _Verification(sql).run()
 
 
 class _Verification:
-    def __init__(self, sql: Snapshot) -> None:
+    def __init__(self, sql: StoreSnapshot) -> None:
         self._sql = sql
         self._meta = sql.meta
         self._base: int = self._meta["base_sequence"]
@@ -223,7 +223,7 @@ class _Verification:
                 )
 
 
-def _act_problems(sql: Snapshot) -> list[str]:
+def _act_problems(sql: StoreSnapshot) -> list[str]:
     """Find gaps in the numbers, wrong checksums and a wrong index; returns a text for each."""
     found, expected = [], None
     for number, txn, crc, data in sql.stream(
@@ -244,8 +244,8 @@ def _check_begun(sequence: int, record: Begun, row: _Row, keys: dict[bytes, int]
         return f"its transaction was begun by record {row.begun_sequence}"
     if row.key != record.key or keys.get(digest_of_key(record.key)) != sequence:
         return "its key is bound to something else"
-    if not row.decided_sequence and row.state != State.PREPARING:
-        return f"the index says {State(row.state).name}, but nothing was decided"
+    if not row.decided_sequence and row.state != TransactionState.PREPARING:
+        return f"the index says {TransactionState(row.state).name}, but nothing was decided"
     return ""
 
 
@@ -256,9 +256,8 @@ def _check_decided(sequence: int, record: Decided, row: _Row) -> str:
         return "it comes before its Begun"
     expected = (_FINAL if row.ended_sequence > 0 else _DECIDED)[record.decision]
     if row.state != expected or (record.decision is Decision.ABORT and row.code != record.code):
-        return (
-            f"the index says {State(row.state).name} {row.code}, not {expected.name} {record.code}"
-        )
+        indexed = TransactionState(row.state)
+        return f"the index says {indexed.name} {row.code}, not {expected.name} {record.code}"
     return ""
 
 
@@ -272,5 +271,7 @@ def _check_resolved(sequence: int, record: Resolved, row: _Row) -> str:
     if not 0 < row.decided_sequence < sequence:
         return "it comes before a decision"
     if row.state not in (_DECIDED[record.decision], _FINAL[record.decision]):
-        return f"it asserts {record.decision.name}, the index says {State(row.state).name}"
+        return (
+            f"it asserts {record.decision.name}, the index says {TransactionState(row.state).name}"
+        )
     return ""

@@ -3,7 +3,7 @@
 import msgspec
 
 
-class Address(msgspec.Struct, frozen=True):
+class ActorAddress(msgspec.Struct, frozen=True):
     """Where a process that has found an actor through Ray can connect to it.
 
     Processes on the same host use the abstract Unix socket at `path` ("" if there is none), and

@@ -27,7 +27,7 @@ class Decision(IntEnum):
     ABORT = 1
 
 
-class State(IntEnum):
+class TransactionState(IntEnum):
     """The state of a transaction; retry counts, reasons and 'parked' are fields, not states."""
 
     PREPARING = 0
@@ -312,7 +312,7 @@ class StoredTransaction(Wire, frozen=True):
     """A transaction as the log has it."""
 
     begun: Begun
-    state: State
+    state: TransactionState
     decided: Decided | None = None
     ended_ms: int = 0
     parked: list[Parked] = []  # noqa: RUF012

@@ -43,7 +43,7 @@ class Edge(NamedTuple):
     key: str
 
 
-class Transaction(msgspec.Struct):
+class ObservedTransaction(msgspec.Struct):
     name: str
     reads: list[Access] = []
     writes: list[Access] = []
@@ -64,10 +64,10 @@ _WW, _WR, _RW = 0, 1, 2
 _KIND_NAMES = ("ww", "wr", "rw")
 Edges = dict[str, dict[str, Edge]]
 # The earlier and the later transaction, the kind, and the key
-_Dependency = tuple[Transaction, Transaction, int, str]
+_Dependency = tuple[ObservedTransaction, ObservedTransaction, int, str]
 
 
-def find_anomalies(transactions: Iterable[Transaction]) -> list[Found]:
+def find_anomalies(transactions: Iterable[ObservedTransaction]) -> list[Found]:
     """Return the intermediate reads of committed transactions, and up to ten dependency cycles.
 
     After Adya's definitions and Elle: every key has an order of versions. The writer of a version
@@ -89,8 +89,10 @@ def find_anomalies(transactions: Iterable[Transaction]) -> list[Found]:
     return found
 
 
-def _writers_by_version(transactions: Iterable[Transaction]) -> dict[str, dict[int, Transaction]]:
-    writers: defaultdict[str, dict[int, Transaction]] = defaultdict(dict)
+def _writers_by_version(
+    transactions: Iterable[ObservedTransaction],
+) -> dict[str, dict[int, ObservedTransaction]]:
+    writers: defaultdict[str, dict[int, ObservedTransaction]] = defaultdict(dict)
     for one in transactions:
         for key, version in one.writes:
             writers[key][version] = one
@@ -98,7 +100,8 @@ def _writers_by_version(transactions: Iterable[Transaction]) -> dict[str, dict[i
 
 
 def _intermediate_reads(
-    transactions: Iterable[Transaction], writers: Mapping[str, Mapping[int, Transaction]]
+    transactions: Iterable[ObservedTransaction],
+    writers: Mapping[str, Mapping[int, ObservedTransaction]],
 ) -> Iterable[Found]:
     for reader in transactions:
         for key, version in reader.reads:
@@ -123,9 +126,10 @@ def _edges(names: Iterable[str], dependencies: Iterable[_Dependency]) -> Edges:
 
 
 def _dependencies(
-    by_name: Mapping[str, Transaction], writers: Mapping[str, Mapping[int, Transaction]]
+    by_name: Mapping[str, ObservedTransaction],
+    writers: Mapping[str, Mapping[int, ObservedTransaction]],
 ) -> Iterable[_Dependency]:
-    readers: defaultdict[Access, list[Transaction]] = defaultdict(list)
+    readers: defaultdict[Access, list[ObservedTransaction]] = defaultdict(list)
     for one in by_name.values():
         for name in one.after:
             yield by_name[name], one, _WW, "order"
@@ -189,7 +193,9 @@ def _path(edges: Edges, start: str, end: str) -> list[str] | None:
     return None
 
 
-def _classified(cycle: list[str], edges: Edges, by_name: Mapping[str, Transaction]) -> Found:
+def _classified(
+    cycle: list[str], edges: Edges, by_name: Mapping[str, ObservedTransaction]
+) -> Found:
     steps = [(first, edges[first][then], then) for first, then in pairwise(cycle)]
     kinds = [edge.kind for _, edge, _ in steps]
     if _RW in kinds:
@@ -204,7 +210,7 @@ def _classified(cycle: list[str], edges: Edges, by_name: Mapping[str, Transactio
     return Found(anomaly, tuple(cycle[:-1]), text)
 
 
-def _lost_update(members: list[Transaction]) -> bool:
+def _lost_update(members: list[ObservedTransaction]) -> bool:
     if len(members) != 2:  # noqa: PLR2004 - it takes two
         return False
     one, other = (

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, NamedTuple
 from pydantic import BaseModel
 
 from raytx.actors.service import Refused, SerializableService, Service, State
-from raytx.checkers.anomalies import Access, Anomaly, Found, Transaction, find_anomalies
+from raytx.checkers.anomalies import Access, Anomaly, Found, ObservedTransaction, find_anomalies
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.definitions.tx import Event, Tx, WaitTimeout
@@ -326,8 +326,8 @@ class _Lists:
                 text = f"{writer.name} appended {value} to {key}, but {reader.name} missed it later"
                 yield Found(Anomaly.LOST_WRITE, (writer.name, reader.name), text)
 
-    def accesses(self, one: Observed) -> Transaction:
-        found = Transaction(one.name)
+    def accesses(self, one: Observed) -> ObservedTransaction:
+        found = ObservedTransaction(one.name)
         for operation in one.operations:
             key = operation.key
             if isinstance(operation, Append):
@@ -394,8 +394,8 @@ _MOMENT: Final = "\0"
 
 
 def _in_real_time(
-    history: Sequence[Observed], transactions: Iterable[Transaction]
-) -> Iterator[Transaction]:
+    history: Sequence[Observed], transactions: Iterable[ObservedTransaction]
+) -> Iterator[ObservedTransaction]:
     """Order each transaction after all that had ended when it began.
 
     The order runs through a chain of moments, which takes a linear number of edges.
@@ -403,7 +403,7 @@ def _in_real_time(
     ended = sorted((one.ended, one.name) for one in history if one.committed)
     for index, (_, name) in enumerate(ended):
         before = [f"{_MOMENT}{index - 1}"] if index else []
-        yield Transaction(f"{_MOMENT}{index}", after=[name, *before])
+        yield ObservedTransaction(f"{_MOMENT}{index}", after=[name, *before])
     for one, transaction in zip(history, transactions, strict=True):
         if count := bisect_left(ended, (one.began,)):
             transaction.after.append(f"{_MOMENT}{count - 1}")

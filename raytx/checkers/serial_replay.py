@@ -71,7 +71,7 @@ class TakenSnapshot(NamedTuple):
     answers: Sequence[QueryAnswer]
 
 
-class Difference(NamedTuple):
+class ReplayDifference(NamedTuple):
     """`kind` is result, refusal, snapshot or state; `about` is a transaction, position or key."""
 
     kind: str
@@ -83,7 +83,7 @@ class Difference(NamedTuple):
 class Replayed:
     """The result of a replay; if it could not go on, `stopped` says why."""
 
-    differences: list[Difference] = field(default_factory=list)
+    differences: list[ReplayDifference] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     stopped: str = ""
 
@@ -233,7 +233,7 @@ class _Replay:
                 f"it was refused with {decided.code} ({decided.message}), which a serial run "
                 f"gives at no position during the transaction: {unexplained.attempt.problem}"
             )
-            self.found.differences.append(Difference("refusal", transaction, clipped(text)))
+            self.found.differences.append(ReplayDifference("refusal", transaction, clipped(text)))
 
     def _commit(self, logged: _Logged) -> None:
         transaction, attempts = logged.begun.transaction, list(self._attempts(logged))
@@ -241,7 +241,9 @@ class _Replay:
         if any(attempt.lacks_rows for attempt in attempts):
             raise _StopError(f"a result of {transaction} is no longer in its ledger")
         if not matching and len(attempts) < ORDERS_MAX:
-            self.found.differences.append(Difference("result", transaction, attempts[0].problem))
+            self.found.differences.append(
+                ReplayDifference("result", transaction, attempts[0].problem)
+            )
             raise _StopError(f"the replay differs from {transaction} on")
         if not matching or any(one.writes() != matching[0].writes() for one in matching[1:]):
             raise _StopError(f"the order of the parallel steps of {transaction} is unknown")
@@ -302,7 +304,7 @@ class _Replay:
 
     def _differs(self, kind: str, about: str, actual: str, due: object) -> None:
         text = f"{clipped(actual, 400)}, but a serial run gives {clipped(str(due), 400)}"
-        self.found.differences.append(Difference(kind, about, text))
+        self.found.differences.append(ReplayDifference(kind, about, text))
 
 
 class _Attempt:

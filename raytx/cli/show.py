@@ -25,13 +25,13 @@ from raytx.orchestrator.admin.deployed import existing, import_app
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import (
     FlowView,
-    Lane,
-    Phase,
+    LanePhase,
     Scale,
     StageView,
     StepView,
     Timeline,
     TimelineEvent,
+    TimelineLane,
     lanes,
     timeline,
     times_of,
@@ -53,13 +53,13 @@ BAR_MIN, BAR_MAX = 16, 64
 _OTHER_COLUMNS = 44
 # The glyph of each phase, its replacement for terminals without Unicode, and its style.
 _GLYPHS = {
-    Phase.WAIT: ("·", ".", "dim"),
-    Phase.PREPARE: ("░", "-", "cyan"),
-    Phase.HELD: ("▒", "=", "blue"),
-    Phase.COMMIT: ("█", "#", "green"),
-    Phase.ROLLBACK: ("◄", "<", "red"),
-    Phase.PERFORM: ("■", "*", "magenta"),
-    Phase.SLEEP: ("┄", "z", "yellow"),
+    LanePhase.WAIT: ("·", ".", "dim"),
+    LanePhase.PREPARE: ("░", "-", "cyan"),
+    LanePhase.HELD: ("▒", "=", "blue"),
+    LanePhase.COMMIT: ("█", "#", "green"),
+    LanePhase.ROLLBACK: ("◄", "<", "red"),
+    LanePhase.PERFORM: ("■", "*", "magenta"),
+    LanePhase.SLEEP: ("┄", "z", "yellow"),
 }
 _PARKED = ("!", "bold yellow")
 
@@ -304,7 +304,7 @@ class Waterfall:
     def _legend(self, *, compressed: bool, plain: bool) -> Text:
         present = {span.phase for lane in self._lanes for span in lane.spans}
         legend = Text()
-        for phase in Phase:
+        for phase in LanePhase:
             if phase in present:
                 legend.append(*_glyph(phase, plain=plain))
                 legend.append(f" {phase.value}  ")
@@ -316,12 +316,12 @@ class Waterfall:
         return legend
 
 
-def _bar(lane: Lane, scale: Scale, width: int, *, plain: bool) -> Text:
+def _bar(lane: TimelineLane, scale: Scale, width: int, *, plain: bool) -> Text:
     cells: list[tuple[str, str]] = [(" ", "")] * width
     cursor = 0
     for span in lane.spans:
         first = max(scale.column(span.from_ms), cursor)
-        last = max(scale.column(span.to_ms), first + (span.phase is not Phase.WAIT))
+        last = max(scale.column(span.to_ms), first + (span.phase is not LanePhase.WAIT))
         cursor = min(last, width)
         cells[first:cursor] = [_glyph(span.phase, plain=plain)] * (cursor - first)
     for at_ms in lane.parked_ms:
@@ -329,6 +329,6 @@ def _bar(lane: Lane, scale: Scale, width: int, *, plain: bool) -> Text:
     return Text.assemble(*cells[:width])
 
 
-def _glyph(phase: Phase, *, plain: bool) -> tuple[str, str]:
+def _glyph(phase: LanePhase, *, plain: bool) -> tuple[str, str]:
     glyph, replacement, style = _GLYPHS[phase]
     return replacement if plain else glyph, style

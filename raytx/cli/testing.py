@@ -21,7 +21,7 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
 
 if TYPE_CHECKING:
-    from raytx.testing.run_all import Plan, Results
+    from raytx.testing.run_all import CheckPlan, Results
 
 PARTS = ("contract", "sweep", "simulator")
 # How often the progress is printed where stderr is no terminal, in seconds.
@@ -95,9 +95,9 @@ def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False
 
     Example: raytx test shop.orders:place_order --seeds 5000
     """
-    from raytx.testing.run_all import Plan, render, to_json  # noqa: PLC0415
+    from raytx.testing.run_all import CheckPlan, render, to_json  # noqa: PLC0415
 
-    plan = Plan(
+    plan = CheckPlan(
         target,
         setup.app,
         effort.seeds,
@@ -121,7 +121,7 @@ def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False
     raise typer.Exit(0 if results.ok else EXIT_BAD)
 
 
-def _run(plan: Plan) -> Results:
+def _run(plan: CheckPlan) -> Results:
     from raytx.testing.run_all import run_all  # noqa: PLC0415
 
     err = Console(emoji=False, stderr=True)

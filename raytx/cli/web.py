@@ -181,11 +181,11 @@ def _print_token(access: Access, place: Place) -> None:
 
 def _run_console(place: Place, app: str, access: Access, server: WebServer) -> None:
     # Only this command needs them
-    from raytx.console.connection import Connection  # noqa: PLC0415
+    from raytx.console.connection import ConsoleConnection  # noqa: PLC0415
     from raytx.console.queries import Queries  # noqa: PLC0415
     from raytx.console.site import build_site  # noqa: PLC0415
 
-    queries, connection = Queries(place, app), Connection(place)
+    queries, connection = Queries(place, app), ConsoleConnection(place)
     # Import the app before the connection does, so that the pages know which run it belongs to
     queries.deployed()
     site = build_site(queries, connection, access)

@@ -29,7 +29,7 @@ _PAUSES = ("pause", "resume")
 NAMES = (*ACTION_STATES, *_PAUSES)
 
 
-class Action(NamedTuple):
+class ConsoleAction(NamedTuple):
     """A requested operator action that has not been confirmed yet."""
 
     name: str
@@ -63,10 +63,10 @@ class Action(NamedTuple):
         return self.name != "resolve" or any(self.step == it.step for it in one.parked_steps)
 
 
-class ActionResult(NamedTuple):
+class ActionReport(NamedTuple):
     """The value or error of an action; a `definite` error means that nothing was changed."""
 
-    action: Action
+    action: ConsoleAction
     who: str
     reason: str
     value: Any
@@ -85,7 +85,7 @@ class ActionPages:
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._results: dict[int, ActionResult] = {}
+        self._results: dict[int, ActionReport] = {}
         self._numbers = itertools.count(1)
 
     def ask(self, request: Request) -> Response:
@@ -107,10 +107,10 @@ class ActionPages:
         who = request.state.user or NAME_DEFAULT
         try:
             value = self._site.connection.request(action.name, action.arguments(who, reason))
-            result = ActionResult(action, who, reason, value)
+            result = ActionReport(action, who, reason, value)
         except RaytxError as error:
             definite = not isinstance(error, IndefiniteError)
-            result = ActionResult(action, who, reason, None, error.message, error.code, definite)
+            result = ActionReport(action, who, reason, None, error.message, error.code, definite)
         number = next(self._numbers)
         self._results[number] = result
         self._results.pop(number - RESULTS_MAX, None)
@@ -152,7 +152,7 @@ class ActionPages:
     def _confirmation(
         self,
         request: Request,
-        action: Action,
+        action: ConsoleAction,
         *,
         reason: str = "",
         problem: str = "",
@@ -175,7 +175,7 @@ class ActionPages:
         )
 
 
-def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
+def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
     name = fields.get("act", "")
     texts = {field: fields.get(field, "") for field in ("step", "saga", "service")}
     for field, text in texts.items():
@@ -186,7 +186,7 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
     if name in _PAUSES:
         if bool(texts["saga"]) == bool(texts["service"]):
             raise invalid_input(f"{name}: name either a saga or a service")
-        return Action(name, saga=texts["saga"], service=texts["service"])
+        return ConsoleAction(name, saga=texts["saga"], service=texts["service"])
     transactions = tuple(dict.fromkeys(ids))
     most = 1 if name == "resolve" else TRANSACTIONS_MAX
     if not transactions:
@@ -197,7 +197,7 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> Action:
         raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
     if name == "resolve" and not texts["step"]:
         raise invalid_input("resolve: name the step")
-    return Action(name, transactions, step=texts["step"] if name == "resolve" else "")
+    return ConsoleAction(name, transactions, step=texts["step"] if name == "resolve" else "")
 
 
 def _local_path(target: str) -> str:

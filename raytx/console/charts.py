@@ -13,7 +13,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import format_duration, plain_number, short_number
-from raytx.orchestrator.admin.timeline import Lane, Phase, Scale, Timeline, lanes, times_of
+from raytx.orchestrator.admin.timeline import (
+    LanePhase,
+    Scale,
+    Timeline,
+    TimelineLane,
+    lanes,
+    times_of,
+)
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
 # Rates and percentiles are those of this time
@@ -41,7 +48,7 @@ _TIME_TICKS = 5
 _BAR_MIN = 4
 
 
-class Sample(NamedTuple):
+class ChartSample(NamedTuple):
     at_ms: int
     statuses: list[dict[str, Any]]
 
@@ -57,11 +64,11 @@ class RecentMetrics:
     """Keeps the latest samples and ten minutes of points; thread-safe."""
 
     def __init__(self) -> None:
-        self._samples: deque[Sample] = deque(maxlen=_WINDOW_SAMPLES)
+        self._samples: deque[ChartSample] = deque(maxlen=_WINDOW_SAMPLES)
         self._points: deque[Point] = deque()
         self._lock = threading.Lock()
 
-    def add(self, sample: Sample) -> None:
+    def add(self, sample: ChartSample) -> None:
         with self._lock:
             while self._samples and self._samples[0].at_ms < sample.at_ms - 2 * WINDOW_MS:
                 self._samples.popleft()
@@ -70,7 +77,7 @@ class RecentMetrics:
             while self._points[0].at_ms < sample.at_ms - KEPT_MS:
                 self._points.popleft()
 
-    def latest(self) -> Sample | None:
+    def latest(self) -> ChartSample | None:
         with self._lock:
             return self._samples[-1] if self._samples else None
 
@@ -201,13 +208,13 @@ def picture(found: Timeline, now_ms: int) -> Picture:
     present = {span.phase for lane in drawn for span in lane.spans}
     return Picture(
         [DrawnLane("transaction", "log", whole, []), *steps],
-        [phase.value for phase in Phase if phase in present],
+        [phase.value for phase in LanePhase if phase in present],
         format_duration(max(times) - found.began_ms),
         scale.compressed,
     )
 
 
-def _drawn_lane(scale: Scale, lane: Lane, began_ms: int) -> DrawnLane:
+def _drawn_lane(scale: Scale, lane: TimelineLane, began_ms: int) -> DrawnLane:
     bars = [_bar(scale, one.from_ms, one.to_ms, one.phase, going=one.going) for one in lane.spans]
     marks = [
         Bar(scale.column(at), _BAR_MIN, "parked", f"parked after {format_duration(at - began_ms)}")

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.console.charts import RecentMetrics, Sample
+from raytx.console.charts import ChartSample, RecentMetrics
 from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.tx import Event
@@ -42,7 +42,7 @@ class ConnectionStatus(NamedTuple):
     reason: str
 
 
-class Connection:
+class ConsoleConnection:
     """Follows a deployment across stops and reloads; thread-safe, and only actions block."""
 
     def __init__(self, place: Place) -> None:
@@ -61,7 +61,7 @@ class Connection:
         self._closing.set()
         self._sampler.join(SAMPLE_S)
 
-    def latest(self) -> Sample | None:
+    def latest(self) -> ChartSample | None:
         newest = self.metrics.latest()
         is_recent = newest is not None and _now_ms() - newest.at_ms < SAMPLE_AGE_MS_MAX
         return newest if is_recent else None
@@ -114,7 +114,7 @@ class Connection:
             self._attach()
         if self._deployment is not None:
             statuses = self._deployment.statuses(STATUS_S_MAX)
-            self.metrics.add(Sample(_now_ms(), statuses))
+            self.metrics.add(ChartSample(_now_ms(), statuses))
 
     def _attach(self) -> None:
         record = self._place.running()

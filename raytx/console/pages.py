@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.console.charts import picture, plots
-from raytx.console.connection import Connection, ConnectionState, ConnectionStatus
+from raytx.console.connection import ConnectionState, ConnectionStatus, ConsoleConnection
 from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
 from raytx.console.security import NAME_DEFAULT, Access
 from raytx.orchestrator.admin import health, number_text
@@ -61,7 +61,7 @@ WAITERS_MAX = 50
 class Site:
     """The state that all pages share."""
 
-    def __init__(self, queries: Queries, connection: Connection, access: Access) -> None:
+    def __init__(self, queries: Queries, connection: ConsoleConnection, access: Access) -> None:
         self.queries, self.connection, self.access = queries, connection, access
         self.first_seen = FirstSeen()
 

@@ -11,13 +11,14 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from raytx.console.actions import ActionPages
-from raytx.console.connection import Connection
+from raytx.console.connection import ConsoleConnection
 from raytx.console.event_form import event_page
 from raytx.console.pages import ROUTES, Site, remedy_of
 from raytx.console.queries import Queries
-from raytx.console.security import WRONG_HOST, Access, Guard, RequestRefused
+from raytx.console.security import Access, Guard, RequestRefused
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.values.redaction import redact
+from raytx.web.hosts import WRONG_HOST
 
 _PROBLEMS = {404: "There is no such page.", 405: "This address does not support that method."}
 _STATUS_OF: dict[str, int] = {
@@ -29,7 +30,7 @@ _STATUS_OF: dict[str, int] = {
 }
 
 
-def build_site(queries: Queries, connection: Connection, access: Access) -> ASGIApp:
+def build_site(queries: Queries, connection: ConsoleConnection, access: Access) -> ASGIApp:
     site = Site(queries, connection, access)
     actions = ActionPages(site)
     routes = [

@@ -10,7 +10,7 @@ class Health(StrEnum):
     BAD = "bad"
 
 
-class Finding(NamedTuple):
+class Diagnosis(NamedTuple):
     """The result of one check; `do` is the remedy, and is empty if all is well."""
 
     check: str
@@ -19,5 +19,5 @@ class Finding(NamedTuple):
     do: str = ""
 
 
-def graded(check: str, health: Health, found: str, do: str) -> Finding:
-    return Finding(check, health, found, "" if health is Health.OK else do)
+def graded(check: str, health: Health, found: str, do: str) -> Diagnosis:
+    return Diagnosis(check, health, found, "" if health is Health.OK else do)

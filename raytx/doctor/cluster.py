@@ -7,7 +7,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
-from raytx.doctor import Finding, Health
+from raytx.doctor import Diagnosis, Health
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.supervisor.deployment import (
     describe_problems,
@@ -39,18 +39,20 @@ ANSWER_S_MAX = 60.0
 _HEAD = "node:__internal_head__"
 
 
-def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
+def examine_cluster(place: Place, address: str) -> Iterator[Diagnosis]:
     try:
         head = join(address, None)
     except RaytxError as error:
-        yield Finding("cluster", Health.BAD, error.message, "run this on a node, or give --no-ray")
+        yield Diagnosis(
+            "cluster", Health.BAD, error.message, "run this on a node, or give --no-ray"
+        )
         return
     try:
         exposed = "".join(exposure_warnings(head.address))
-        yield Finding("cluster", Health.WARN if exposed else Health.OK, head.address, exposed)
+        yield Diagnosis("cluster", Health.WARN if exposed else Health.OK, head.address, exposed)
         for found in run_on_nodes(_ray_settings, nodes_with(_HEAD), ANSWER_S_MAX).values():
             if isinstance(found, RayError):
-                yield Finding(
+                yield Diagnosis(
                     "head", Health.WARN, "its settings are unknown", "install raytx there"
                 )
             else:
@@ -61,21 +63,21 @@ def examine_cluster(place: Place, address: str) -> Iterator[Finding]:
         leave()
 
 
-def health_checks(settings: Mapping[str, Any]) -> Finding:
+def health_checks(settings: Mapping[str, Any]) -> Diagnosis:
     """Check how long Ray takes to declare a silent node dead; orders wait that long."""
     period_ms, timeout_ms, failures = (int(settings[name]) for name in HEALTH_CHECKS)
     longest_s = failures * (period_ms + timeout_ms) / 1_000
     found = f"Ray notices a lost node after {failures * period_ms / 1_000:g} to {longest_s:g} s"
     if longest_s <= NOTICE_S_WARN:
-        return Finding("health checks", Health.OK, found)
+        return Diagnosis("health checks", Health.OK, found)
     variables = " ".join(f"RAY_{name}={value}" for name, value in HEALTH_CHECKS.items())
-    return Finding("health checks", Health.WARN, found, f"start the head with {variables}")
+    return Diagnosis("health checks", Health.WARN, found, f"start the head with {variables}")
 
 
-def fault_tolerance(settings: Mapping[str, Any]) -> Finding:
+def fault_tolerance(settings: Mapping[str, Any]) -> Diagnosis:
     if settings["gcs_storage"] != "memory":
-        return Finding("GCS fault tolerance", Health.OK, str(settings["gcs_storage"]))
-    return Finding(
+        return Diagnosis("GCS fault tolerance", Health.OK, str(settings["gcs_storage"]))
+    return Diagnosis(
         "GCS fault tolerance",
         Health.WARN,
         "none: without the head all actors end, and orders wait until the cluster is back",
@@ -83,30 +85,30 @@ def fault_tolerance(settings: Mapping[str, Any]) -> Finding:
     )
 
 
-def self_check(settings: Mapping[str, Any]) -> Finding:
+def self_check(settings: Mapping[str, Any]) -> Diagnosis:
     """Check how long nodes take to notice a head that has forgotten them, by the head's setting."""
     longest_s = int(settings[SELF_CHECK]) / 1_000
     found = f"a node notices a new head within {longest_s:g} s"
     if longest_s <= NOTICE_S_WARN or settings["gcs_storage"] != "memory":
-        return Finding("self check", Health.OK, found)
+        return Diagnosis("self check", Health.OK, found)
     do = f"start every node with RAY_{SELF_CHECK}={SELF_CHECK_MS}"
-    return Finding("self check", Health.WARN, found, do)
+    return Diagnosis("self check", Health.WARN, found, do)
 
 
-def _nodes(place: Place) -> Finding:
+def _nodes(place: Place) -> Diagnosis:
     try:
         settings = make_settings(**place.settings())
     except RaytxError as error:
-        return Finding("nodes", Health.BAD, "not checked without the database", error.message)
+        return Diagnosis("nodes", Health.BAD, "not checked without the database", error.message)
     stores, shards = nodes_with(settings.store_resource), nodes_with(settings.shard_resource)
     found = f"{len(stores)} for log and services, {len(shards)} for shards"
     nodes = nodes_with(settings.store_resource, settings.shard_resource)
     if text := describe_problems(node_problems(place.data, "", nodes, stores, ANSWER_S_MAX)):
-        return Finding("nodes", Health.BAD, found, text)
+        return Diagnosis("nodes", Health.BAD, found, text)
     if (fewest := min(len(stores), len(shards))) > 1:
-        return Finding("nodes", Health.OK, f"{found}; they reach the database")
+        return Diagnosis("nodes", Health.OK, f"{found}; they reach the database")
     health = Health.WARN if fewest else Health.BAD
-    return Finding(
+    return Diagnosis(
         "nodes", health, found, "add a node: the actors of a lost node need one to move to"
     )
 

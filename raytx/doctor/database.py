@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raytx.doctor import Finding, Health, graded
+from raytx.doctor import Diagnosis, Health, graded
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import find_url
@@ -19,7 +19,7 @@ DEAD_ROWS_MAX = 100_000
 FREE_CONNECTIONS_MIN = 20
 
 
-def examine_database(data: Path | str) -> list[Finding]:
+def examine_database(data: Path | str) -> list[Diagnosis]:
     """Check the server that `--data` names; nothing for a data directory."""
     url = find_url(data)
     if url is None:
@@ -29,40 +29,40 @@ def examine_database(data: Path | str) -> list[Finding]:
         place_at(data)
         from raytx.orchestrator.storage.postgres.server_facts import read_facts  # noqa: PLC0415 - psycopg is an extra
 
-        return [Finding("database", Health.OK, url.text), *judge(read_facts(url))]
+        return [Diagnosis("database", Health.OK, url.text), *judge(read_facts(url))]
     except RaytxError as error:
-        return [Finding("database", Health.BAD, error.message, "see docs/how-to/postgres.md")]
+        return [Diagnosis("database", Health.BAD, error.message, "see docs/how-to/postgres.md")]
 
 
-def judge(facts: Facts) -> list[Finding]:
+def judge(facts: Facts) -> list[Diagnosis]:
     access = (_version, _rights)
     durability = (_standby, _lag, _commits, _fsync)
     load = (_snapshots, _dead_rows, _connections)
     return [check(facts) for check in (*access, *durability, *load)]
 
 
-def _version(facts: Facts) -> Finding:
+def _version(facts: Facts) -> Diagnosis:
     health = Health.OK if facts["version"] >= facts["version_min"] else Health.BAD
     do = f"use PostgreSQL {facts['version_min']} or newer"
     return graded("postgresql", health, str(facts["version"]), do)
 
 
-def _rights(facts: Facts) -> Finding:
+def _rights(facts: Facts) -> Diagnosis:
     role, schema = facts["role"], facts["schema"]
     if facts["foreign_tables"]:
         found = f"{facts['foreign_tables']} tables in schema {schema} belong to another role"
-        return Finding(
+        return Diagnosis(
             "rights", Health.BAD, found, f"connect as their owner, or give them to {role}"
         )
     if not facts["may_create"]:
         do = (
             f"as an administrator: CREATE SCHEMA {schema} AUTHORIZATION {role}, or change its owner"
         )
-        return Finding("rights", Health.BAD, f"{role} may not create tables in {schema}", do)
-    return Finding("rights", Health.OK, f"{role} may create tables in {schema}")
+        return Diagnosis("rights", Health.BAD, f"{role} may not create tables in {schema}", do)
+    return Diagnosis("rights", Health.OK, f"{role} may create tables in {schema}")
 
 
-def _standby(facts: Facts) -> Finding:
+def _standby(facts: Facts) -> Diagnosis:
     health, count = Health.WARN, facts["standbys"]
     if facts["is_standby"]:
         found, do = "this server is one", "fine for an audit; name the primary to run a deployment"
@@ -76,51 +76,51 @@ def _standby(facts: Facts) -> Finding:
     else:
         health, found = Health.BAD, "no synchronous one is connected: every commit waits"
         do = "start it, or change synchronous_standby_names"
-    return Finding("standby", health, found, do)
+    return Diagnosis("standby", health, found, do)
 
 
-def _lag(facts: Facts) -> Finding:
+def _lag(facts: Facts) -> Diagnosis:
     if not facts["standbys"]:
-        return Finding("standby lag", Health.OK, "no standby")
+        return Diagnosis("standby lag", Health.OK, "no standby")
     if not facts["may_monitor"]:
         do = f"as an administrator: GRANT pg_monitor TO {facts['role']}"
-        return Finding("standby lag", Health.WARN, "hidden from this role", do)
+        return Diagnosis("standby lag", Health.WARN, "hidden from this role", do)
     lags = facts["lag_s"] > LAG_S_MAX or facts["lag_bytes"] > LAG_BYTES_MAX
     found = f"{facts['lag_s']:.3f} s, {facts['lag_bytes']:,} bytes"
     do = "check its disk and network: a failover to it loses that much"
     return graded("standby lag", Health.WARN if lags else Health.OK, found, do)
 
 
-def _commits(facts: Facts) -> Finding:
+def _commits(facts: Facts) -> Diagnosis:
     found = facts["synchronous_commit"]
     health = Health.OK if found in ("on", "remote_apply") else Health.WARN
     do = "raytx sets it to on for itself; other programs may lose their last commits"
     return graded("synchronous_commit", health, found, do)
 
 
-def _fsync(facts: Facts) -> Finding:
+def _fsync(facts: Facts) -> Diagnosis:
     if not facts["fsync"]:
         do = (
             "set fsync = on, unless the storage makes commits durable by itself, as Neon's does: "
             "otherwise a power cut damages the data"
         )
-        return Finding("database fsync", Health.WARN, "off", do)
+        return Diagnosis("database fsync", Health.WARN, "off", do)
     if not facts["full_page_writes"]:
         do = "set it to on, unless the storage writes 8 KiB atomically"
-        return Finding("database fsync", Health.WARN, "full_page_writes is off", do)
-    return Finding("database fsync", Health.OK, "on")
+        return Diagnosis("database fsync", Health.WARN, "full_page_writes is off", do)
+    return Diagnosis("database fsync", Health.OK, "on")
 
 
-def _snapshots(facts: Facts) -> Finding:
+def _snapshots(facts: Facts) -> Diagnosis:
     age, holder = facts["oldest_snapshot"]
     health = Health.WARN if age > SNAPSHOT_AGE_MAX else Health.OK
     do = f"end {holder}: popular rows get slower while it keeps their old versions"
     return graded("oldest snapshot", health, f"{age:,} transactions old", do)
 
 
-def _dead_rows(facts: Facts) -> Finding:
+def _dead_rows(facts: Facts) -> Diagnosis:
     if not facts["autovacuum"]:
-        return Finding("dead rows", Health.WARN, "autovacuum is off", "set autovacuum = on")
+        return Diagnosis("dead rows", Health.WARN, "autovacuum is off", "set autovacuum = on")
     dead, live, table = facts["most_dead"] or (0, 0, "")
     health = Health.WARN if dead > live + DEAD_ROWS_MAX else Health.OK
     found = f"{dead:,} beside {live:,} live ones in {table}" if dead else "few"
@@ -129,7 +129,7 @@ def _dead_rows(facts: Facts) -> Finding:
     )
 
 
-def _connections(facts: Facts) -> Finding:
+def _connections(facts: Facts) -> Diagnosis:
     free = max(facts["free_connections"], 0)
     health = Health.WARN if free < FREE_CONNECTIONS_MIN else Health.OK
     do = "raise max_connections, or the connection limit of the role or the database"

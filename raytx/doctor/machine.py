@@ -22,7 +22,7 @@ from typing import IO
 
 import psutil
 
-from raytx.doctor import Finding, Health, graded
+from raytx.doctor import Diagnosis, Health, graded
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
 from raytx.orchestrator.storage.sqlite.file_system import (
@@ -59,7 +59,7 @@ FSYNC_BYTES = 4_096
 CLOCK_WATCH_S = 0.2
 
 
-def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Finding]:
+def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Diagnosis]:
     """Run every check; one that cannot run counts as bad.
 
     `with_ray` starts a Ray head, which takes seconds. `with_files` includes the checks for SQLite.
@@ -70,41 +70,41 @@ def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Ite
             yield check(machine)
         except OSError as error:
             name = check.__name__.replace("_", " ")
-            yield Finding(name, Health.BAD, str(error), "check that this user has read access")
+            yield Diagnosis(name, Health.BAD, str(error), "check that this user has read access")
 
 
-def python(machine: Machine) -> Finding:
+def python(machine: Machine) -> Diagnosis:
     health = Health.OK if machine.python() >= PYTHON_MIN else Health.BAD
     do = f"use Python {_dotted(PYTHON_MIN)} or newer"
     return graded("python", health, _dotted(machine.python()), do)
 
 
-def ray(machine: Machine) -> Finding:
+def ray(machine: Machine) -> Diagnosis:
     found = machine.package("ray")
     if found and RAY_MIN <= tuple(map(int, found.split(".")[:2])) < RAY_BELOW:
-        return Finding("ray", Health.OK, found)
+        return Diagnosis("ray", Health.OK, found)
     do = f"pip install 'ray[default]>={_dotted(RAY_MIN)},<{_dotted(RAY_BELOW)}'"
-    return Finding("ray", Health.BAD, found or "not installed", do)
+    return Diagnosis("ray", Health.BAD, found or "not installed", do)
 
 
-def sqlite(machine: Machine) -> Finding:
+def sqlite(machine: Machine) -> Diagnosis:
     health = Health.OK if machine.sqlite() >= SQLITE_MIN else Health.BAD
     do = f"use a Python whose SQLite is {_dotted(SQLITE_MIN)} or newer"
     return graded("sqlite", health, _dotted(machine.sqlite()), do)
 
 
-def msgspec(machine: Machine) -> Finding:
+def msgspec(machine: Machine) -> Diagnosis:
     """Check the codec: it is compiled code, which a wheel of another platform lacks."""
     return _imported(machine, "msgspec", "msgspec._core")
 
 
-def uvloop(machine: Machine) -> Finding:
+def uvloop(machine: Machine) -> Diagnosis:
     return _imported(machine, "uvloop", "uvloop.loop")
 
 
-def file_system(machine: Machine) -> Finding:
+def file_system(machine: Machine) -> Diagnosis:
     """Check that the disk is local, as locks and write-ahead logs require."""
-    found, report = machine.file_system(), partial(Finding, "file system")
+    found, report = machine.file_system(), partial(Diagnosis, "file system")
     if is_unsafe(found):
         do = (
             f"{REMEDY}; raytx refuses a new data directory here, and opens an existing one with a "
@@ -120,16 +120,16 @@ def file_system(machine: Machine) -> Finding:
     return report(Health.OK, found or "unknown")
 
 
-def room(machine: Machine) -> Finding:
+def room(machine: Machine) -> Diagnosis:
     free = machine.free_bytes()
     health = _grade(free, FREE_BYTES_BAD, FREE_BYTES_WARN)
     do = "free up space: each database reserves 24 MiB, and history grows for the retention period"
     return graded("free space", health, f"{free / 2**30:.1f} GiB", do)
 
 
-def fsync(machine: Machine) -> Finding:
+def fsync(machine: Machine) -> Diagnosis:
     """Check that the disk confirms writes, and how fast: every transaction waits for it."""
-    report = partial(Finding, "fsync")
+    report = partial(Diagnosis, "fsync")
     try:
         taken = machine.fsync_ms()
     except OSError as error:
@@ -148,19 +148,19 @@ def fsync(machine: Machine) -> Finding:
     return report(Health.OK, found)
 
 
-def locks(machine: Machine) -> Finding:
+def locks(machine: Machine) -> Diagnosis:
     try:
         if machine.locks():
-            return Finding("locks", Health.OK, "flock excludes a second owner")
+            return Diagnosis("locks", Health.OK, "flock excludes a second owner")
         found = "two processes can hold one flock"
     except OSError as error:
         found = f"no flock: {error}"
-    return Finding("locks", Health.BAD, found, "put the data directory on a local disk")
+    return Diagnosis("locks", Health.BAD, found, "put the data directory on a local disk")
 
 
-def permissions(machine: Machine) -> Finding:
+def permissions(machine: Machine) -> Diagnosis:
     """Check who can read the data directory, which contains raw inputs and Ray's token."""
-    mode, data, report = machine.mode(), machine.data, partial(Finding, "data directory")
+    mode, data, report = machine.mode(), machine.data, partial(Diagnosis, "data directory")
     if not machine.is_directory():
         return report(Health.BAD, f"{data} is a file", "name a directory")
     if foreign := machine.not_mine():
@@ -177,10 +177,10 @@ def permissions(machine: Machine) -> Finding:
     return report(Health.OK, str(data))
 
 
-def clock(machine: Machine) -> Finding:
+def clock(machine: Machine) -> Diagnosis:
     """Check the clock, which deadlines and retention depend on."""
     stepped_ms, passed_ms = machine.clock()
-    newest_ms, report = machine.newest_ms(), partial(Finding, "clock")
+    newest_ms, report = machine.newest_ms(), partial(Diagnosis, "clock")
     if passed_ms <= 0:
         do = "repair the machine's clock source"
         return report(Health.BAD, "the monotonic clock stands still", do)
@@ -195,13 +195,13 @@ def clock(machine: Machine) -> Finding:
     return report(Health.OK, "it runs evenly")
 
 
-def open_files(machine: Machine) -> Finding:
+def open_files(machine: Machine) -> Diagnosis:
     found = machine.open_files()
     health = _grade(found, OPEN_FILES_BAD, OPEN_FILES_WARN)
     return graded("open files", health, str(found), "ulimit -n 65536")
 
 
-def memory(machine: Machine) -> Finding:
+def memory(machine: Machine) -> Diagnosis:
     """Check the memory: Ray's head, the log, a shard and each service take 60 to 130 MB each."""
     found = machine.memory_bytes()
     health = _grade(found, MEMORY_BYTES_BAD, MEMORY_BYTES_WARN)
@@ -209,59 +209,59 @@ def memory(machine: Machine) -> Finding:
     return graded("memory", health, f"{found / 2**30:.1f} GiB available", do)
 
 
-def processors(machine: Machine) -> Finding:
+def processors(machine: Machine) -> Diagnosis:
     found = machine.processors()
     do = "expect low throughput: the log, the shard and the services share one processor"
     return graded("processors", Health.OK if found > 1 else Health.WARN, str(found), do)
 
 
-def ports(machine: Machine) -> Finding:
+def ports(machine: Machine) -> Diagnosis:
     if refused := machine.listens(0):
         found = f"no process can listen on 127.0.0.1: {refused}"
-        return Finding("ports", Health.BAD, found, "allow it in the sandbox or firewall")
+        return Diagnosis("ports", Health.BAD, found, "allow it in the sandbox or firewall")
     if unresolved := machine.resolves():
         found = f"the host's name has no address: {unresolved}"
-        return Finding("ports", Health.WARN, found, "add it to /etc/hosts")
-    return Finding("ports", Health.OK, "127.0.0.1 listens, the host's name has an address")
+        return Diagnosis("ports", Health.WARN, found, "add it to /etc/hosts")
+    return Diagnosis("ports", Health.OK, "127.0.0.1 listens, the host's name has an address")
 
 
-def dashboard(machine: Machine) -> Finding:
+def dashboard(machine: Machine) -> Diagnosis:
     if refused := machine.listens(DASHBOARD_PORT):
         do = "nothing: raytx takes the next free port"
-        return Finding("dashboard", Health.WARN, f"port {DASHBOARD_PORT}: {refused}", do)
-    return Finding("dashboard", Health.OK, f"port {DASHBOARD_PORT} is free")
+        return Diagnosis("dashboard", Health.WARN, f"port {DASHBOARD_PORT}: {refused}", do)
+    return Diagnosis("dashboard", Health.OK, f"port {DASHBOARD_PORT} is free")
 
 
-def sockets(machine: Machine) -> Finding:
+def sockets(machine: Machine) -> Diagnosis:
     """Check the directory of Ray's private sockets, whose path must be short."""
     place = machine.socket_directory()
     if len(place) <= SOCKET_DIRECTORY_MAX:
-        return Finding("sockets", Health.OK, place)
+        return Diagnosis("sockets", Health.OK, place)
     found = f"{place} has {len(place)} characters, {SOCKET_DIRECTORY_MAX} fit"
-    return Finding("sockets", Health.BAD, found, "export TMPDIR=/tmp")
+    return Diagnosis("sockets", Health.BAD, found, "export TMPDIR=/tmp")
 
 
-def authentication(machine: Machine) -> Finding:
+def authentication(machine: Machine) -> Diagnosis:
     """Check for a token: without one, anyone who reaches a cluster can run code on it."""
     address, mode = machine.variable("RAY_ADDRESS"), machine.variable("RAY_AUTH_MODE")
     if mode == "token" or not address:
         found = "by token" if mode else "a private head always asks for a token"
-        return Finding("authentication", Health.OK, found)
+        return Diagnosis("authentication", Health.OK, found)
     found = f"RAY_ADDRESS is {address}, and RAY_AUTH_MODE is {mode or 'not set'}"
     do = "start that cluster with RAY_AUTH_MODE=token, or restrict access to its ports"
-    return Finding("authentication", Health.WARN, found, do)
+    return Diagnosis("authentication", Health.WARN, found, do)
 
 
-def starts_ray(machine: Machine) -> Finding:
+def starts_ray(machine: Machine) -> Diagnosis:
     try:
         took_s = machine.starts_ray()
     except RaytxError as error:
         do = "read Ray's own logs, and try `ray start --head` by hand"
-        return Finding("Ray starts", Health.BAD, error.message, do)
-    return Finding("Ray starts", Health.OK, f"{took_s:.1f} s, with its own token")
+        return Diagnosis("Ray starts", Health.BAD, error.message, do)
+    return Diagnosis("Ray starts", Health.OK, f"{took_s:.1f} s, with its own token")
 
 
-CHECKS: tuple[Callable[[Machine], Finding], ...] = (
+CHECKS: tuple[Callable[[Machine], Diagnosis], ...] = (
     python,
     ray,
     sqlite,
@@ -282,14 +282,14 @@ CHECKS: tuple[Callable[[Machine], Finding], ...] = (
     authentication,
 )
 OF_FILES = frozenset({sqlite, file_system, room, fsync, locks})
-SLOW: tuple[Callable[[Machine], Finding], ...] = (starts_ray,)
+SLOW: tuple[Callable[[Machine], Diagnosis], ...] = (starts_ray,)
 
 
-def _imported(machine: Machine, package: str, module: str) -> Finding:
+def _imported(machine: Machine, package: str, module: str) -> Diagnosis:
     if problem := machine.imports(module):
         do = f"pip install --force-reinstall {package}, to get a wheel for this platform"
-        return Finding(package, Health.BAD, problem, do)
-    return Finding(package, Health.OK, f"{machine.package(package)}, compiled")
+        return Diagnosis(package, Health.BAD, problem, do)
+    return Diagnosis(package, Health.OK, f"{machine.package(package)}, compiled")
 
 
 def _grade(value: int, bad_below: int, warn_below: int) -> Health:

@@ -46,7 +46,7 @@ from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
-from raytx.orchestrator.transaction_log.reader import LogReader, Position, StoredRecord
+from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition, StoredRecord
 from raytx.orchestrator.user_code import describe_failure
 from raytx.orchestrator.wire.records import Decided, StoredTransaction
 from raytx.serve.documents import Event, as_document, encode
@@ -74,7 +74,7 @@ _LOGGER = logging.getLogger("raytx")
 class WebhookState(msgspec.Struct, frozen=True):
     """The content of `webhooks.json`.
 
-    `log` is the log's uuid, and `history` and `sequence` are the `Position` of the last record
+    `log` is the log's uuid, and `history` and `sequence` are the `ReadPosition` of the last record
     read. `waiting` lists the transactions whose outcome was read but not accepted. `behind` has the
     last record read for each saga that has fallen behind `sequence`.
     """
@@ -111,7 +111,7 @@ class Webhooks:
         self._receivers = {saga: by_url[url] for saga, url in urls.items()}
         self._place = client.deployment.place
         self._path = self._place.webhooks_path
-        self._log, self._position = "", Position(0, 0)
+        self._log, self._position = "", ReadPosition(0, 0)
         self._behind: dict[str, int] = {}
         # Transactions whose outcome the last run did not deliver, until they are in `_waiting`
         self._left_over: list[str] = []
@@ -184,7 +184,7 @@ class Webhooks:
         with open_log(self._place) as log:
             self._position = log.end
             if stored is not None and stored.log == log.uuid:
-                self._position = log.resume(Position(stored.history, stored.sequence))
+                self._position = log.resume(ReadPosition(stored.history, stored.sequence))
                 self._left_over, self._behind = stored.waiting, stored.behind
             self._log = log.uuid
 
@@ -193,7 +193,7 @@ class Webhooks:
 
     def _read(
         self, waiting: Counter[str]
-    ) -> tuple[Position, dict[str, int], list[TransactionSummary]]:
+    ) -> tuple[ReadPosition, dict[str, int], list[TransactionSummary]]:
         """Read the decisions that have room, given the number of undelivered outcomes by saga.
 
         Returns the new position, the sagas that are behind it, and the transactions.
@@ -221,7 +221,7 @@ class Webhooks:
                     waiting[one.saga] += 1
                 else:
                     behind[one.saga] = head - 1
-        return Position(history, head), behind, found
+        return ReadPosition(history, head), behind, found
 
     def _receiver_of(self, found: TransactionSummary) -> _Receiver | None:
         # A key that was cancelled before its submit has no saga; a failover may lose a decision

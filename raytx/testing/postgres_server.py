@@ -133,10 +133,10 @@ class PostgresServer:
 
     def sql(self, statement: str) -> Any:
         """Run a statement as the superuser; returns its first value, if it has one."""
-        from raytx.orchestrator.storage.postgres.connection import Connection  # noqa: PLC0415 - psycopg is an extra
+        from raytx.orchestrator.storage.postgres.connection import PostgresConnection  # noqa: PLC0415 - psycopg is an extra
 
         url = DatabaseUrl(self.url, self.url, "public")
-        with closing(Connection(url, "test", target_session_attrs="any")) as connection:
+        with closing(PostgresConnection(url, "test", target_session_attrs="any")) as connection:
             return connection.value(statement)
 
     def wait_for(self, query: str) -> None:

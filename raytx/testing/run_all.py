@@ -67,7 +67,7 @@ GUARANTEES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class CheckPlan:
     """The options of `raytx test`, which its `--help` explains."""
 
     target: str
@@ -115,7 +115,7 @@ class Results:
         self.elapsed_s[part] = time.monotonic() - began_s
 
 
-def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
+def find_sagas(plan: CheckPlan) -> tuple[App, str, list[str]]:
     """Return the app, its import path, and the names of the sagas to test.
 
     Raises:
@@ -145,7 +145,7 @@ def find_sagas(plan: Plan) -> tuple[App, str, list[str]]:
     return load_app(path), path, [found.name]
 
 
-def run_all(plan: Plan, progress: Progress = lambda _saga, _line: None) -> Results:
+def run_all(plan: CheckPlan, progress: Progress = lambda _saga, _line: None) -> Results:
     """Run a plan, up to the first violation that the sweep or the simulator finds.
 
     Raises:
@@ -162,7 +162,7 @@ def _with_headings(tracebacks: Tracebacks) -> list[str]:
 
 
 @contextmanager
-def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
+def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
     """Collect the app's exceptions in this process, and add them to an error that ends the run."""
     with tracebacks_collected() as tracebacks:
         try:
@@ -177,7 +177,7 @@ def _app_errors_reported(plan: Plan) -> Iterator[Tracebacks]:
             raise DefiniteError(code, "\n".join([text, *_with_headings(tracebacks)])) from error
 
 
-def _run_all(plan: Plan, progress: Progress, results: Results) -> Results:
+def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
     _check_database_options(plan, app)
     for flow in flows_of(app):
@@ -207,7 +207,7 @@ def _report_sweep(progress: Progress, saga: str, runs: int, case: int, cases: in
     progress(saga, f"{saga}: crash sweep, case {case} of {cases}, {runs:,} runs")
 
 
-def _check_database_options(plan: Plan, app: App) -> None:
+def _check_database_options(plan: CheckPlan, app: App) -> None:
     if plan.postgres is None or plan.schema is None:
         options = {"--postgres URL": plan.postgres, "--schema FILE": plan.schema}
         missing = " and ".join(name for name, value in options.items() if value is None)
@@ -220,7 +220,7 @@ def _check_database_options(plan: Plan, app: App) -> None:
         raise config_error("--schema: the app has no SqlService: omit the option")
 
 
-def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractReport]:
+def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[ContractReport]:
     check = partial(
         check_app,
         app,
@@ -238,7 +238,7 @@ def _check_contracts(plan: Plan, app: App, sagas: list[str]) -> list[ContractRep
 
 
 def _run_schedules(
-    plan: Plan, path: str, sagas: list[str], progress: Progress, results: Results
+    plan: CheckPlan, path: str, sagas: list[str], progress: Progress, results: Results
 ) -> None:
     chunks = _chunks(plan, sagas, results.explored)
     for saga, found, tracebacks in _map(partial(_explore_seeds, plan, path), chunks, plan.workers):
@@ -256,7 +256,7 @@ def _run_schedules(
 
 
 def _chunks(
-    plan: Plan, sagas: list[str], explored: Mapping[str, Explored]
+    plan: CheckPlan, sagas: list[str], explored: Mapping[str, Explored]
 ) -> Iterator[tuple[str, range]]:
     """Alternate between the sagas until the seeds or the time run out."""
     if not plan.minutes:
@@ -287,14 +287,14 @@ def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: i
 
 
 def _explore_seeds(
-    plan: Plan, path: str, saga: str, seeds: range
+    plan: CheckPlan, path: str, saga: str, seeds: range
 ) -> tuple[str, Explored, Tracebacks]:
     with _app_errors_reported(plan) as tracebacks, _simulator(plan, path, saga) as simulator:
         return saga, explore(simulator, seeds), tracebacks
 
 
 @contextmanager
-def _simulator(plan: Plan, path: str, saga: str) -> Iterator[Simulator]:
+def _simulator(plan: CheckPlan, path: str, saga: str) -> Iterator[Simulator]:
     workload = Workload(load_app(path), saga)
     if plan.postgres is None:
         yield _opened(workload, on_disk=plan.on_disk)
@@ -325,7 +325,7 @@ def _app_with(module: Any, saga: Saga) -> str:
     )
 
 
-def render(plan: Plan, done: Results) -> RenderableType:
+def render(plan: CheckPlan, done: Results) -> RenderableType:
     """Render a table, every violation with its trace, and last the app's exceptions."""
     table = Table(
         "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
@@ -349,7 +349,7 @@ def render(plan: Plan, done: Results) -> RenderableType:
     return Group(table, *map(Text, lines))
 
 
-def to_json(plan: Plan, done: Results) -> dict[str, Any]:
+def to_json(plan: CheckPlan, done: Results) -> dict[str, Any]:
     return {
         "target": plan.target,
         "ok": done.ok,
@@ -413,7 +413,7 @@ def _explored(e: Explored) -> str:
     )
 
 
-def _violations(plan: Plan, done: Results) -> list[str]:
+def _violations(plan: CheckPlan, done: Results) -> list[str]:
     violations = [str(report) for report in done.contracts if not report.ok]
     for name, swept in done.sweeps.items():
         if swept.violation is not None:
@@ -442,7 +442,7 @@ def _failure(run: Run | TrialResult) -> str:
     return f"{broken}\n{tell(run.lead_up)}" if run.lead_up else f"{tell(run.trace)}\n{broken}"
 
 
-def _replay(plan: Plan, options: str) -> str:
+def _replay(plan: CheckPlan, options: str) -> str:
     app = f" --app {plan.app}" if plan.app else ""
     postgres = f" --postgres {shlex.quote(plan.postgres.text)}" if plan.postgres else ""
     schema = f" --schema {shlex.quote(str(plan.schema))}" if plan.schema else ""

@@ -33,7 +33,7 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
     Timeouts,
 )
 from raytx.orchestrator.storage.postgres.connection import (
-    Connection,
+    PostgresConnection,
     describe,
     may_pass,
     user_error,
@@ -111,7 +111,7 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
     url = server._replace(schema=name)
     try:
         with _created(server, name):
-            with closing(Connection(url, "test", dbname=name)) as connection:
+            with closing(PostgresConnection(url, "test", dbname=name)) as connection:
                 _run_script(connection, script, schema)
             with closing(ScratchDatabase(url)) as database:
                 database.read_catalog(schema)
@@ -126,7 +126,7 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
         raise user_error(server, error) from error
 
 
-class ScratchDatabase(Connection):
+class ScratchDatabase(PostgresConnection):
     """The only connection to a scratch database.
 
     Attributes:
@@ -295,7 +295,7 @@ class _LedgerInMemory(MemoryServiceTables):
 def drop_scratch(server: DatabaseUrl, statement: str) -> None:
     """Run a DROP on a new connection: an interrupt may have left the others in any state."""
     try:
-        with closing(Connection(server, "test")) as connection:
+        with closing(PostgresConnection(server, "test")) as connection:
             connection.script(statement)
     except psycopg.Error as error:
         raise unreachable_error(
@@ -305,7 +305,7 @@ def drop_scratch(server: DatabaseUrl, statement: str) -> None:
 
 @contextmanager
 def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
-    with closing(Connection(server, "test", application_name=name)) as connection:
+    with closing(PostgresConnection(server, "test", application_name=name)) as connection:
         if not connection.value(
             "SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user"
         ):
@@ -333,7 +333,7 @@ def _read_script(schema: Path) -> str:
         raise _schema_error(schema, "it is not UTF-8 text: name a file of SQL statements") from None
 
 
-def _run_script(connection: Connection, script: str, schema: Path) -> None:
+def _run_script(connection: PostgresConnection, script: str, schema: Path) -> None:
     # The file gets the role's settings, as handlers do
     connection.script("RESET ALL")
     try:

@@ -22,7 +22,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from raytx.testing.run_all import Plan, run_all
+from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Marks
 
 TESTS = Path(__file__).resolve().parents[1]
@@ -91,7 +91,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         occurrences.add(f"chaos run {path.name}", chaos_marks(path).counts)
     held = True
     for saga in SAGAS if asked.seeds else ():
-        plan = Plan(
+        plan = CheckPlan(
             saga,
             seeds=asked.seeds,
             pairs=asked.pairs,

@@ -17,7 +17,7 @@ from raytx.loadgen.load_plan import LoadPlan, Prepared
 from raytx.loadgen.place import load_seed_data
 from raytx.loadgen.workloads.apps import SHOP_APP
 from raytx.loadgen.workloads.retail import make_baskets
-from raytx.loadgen.workloads.workload import OrderFeed, Workload, new_run
+from raytx.loadgen.workloads.workload import OrderFeed, ShopWorkload, new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.settings import Settings
@@ -62,7 +62,7 @@ def run_on_shop(
     with tempfile.TemporaryDirectory(prefix="raytx-experiment-") as temporary:
         data = options.data or Path(temporary)
         plan = Plan(data=data, app=SHOP_APP, shards=options.shards, open_max=options.open_max)
-        workload = Workload(make_baskets(BASKETS, plan.seed), orders=orders, run=new_run())
+        workload = ShopWorkload(make_baskets(BASKETS, plan.seed), orders=orders, run=new_run())
         with connected(plan) as client:
             load_seed_data(client, Prepared(plan, workload, None, None))
             report = experiment(client, workload.feed(), options)

@@ -33,8 +33,8 @@ from raytx.orchestrator.wire.records import (
     Resolved,
     Signalled,
     Staged,
-    State,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 
@@ -382,9 +382,9 @@ class LogModel:
         """Return when retention begins: at the end, or now where that is more than a minute ago."""
         return max(self.now_ms if at_ms < self.now_ms - 60_000 else at_ms, self.watermark_ms)
 
-    def _state(self, entry: Entry) -> State:
+    def _state(self, entry: Entry) -> TransactionState:
         if entry.decided is None:
-            return State.PREPARING
+            return TransactionState.PREPARING
         if entry.decided.decision is Decision.COMMIT:
-            return State.COMMITTED if entry.ended else State.COMMITTING
-        return State.ABORTED if entry.ended else State.ABORTING
+            return TransactionState.COMMITTED if entry.ended else TransactionState.COMMITTING
+        return TransactionState.ABORTED if entry.ended else TransactionState.ABORTING

@@ -15,7 +15,7 @@ from conformance.service_batches import run_service
 from raytx.actors.runtime.ledger import RowState
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
-from raytx.orchestrator.transaction_log.reader import Position
+from raytx.orchestrator.transaction_log.reader import ReadPosition
 from raytx.orchestrator.wire.records import AppendStatus
 from seeded.patching import Edit
 
@@ -171,7 +171,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "by_key": [*zip(keys)],
         "load": [(keys, ids), ([], [])],
         "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],
-        "resume": [(Position(0, 50),), (Position(0, 1 << 40),)],
+        "resume": [(ReadPosition(0, 50),), (ReadPosition(0, 1 << 40),)],
         "records_after": [(50,), (1 << 40,)],
         "backlog": [*zip(times), (model.now_ms + DAY_MS,)],
     }

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks import comparisons
 from benchmarks.paired_runs import execute
-from benchmarks.run_plan import Plan, Scenario, System
+from benchmarks.run_plan import LoadKind, Plan, System
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.usefixtures("postgres_installed")
 def test_smallbank_conserves_money_under_contention(system: System) -> None:
     measured = execute(
-        Plan(system=system, scenario=Scenario.SMALLBANK, orders=100, customers=5, concurrency=4)
+        Plan(system=system, scenario=LoadKind.SMALLBANK, orders=100, customers=5, concurrency=4)
     )
     assert (measured.ok, measured.orders) == (True, 100), measured.notes
     assert measured.committed + measured.figures["business_aborts"] == 100
@@ -26,7 +26,7 @@ def test_smallbank_conserves_money_under_contention(system: System) -> None:
 def test_sleepers_are_placed_and_commit_after_a_restart(request) -> None:
     undo = ExitStack()
     request.addfinalizer(undo.close)
-    asked = comparisons.Options(name="sleepers", orders=5, sleepers=20)
+    asked = comparisons.BenchmarkOptions(name="sleepers", orders=5, sleepers=20)
     comparison = comparisons.sleepers(asked, undo)
     placed = execute(comparison.first["place 20 sleepers"])
     assert placed.ok, placed.notes

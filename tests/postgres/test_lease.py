@@ -27,7 +27,7 @@ from raytx.orchestrator.storage.postgres.place import PostgresPlace
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 WAIT_S = 60.0
 ELSEWHERE = ProcessId("another boot", "pid:[1]", 7, 1)
@@ -44,7 +44,7 @@ RECORD = DeploymentRecord(
     keeper=True,
     services=[],
     shards=3,
-    gateway=Address("", b"", path="\0raytx-none"),
+    gateway=ActorAddress("", b"", path="\0raytx-none"),
     host="far",
 )
 

@@ -14,7 +14,7 @@ from postgres.owners import Log, Service, Stores
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.postgres import schema
-from raytx.orchestrator.storage.postgres.connection import Connection
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.lease import read_lease
 from raytx.orchestrator.storage.postgres.schema import SCHEMA_VERSION
 from raytx.orchestrator.storage.sql_tables import load_lock_rows
@@ -118,9 +118,11 @@ def kill_after(patched, point: int) -> None:
         return statement
 
     # An empty script only tests an idle connection, which is then replaced
-    script = dying(plain := Connection.script)
-    patched.setattr(Connection, "script", lambda one, text: (script if text else plain)(one, text))
-    patched.setattr(Connection, "rows", dying(Connection.rows))
+    script = dying(plain := PostgresConnection.script)
+    patched.setattr(
+        PostgresConnection, "script", lambda one, text: (script if text else plain)(one, text)
+    )
+    patched.setattr(PostgresConnection, "rows", dying(PostgresConnection.rows))
 
 
 def test_processes_that_start_together_migrate_once(stores) -> None:

@@ -16,7 +16,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.url import has_password
-from raytx.orchestrator.transaction_log.reader import LogReader, Position
+from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
 
 
 @pytest.fixture(autouse=True)
@@ -127,8 +127,8 @@ def test_a_follower_goes_back_to_where_the_log_was_cut(postgres_url):
     log.store.close()
     with closing(LogReader(place.read_log())) as reader:
         # It had read two more records, whose numbers others have now
-        assert reader.resume(Position(0, 3)) == (history, 1)
-        assert reader.resume(Position(history, 3)) == (history, 3)
+        assert reader.resume(ReadPosition(0, 3)) == (history, 1)
+        assert reader.resume(ReadPosition(history, 3)) == (history, 3)
 
 
 def test_tables_of_others_may_come_and_go_in_the_schema(postgres_url):

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raytx.orchestrator.admin.audit_rules import Found, Plan, Verdict, judge
+from raytx.orchestrator.admin.audit_rules import ExpectedRows, Found, Verdict, judge
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.runtime.participant import StepState
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 ID = make_id(1_700_000_000_000, 1, 1, 1)
 STEPS = {"hold": "stock", "charge": "bank", "ship": "depot"}
-PLAN = Plan(
+PLAN = ExpectedRows(
     "buy",
     [
         *(
@@ -36,7 +36,7 @@ ROW_STATES = ["", "PREPARED", "REFUSED", "COMMITTED", "ROLLED_BACK", "DONE"]
 class World:
     """What is stored at one moment."""
 
-    log: State | None = None
+    log: TransactionState | None = None
     rows: dict[str, str] = field(default_factory=dict)
 
 
@@ -46,7 +46,7 @@ class Run:
     def __init__(self) -> None:
         self.instants = [World()]
 
-    def log(self, state: State) -> None:
+    def log(self, state: TransactionState) -> None:
         self.instants.append(World(state, dict(self.instants[-1].rows)))
 
     def row(self, step: str, state: str) -> None:
@@ -62,23 +62,23 @@ class Run:
 def lawful_runs(draw: st.DrawFn) -> list[World]:
     """Every moment of one transaction from before it begins to its end, as the protocol allows."""
     run = Run()
-    run.log(State.PREPARING)
+    run.log(TransactionState.PREPARING)
     if draw(st.booleans()):
         run.rows(dict.fromkeys(draw(st.permutations(list(STEPS))), "PREPARED"))
-        run.log(State.COMMITTING)
+        run.log(TransactionState.COMMITTING)
         run.rows(
             {
                 step: "DONE" if step == "tell" else "COMMITTED"
                 for step in draw(st.permutations([*STEPS, "tell"]))
             }
         )
-        run.log(State.COMMITTED)
+        run.log(TransactionState.COMMITTED)
         return run.instants
     sent = draw(st.lists(st.sampled_from(sorted(STEPS)), unique=True))
     votes = {step: draw(st.sampled_from(["PREPARED", "REFUSED", "lost"])) for step in sent}
     late = {step for step, vote in votes.items() if vote == "PREPARED" and draw(st.booleans())}
     run.rows({step: vote for step, vote in votes.items() if vote != "lost" and step not in late})
-    run.log(State.ABORTING)
+    run.log(TransactionState.ABORTING)
     # A late prepare comes after the decision and before the rollback.
     run.rows(dict.fromkeys(sorted(late), "PREPARED"))
     run.rows(
@@ -87,7 +87,7 @@ def lawful_runs(draw: st.DrawFn) -> list[World]:
             "ROLLED_BACK",
         )
     )
-    run.log(State.ABORTED)
+    run.log(TransactionState.ABORTED)
     return run.instants
 
 
@@ -121,7 +121,9 @@ def test_a_changed_row_of_an_ended_transaction_is_found(
     changed = World(end.log, {**end.rows, step: state})
     found = bool(verdict(end, dict.fromkeys(PLAN.steps, changed), end).violations)
     harmless = (
-        {"", "REFUSED", "ROLLED_BACK"} if end.log is State.ABORTED and step != "tell" else set()
+        {"", "REFUSED", "ROLLED_BACK"}
+        if end.log is TransactionState.ABORTED and step != "tell"
+        else set()
     )
     assert found == (state != end.rows.get(step, "") and state not in harmless)
 
@@ -132,7 +134,9 @@ def test_a_ledger_read_after_the_log_is_what_the_order_of_opening_prevents(
 ) -> None:
     """A log that is read only first may lack the decision of a correct row: it is read again."""
     decided = next(
-        at for at, world in enumerate(run) if world.log in (State.COMMITTING, State.ABORTING)
+        at
+        for at, world in enumerate(run)
+        if world.log in (TransactionState.COMMITTING, TransactionState.ABORTING)
     )
     after = data.draw(st.integers(decided, len(run) - 1))
     rows = run[after].rows.values()

@@ -11,7 +11,7 @@ _KEYS = "raytx.actors.runtime.serializable:KeysUsed"
 _LOCKS = "raytx.actors.runtime.locks:LockTable"
 _VIEWS = "raytx.actors.runtime.views"
 _CORE = "raytx.orchestrator.core"
-_APPEND = "raytx.orchestrator.transaction_log.append:Batch"
+_APPEND = "raytx.orchestrator.transaction_log.append:AppendBatch"
 _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
 
 

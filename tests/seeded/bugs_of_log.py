@@ -6,7 +6,7 @@ from typing import Final
 
 from seeded.patching import Bug, Edit
 
-_BATCH = "raytx.orchestrator.transaction_log.append:Batch"
+_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
 _STORE = "raytx.orchestrator.transaction_log.store:LogStore"
 _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
 _TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
@@ -69,7 +69,7 @@ LOG: Final = (
             Edit(
                 f"{_BATCH}._begun",
                 "if bound is not None:",
-                "if bound is not None and self._load(bound).state is not State.ABORTED:",
+                "if bound is not None and self._load(bound).state is not TransactionState.ABORTED:",
             ),
         ),
     ),

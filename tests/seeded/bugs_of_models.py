@@ -87,7 +87,9 @@ BY_SCHEDULE: Final = (
         "a repeated stage is stored twice",
         "round_numbered",
         "trade",
-        Edit(f"{_APPEND}:Batch._stage", "if record.number < transaction.stages:", "if False:"),
+        Edit(
+            f"{_APPEND}:AppendBatch._stage", "if record.number < transaction.stages:", "if False:"
+        ),
     ),
     _bug(
         "a failed gather keeps its steps",
@@ -111,7 +113,7 @@ BY_SCHEDULE: Final = (
         "decision_wakes",
         "trade",
         Edit(
-            f"{_APPEND}:Batch._decided",
+            f"{_APPEND}:AppendBatch._decided",
             "self._make_due(record.transaction, WAKE_CANCELLED)",
             "pass",
         ),
@@ -121,7 +123,7 @@ BY_SCHEDULE: Final = (
         "first_event_wins",
         "trade",
         Edit(
-            f"{_APPEND}:Batch._signal",
+            f"{_APPEND}:AppendBatch._signal",
             "if same_content(first.body, record.body) else",
             "if True else",
         ),
@@ -130,7 +132,7 @@ BY_SCHEDULE: Final = (
         "an event is accepted after its timeout",
         "timeout_closes",
         "trade",
-        Edit(f"{_APPEND}:Batch._signal", "if _is_late(flow, record):", "if False:"),
+        Edit(f"{_APPEND}:AppendBatch._signal", "if _is_late(flow, record):", "if False:"),
     ),
     _bug(
         "a step is rolled back before a stage abandons it",
@@ -198,7 +200,7 @@ BY_TEST: Final = (
         "a stage is stored after the decision",
         "no_round_after_decision",
         "test_stages_are_stored_once_in_order_and_before_the_decision",
-        Edit(f"{_APPEND}:Batch._stage", "if transaction.decided is not None:", "if False:"),
+        Edit(f"{_APPEND}:AppendBatch._stage", "if transaction.decided is not None:", "if False:"),
     ),
     _bug(
         "a lookup resumes a flow",
@@ -214,9 +216,9 @@ BY_TEST: Final = (
         "a late wake ends a later wait",
         "woken_names_round",
         "test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it",
-        Edit(f"{_APPEND}:Batch._wake", "record.stage != transaction.stages - 1 or", ""),
+        Edit(f"{_APPEND}:AppendBatch._wake", "record.stage != transaction.stages - 1 or", ""),
         Edit(
-            f"{_APPEND}:Batch._wake",
+            f"{_APPEND}:AppendBatch._wake",
             "transaction.has_slept = True",
             "transaction.has_slept = True; record = replace(record, stage=transaction.stages - 1)",
         ),
@@ -255,7 +257,7 @@ BY_TEST: Final = (
         "a sleeper stays open in the log",
         "sleepers_let_go",
         "test_a_sleeper_outlives_the_retention_and_is_exempt_from_its_wake_on",
-        Edit(f"{_APPEND}:Batch._finish_flows", "del self._open[txn]", "pass"),
+        Edit(f"{_APPEND}:AppendBatch._finish_flows", "del self._open[txn]", "pass"),
     ),
     _bug(
         "the exempt list shrinks under one watermark",

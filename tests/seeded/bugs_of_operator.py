@@ -10,7 +10,7 @@ _OPERATOR_ACTIONS, _RECOVERY = (
     "raytx.orchestrator.core.operator_actions:OperatorActions",
     "raytx.orchestrator.core.recovery:Recovery",
 )
-_BATCH = "raytx.orchestrator.transaction_log.append:Batch"
+_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
 _STORE = "raytx.orchestrator.transaction_log.store:LogStore"
 _ABORT = '__import__("raytx.orchestrator.wire.records").orchestrator.core.records.Decision.ABORT'
 _ANY_DECISION = Edit(f"{_BATCH}._resolve", "or not required", "")

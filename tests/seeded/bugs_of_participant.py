@@ -273,7 +273,7 @@ SHELL: Final = (
                 f"{_ACTOR}._start_batch",
                 "retention = self._retention",
                 "retention = self._retention\n"
-                "    self._deliver([Outcome(work, answer(work.command, Status.ACK, '', ''))\n"
+                "    self._deliver([Handled(work, answer(work.command, Status.ACK, '', ''))\n"
                 "                   for work in works if work.command.kind is Kind.COMMIT])",
             ),
         ),

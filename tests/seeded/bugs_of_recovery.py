@@ -60,7 +60,7 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
-                "if stored.state in (State.COMMITTED, State.ABORTED):\n"
+                "if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):\n"
                 "        txn.reopen_for_results()",
                 "if stored.decided is not None:\n"
                 "        txn.reopen_for_results(); txn.ended = stored.ended_ms > 0",

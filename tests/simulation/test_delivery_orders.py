@@ -12,7 +12,7 @@ from raytx import App, Refused, Saga, Service, State, Step
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.testing import Options
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.process import Message
+from raytx.testing.simulation.process import NetworkMessage
 from raytx.testing.simulation.schedule import BOOT_MS, at_rest, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
@@ -70,9 +70,9 @@ APP = App(
 class HeldNetwork(SimulatedCluster):
     """Once booted, it delivers a message only when the test says so."""
 
-    in_flight: list[Message] | None = None
+    in_flight: list[NetworkMessage] | None = None
 
-    def _deliver_after(self, delay_ms: int, message: Message) -> None:
+    def _deliver_after(self, delay_ms: int, message: NetworkMessage) -> None:
         # Empty calls and answers carry nothing whose order could matter
         if self.in_flight is None or message.method in ("poll", "nothing"):
             super()._deliver_after(delay_ms, message)

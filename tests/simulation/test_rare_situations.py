@@ -14,7 +14,7 @@ from raytx.orchestrator.wire.records import RECORD_SCHEMA, TakeRequest, encode
 from raytx.testing import given
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options
-from raytx.testing.simulation.process import Call, Message
+from raytx.testing.simulation.process import NetworkMessage, SimulatedCall
 from raytx.testing.simulation.schedule import BOOT_MS, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
@@ -141,8 +141,8 @@ def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) 
     transaction = only_transaction(cluster)
     inquiry = msgspec.msgpack.encode([Inquiry(transaction, "flight", epoch_of(transaction))])
     flights = cluster.roles["flights"]
-    call = Call(flights, "shard-0", "inquire", flights.loop.create_future())
-    cluster.send(Message(flights, "shard-0", "inquire", call, inquiry))
+    call = SimulatedCall(flights, "shard-0", "inquire", flights.loop.create_future())
+    cluster.send(NetworkMessage(flights, "shard-0", "inquire", call, inquiry))
     with patch.object(SeededRandom, "hits", lambda _, kind, __: kind == "to zombie"):
         cluster.run_until(cluster.now_ms + 2)
     assert msgspec.msgpack.decode(call.answer.result(), type=CommandBatch).commands == []

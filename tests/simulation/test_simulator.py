@@ -23,7 +23,7 @@ from raytx.orchestrator.core.fencing import UnknownTransactions
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Options, Simulator, Workload, explore, sweep, tell
-from raytx.testing.run_all import Plan, run_all
+from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.schedule import settle
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -184,7 +184,7 @@ def test_the_command_prints_what_was_run() -> None:
 
 
 def test_there_may_be_more_workers_than_work() -> None:
-    plan = Plan("actors.orders:place_order", seeds=2, parts=("simulator",), workers=2)
+    plan = CheckPlan("actors.orders:place_order", seeds=2, parts=("simulator",), workers=2)
     assert len(run_all(plan).explored["place_order"].traces) == 2
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -10,6 +11,8 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 import pytest
+
+import raytx.testing
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -65,8 +68,8 @@ LAYERS = (
     "orchestrator.user_code",
     "orchestrator.time_limit",
     "orchestrator.coroutines",
-    "orchestrator.wire",
     "orchestrator.retry",
+    "orchestrator.wire",
     "orchestrator.definitions",
     "orchestrator.core",
     "orchestrator.telemetry",
@@ -111,6 +114,7 @@ LAYERS = (
 DRIVEN_BY_HAND = {
     PurePosixPath(f"orchestrator/{name}.py") for name in ("definitions/tx", "core/flows/run")
 }
+ENGINE = frozenset({"orchestrator", "actors.runtime"})
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
 # They compare raytx with actors without it
 RIVALS = "benchmarks"
@@ -275,6 +279,21 @@ def nameless_modules(source: Source) -> list[str]:
     )
 
 
+def ambiguous_classes(modules: Iterable[Source]) -> list[str]:
+    """Class names that the engine uses twice, or that are also the name of a public class."""
+    public = {*raytx.__all__, *raytx.testing.__all__}
+    files_of = defaultdict(list)
+    for path, tree, _ in modules:
+        for node in tree.body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                files_of[node.name].append(path)
+    return [
+        name
+        for name, files in files_of.items()
+        if sum(name in public or is_part_of(module_of(file), ENGINE) for file in files) > 1
+    ]
+
+
 @dataclass
 class Findings:
     """What the rules find in the product, whose modules are parsed once for all of them."""
@@ -326,6 +345,20 @@ def test_an_import_cycle_is_caught(text: str) -> None:
     ]
     assert import_cycle([*first, sample("actors/c.py", "")]) == []
     assert len(set(import_cycle([*first, sample("actors/c.py", text)]))) == 3
+
+
+def test_a_class_name_has_one_meaning() -> None:
+    # `Ended` is a log record and a result in `raytx.testing`; `Event` is also an OpenAPI schema
+    assert sorted(ambiguous_classes(sources())) == ["Ended", "Event"]
+
+
+def test_an_ambiguous_class_name_is_caught() -> None:
+    first = sample("orchestrator/a.py", "class Batch: ...\nclass Flow: ...")
+    assert ambiguous_classes([first, sample("actors/runtime/b.py", "class Batch: ...")]) == [
+        "Batch"
+    ]
+    assert ambiguous_classes([first, sample("loadgen/b.py", "class Flow: ...")]) == ["Flow"]
+    assert ambiguous_classes([first, sample("loadgen/b.py", "class Batch: ...")]) == []
 
 
 def test_only_its_engine_imports_sqlite(found: Findings) -> None:

@@ -28,12 +28,12 @@ from raytx.orchestrator.wire.records import (
     Parked,
     Pause,
     Pauses,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 # By value; faster than a call of the enum
-_STATES: Final = {state.value: state for state in State}
+_STATES: Final = {state.value: state for state in TransactionState}
 
 
 class LogContents(Contents):
@@ -146,7 +146,7 @@ class LogContents(Contents):
         for txn, *_, sequence in changes.begun:
             flow = FlowRecords() if records[sequence].is_flow else None
             self.transactions[txn] = StoredTransaction(
-                records[sequence], State.PREPARING, flow=flow
+                records[sequence], TransactionState.PREPARING, flow=flow
             )
         for digest, _, txn in changes.keys:
             self.keys[bytes(digest)] = txn

@@ -20,7 +20,7 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
     Timeouts,
     TransactionLostError,
 )
-from raytx.orchestrator.storage.postgres.connection import Connection
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import create_day
 from raytx.orchestrator.storage.postgres.schema import find_store
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
@@ -76,7 +76,7 @@ class AppTables(PostgresServiceTables):
             self._take_back(transaction)
 
     def _lend(self, timeouts: Timeouts, **options: str) -> AppTransaction:
-        def begin(connection: Connection) -> AppTransaction:
+        def begin(connection: PostgresConnection) -> AppTransaction:
             self._is_lent = True
             return AppTransaction(connection, timeouts, self._kept_settings, **options)
 
@@ -92,7 +92,7 @@ class AppTables(PostgresServiceTables):
             super()._send_turn(days, decisions, arguments)
             return
 
-        def commit(connection: Connection) -> bool:
+        def commit(connection: PostgresConnection) -> bool:
             if connection is not transaction.connection:
                 return self._was_committed(connection)
             # The SQL function claims the number itself; others wait for this transaction anyway
@@ -111,7 +111,7 @@ class AppTables(PostgresServiceTables):
             raise TransactionLostError("was not committed")
         self._days.update(days)
 
-    def _was_committed(self, connection: Connection) -> bool:
+    def _was_committed(self, connection: PostgresConnection) -> bool:
         """Claim the number again, which waits for the transaction that has claimed it."""
         connection.script("BEGIN")
         is_free = connection.value(self._claim_statement())
@@ -121,7 +121,7 @@ class AppTables(PostgresServiceTables):
     def _claim_statement(self) -> str:
         return f"SELECT claim({', '.join(map(str, self._claim(self._decisions)))})"
 
-    def _take_over(self, connection: Connection, run: str) -> None:
+    def _take_over(self, connection: PostgresConnection, run: str) -> None:
         # A frozen predecessor holds its claim and the app's rows. That of another role keeps them
         # until `idle_in_transaction_session_timeout`.
         store = find_store(connection, self._url, self._kind)
@@ -129,19 +129,19 @@ class AppTables(PostgresServiceTables):
             connection.rows(_END_MARKED, [store.number, run])
         super()._take_over(connection, run)
 
-    def _give_up(self, connection: Connection) -> NoReturn:
+    def _give_up(self, connection: PostgresConnection) -> NoReturn:
         # The claim that was refused has left a failed transaction
         connection.script(ROLLBACK)
         super()._give_up(connection)
 
-    def _attempt(self, work: Callable[[Connection], T]) -> T:
+    def _attempt(self, work: Callable[[PostgresConnection], T]) -> T:
         # Also where a query's time limit has interrupted `read`, at any line
         if self._is_lent:
             self._disconnect()
             self._is_lent = False
         return super()._attempt(work)
 
-    def _connect(self) -> Connection:
+    def _connect(self) -> PostgresConnection:
         connection = super()._connect()
         ((self._own_settings, self._kept_settings),) = connection.rows(_SETTINGS)
         return connection

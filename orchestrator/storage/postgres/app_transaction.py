@@ -14,7 +14,7 @@ import psycopg
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import TransactionStatus
 
-from raytx.orchestrator.storage.postgres.connection import Connection, user_error
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
 from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import StoreError
@@ -99,7 +99,7 @@ class AppTransaction:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: PostgresConnection,
         timeouts: Timeouts,
         settings: str,
         *,
@@ -199,7 +199,7 @@ class AppTransaction:
 def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
     """Call the app's code with a read-only connection that shows the moment of a snapshot."""
     url, moment = snapshot.export()
-    with closing(Connection(url, "audit")) as connection:
+    with closing(PostgresConnection(url, "audit")) as connection:
         transaction = AppTransaction(
             connection,
             Timeouts(0, 0),
@@ -213,7 +213,7 @@ def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
 def begin_test(url: DatabaseUrl, timeouts: Timeouts) -> AppTransaction:
     """Begin a transaction on a new connection; raises like `borrowed`."""
     try:
-        return AppTransaction(Connection(url, "test"), timeouts, _NO_TIMEOUTS)
+        return AppTransaction(PostgresConnection(url, "test"), timeouts, _NO_TIMEOUTS)
     except psycopg.Error as error:
         raise user_error(url, error) from error
 

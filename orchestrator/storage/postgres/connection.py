@@ -69,7 +69,7 @@ class PostgresSql(Sql):
         return self.rows(f"{query.removesuffix('IN')} = ANY(?::{kind}[])", [array(kind, values)])
 
 
-class Connection(PostgresSql):
+class PostgresConnection(PostgresSql):
     """One connection in autocommit mode; every method may raise `psycopg.Error`.
 
     `role` appears in `pg_stat_activity`. `options` are libpq's, and override the URL.

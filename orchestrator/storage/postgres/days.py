@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import psycopg
 
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
-from raytx.orchestrator.storage.postgres.connection import Connection, array
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry
 from raytx.orchestrator.wire.ids import oldest_id
 
@@ -55,7 +55,7 @@ class Rewrites:
 
     def is_due(
         self,
-        connection: Connection,
+        connection: PostgresConnection,
         partition: str,
         kept: Sequence[str],
         day: int,
@@ -101,20 +101,20 @@ def bounds_of(day: int) -> tuple[str, str]:
     return oldest_id(day * DAY_MS)[:BUCKET_DIGITS], oldest_id((day + 1) * DAY_MS)[:BUCKET_DIGITS]
 
 
-def suffix_of(connection: Connection, store: StoreEntry, day: int) -> str:
+def suffix_of(connection: PostgresConnection, store: StoreEntry, day: int) -> str:
     rewrites = connection.value(f"SELECT rewrites FROM days {_THE_DAY}", [store.number, day])
     date = time.strftime("%Y%m%d", time.gmtime(day * DAY_MS // 1_000))
     return f"_{date}_{rewrites}" if rewrites else f"_{date}"
 
 
-def create_day(connection: Connection, store: StoreEntry, day: int) -> None:
+def create_day(connection: PostgresConnection, store: StoreEntry, day: int) -> None:
     """Create a day's partitions, in the caller's transaction."""
     connection.rows("INSERT INTO days VALUES (?, ?)", [store.number, day])
     create_partitions(connection, store, day, store.by_day)
 
 
 def create_partitions(
-    connection: Connection, store: StoreEntry, day: int, tables: Iterable[str]
+    connection: PostgresConnection, store: StoreEntry, day: int, tables: Iterable[str]
 ) -> None:
     suffix = suffix_of(connection, store, day)
     for table in tables:
@@ -123,7 +123,9 @@ def create_partitions(
         _attach(connection, table, suffix, day)
 
 
-def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[str, Kept]) -> None:
+def drop_day(
+    connection: PostgresConnection, store: StoreEntry, day: int, kept: Mapping[str, Kept]
+) -> None:
     """Drop a day's rows except the kept ones, in the caller's transaction."""
     old = suffix_of(connection, store, day)
     if _is_mostly_kept(connection, old, kept):
@@ -151,7 +153,7 @@ def drop_day(connection: Connection, store: StoreEntry, day: int, kept: Mapping[
 
 
 @contextmanager
-def unless_read(connection: Connection) -> Iterator[None]:
+def unless_read(connection: PostgresConnection) -> Iterator[None]:
     """Roll the block back if a reader holds a table for long: writes must not wait for an audit."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
         # Only a custom plan can hash a large array of values
@@ -161,14 +163,14 @@ def unless_read(connection: Connection) -> Iterator[None]:
         yield
 
 
-def _is_mostly_kept(connection: Connection, suffix: str, kept: Mapping[str, Kept]) -> bool:
+def _is_mostly_kept(connection: PostgresConnection, suffix: str, kept: Mapping[str, Kept]) -> bool:
     """Whether deleting the other rows is much quicker than copying the kept ones."""
     table, (_, _, values) = next(iter(kept.items()))
     query = f"SELECT 1 FROM {table}{suffix} OFFSET ? LIMIT 1"
     return len(values) >= MANY_KEPT and not connection.rows(query, [3 * len(values)])
 
 
-def _attach(connection: Connection, table: str, suffix: str, day: int) -> None:
+def _attach(connection: PostgresConnection, table: str, suffix: str, day: int) -> None:
     first, end = bounds_of(day)
     connection.script(
         f"ALTER TABLE {table} ATTACH PARTITION {table}{suffix} "

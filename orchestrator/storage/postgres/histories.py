@@ -19,7 +19,7 @@ import psycopg
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.postgres.connection import Connection, may_pass
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, may_pass
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
 from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -54,7 +54,7 @@ HAVING sum(lost_turns) > 0 OR h.replaced AND bool_or(lost_turns IS NULL AND stor
 ORDER BY h.floor"""
 
 
-def enter_history(connection: Connection, ended: int = -_MARGIN) -> int:
+def enter_history(connection: PostgresConnection, ended: int = -_MARGIN) -> int:
     """Return the floor of the current history, beginning a new one if the server has changed.
 
     `ended` is a history that is over and that the database may have lost; the result is above it.
@@ -77,7 +77,9 @@ def enter_history(connection: Connection, ended: int = -_MARGIN) -> int:
     return int(floor)
 
 
-def replaced_tables(connection: Connection, store: StoreEntry, names: set[str]) -> list[str]:
+def replaced_tables(
+    connection: PostgresConnection, store: StoreEntry, names: set[str]
+) -> list[str]:
     """Return the tables that were dropped, or restored alone, since a store was opened last.
 
     A restored table has a new id. In another lineage all may have, so there ids are only noted.
@@ -96,7 +98,7 @@ def replaced_tables(connection: Connection, store: StoreEntry, names: set[str]) 
 
 
 def report_loss(
-    connection: Connection, store: StoreEntry, history: int, turn: int, decisions: int
+    connection: PostgresConnection, store: StoreEntry, history: int, turn: int, decisions: int
 ) -> None:
     """Record and log how many of an owner's confirmed commits the database lacks.
 
@@ -123,7 +125,7 @@ def report_loss(
         )
 
 
-def read_losses(connection: Connection) -> list[Loss]:
+def read_losses(connection: PostgresConnection) -> list[Loss]:
     """Every failover and restore that lost something, or may have, the oldest first."""
     return [Loss(*row[1:]) for row in connection.rows(_LOSSES)]
 
@@ -133,7 +135,7 @@ def last_loss(sql: Sql) -> tuple[int, int]:
     return max((row[:2] for row in sql.rows(_LOSSES)), default=(0, 0))
 
 
-def _fence_all(connection: Connection, floor: int) -> None:
+def _fence_all(connection: PostgresConnection, floor: int) -> None:
     statements = [
         f"INSERT INTO {prefix}epochs SELECT p, {floor} {_ALL} epoch = {floor};"
         for (prefix,) in connection.rows("SELECT prefix FROM catalog WHERE prefix <> ''")
@@ -148,7 +150,7 @@ def _fence_all(connection: Connection, floor: int) -> None:
     """)
 
 
-def _lineage(connection: Connection) -> str:
+def _lineage(connection: PostgresConnection) -> str:
     try:
         with connection.driver.transaction():
             return str(connection.value(f"SELECT {_LINEAGE}"))

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.contents import Table, chunks_of, meta_of
 from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key
-from raytx.orchestrator.storage.postgres.connection import Connection, array
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.days import create_day, days_of
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.schema import (
@@ -18,11 +18,11 @@ from raytx.orchestrator.storage.postgres.schema import (
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import Columns, Snapshot, type_of
+from raytx.orchestrator.storage.tables import Columns, StoreSnapshot, type_of
 
 
 def load_schema(
-    url: DatabaseUrl, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]
+    url: DatabaseUrl, snapshots: Mapping[str, StoreSnapshot], progress: Callable[[str], None]
 ) -> None:
     """Implements `Place.load`, in one transaction."""
     with borrowed(url) as connection, connection.driver.transaction():
@@ -41,7 +41,7 @@ def unload_schema(url: DatabaseUrl) -> None:
         connection.script(f"DROP TABLE {', '.join(table_names(connection))}; DROP FUNCTION claim")
 
 
-def _load(connection: Connection, store: StoreEntry, snapshot: Snapshot) -> None:
+def _load(connection: PostgresConnection, store: StoreEntry, snapshot: StoreSnapshot) -> None:
     days: set[int] = set()
     for chunk in chunks_of(store.kind, snapshot):
         for table, names, rows in _as_stored(store, *chunk):

@@ -3,7 +3,7 @@
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, digest_of_key, other_sequences
-from raytx.orchestrator.storage.postgres.connection import Connection, array
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.days import (
     Kept,
     bounds_of,
@@ -37,7 +37,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         dropped = set()
 
-        def forget(connection: Connection) -> None:
+        def forget(connection: PostgresConnection) -> None:
             connection.rows(FORGET_ACTS, [acts_before_ms, limit])
             with unless_read(connection):
                 # One day per write transaction, which limits how long appends wait
@@ -60,7 +60,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
     def _decisions_in(self, changes: LogChanges) -> int:
         return len(changes.committed) + len(changes.aborted)
 
-    def _drop(self, connection: Connection, day: int, watermark_ms: int) -> bool:
+    def _drop(self, connection: PostgresConnection, day: int, watermark_ms: int) -> bool:
         """Drop the expired transactions of a day; returns whether it did."""
         partition = "transactions" + suffix_of(connection, self._store, day)
         rows = connection.rows(

@@ -7,7 +7,7 @@ a migration that a failover has lost. Readers never migrate.
 
 from typing import Final
 
-from raytx.orchestrator.storage.postgres.connection import Connection
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import create_partitions
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.schema import (
@@ -25,7 +25,7 @@ INSERT INTO turns SELECT DISTINCT ON (store) store, number + 1, -1, decisions, a
 FROM turns ORDER BY store, number DESC"""
 
 
-def migrate(connection: Connection, url: DatabaseUrl) -> None:
+def migrate(connection: PostgresConnection, url: DatabaseUrl) -> None:
     if not _outdated(connection, url):
         return
     # First, because the number of commits that a failover lost is counted from the last claims
@@ -43,11 +43,11 @@ def migrate(connection: Connection, url: DatabaseUrl) -> None:
             log_event("migrated", message=f"{url.text}: {versions}")
 
 
-def _outdated(connection: Connection, url: DatabaseUrl) -> list[StoreEntry]:
+def _outdated(connection: PostgresConnection, url: DatabaseUrl) -> list[StoreEntry]:
     return [one for one in read_catalog(connection, url).values() if one.version < SCHEMA_VERSION]
 
 
-def _migrate_store(connection: Connection, store: StoreEntry) -> None:
+def _migrate_store(connection: PostgresConnection, store: StoreEntry) -> None:
     connection.script(store.migration)
     if tables := partitioned_tables(store.migration):
         for (day,) in connection.rows("SELECT day FROM days WHERE store = ?", [store.number]):

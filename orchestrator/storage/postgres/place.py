@@ -43,8 +43,8 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import is_alive, this_process
 from raytx.orchestrator.storage.tables import (
     LOG_KIND,
-    Snapshot,
     StoreError,
+    StoreSnapshot,
     service_kind,
     service_of,
 )
@@ -107,10 +107,12 @@ class PostgresPlace(Place):
     def read_service(self, name: str) -> PostgresSnapshot:
         return PostgresSnapshot(self.url, service_kind(name))
 
-    def read_all(self) -> AbstractContextManager[Mapping[str, Snapshot]]:
+    def read_all(self) -> AbstractContextManager[Mapping[str, StoreSnapshot]]:
         return snapshots_of_all(self.url)
 
-    def load(self, snapshots: Mapping[str, Snapshot], progress: Callable[[str], None]) -> Manifest:
+    def load(
+        self, snapshots: Mapping[str, StoreSnapshot], progress: Callable[[str], None]
+    ) -> Manifest:
         load_schema(self.url, snapshots, progress)
         return self.create_stores(())
 

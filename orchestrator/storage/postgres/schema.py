@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.postgres.connection import Connection, damaged
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, damaged
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
 
@@ -254,7 +254,7 @@ def find_store(sql: Sql, url: DatabaseUrl, kind: str) -> StoreEntry:
     return found
 
 
-def create_deployment(connection: Connection, url: DatabaseUrl) -> None:
+def create_deployment(connection: PostgresConnection, url: DatabaseUrl) -> None:
     """Create the schema and its shared tables in the caller's transaction, or raise E_DATA_DIR."""
     info, problem = connection.driver.info, ""
     schema = connection.value(
@@ -279,7 +279,7 @@ def create_deployment(connection: Connection, url: DatabaseUrl) -> None:
     connection.rows("UPDATE deployment SET schema = ?", [SCHEMA_VERSION])
 
 
-def create_store(connection: Connection, kind: str) -> StoreEntry:
+def create_store(connection: PostgresConnection, kind: str) -> StoreEntry:
     """Create the tables of the log or of a service, in the caller's transaction."""
     number = connection.value("SELECT count(*) FROM catalog")
     # The number keeps names apart that are the same in what an identifier may have

@@ -4,7 +4,7 @@
 
 from collections.abc import Collection, Sequence
 
-from raytx.orchestrator.storage.postgres.connection import Connection
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
 from raytx.orchestrator.storage.postgres.schema import write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
@@ -49,7 +49,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
     def _days_of(self, changes: ServiceChanges) -> set[int]:
         return days_of(row[0] for row in changes.new)
 
-    def _drop_expired(self, connection: Connection) -> None:
+    def _drop_expired(self, connection: PostgresConnection) -> None:
         (ledger,) = self._store.by_day
         with unless_read(connection):
             for day in self._rewrites.candidates(self._days, self._watermark_ms):

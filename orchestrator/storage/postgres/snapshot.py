@@ -11,7 +11,7 @@ import psycopg
 
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres.connection import (
-    Connection,
+    PostgresConnection,
     PostgresSql,
     damaged,
     describe,
@@ -20,16 +20,16 @@ from raytx.orchestrator.storage.postgres.connection import (
 )
 from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog, read_meta
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import Columns, Snapshot, StoreError
+from raytx.orchestrator.storage.tables import Columns, StoreError, StoreSnapshot
 
 FETCH_ROWS: Final = 1_000
 # Connections that a process keeps for later: a new one costs the server more than most reads
 IDLE_MAX: Final = 2
 # By process, since a forked child must not use its parent's
-_idle: dict[int, list[tuple[DatabaseUrl, Connection]]] = {}
+_idle: dict[int, list[tuple[DatabaseUrl, PostgresConnection]]] = {}
 
 
-class PostgresSnapshot(PostgresSql, Snapshot):
+class PostgresSnapshot(PostgresSql, StoreSnapshot):
     """One snapshot of a store: the current one, or the exported one that `moment` names.
 
     Every method raises E_UNREACHABLE if the server does not answer.
@@ -37,7 +37,7 @@ class PostgresSnapshot(PostgresSql, Snapshot):
 
     def __init__(self, url: DatabaseUrl, kind: str, moment: str = "") -> None:
         self._url, self._kind, self._moment = url, kind, moment
-        self._connection: Connection | None = None
+        self._connection: PostgresConnection | None = None
         self._cursors = count()
         self.renew()
 
@@ -97,14 +97,14 @@ class PostgresSnapshot(PostgresSql, Snapshot):
 
 
 @contextmanager
-def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, Snapshot]]:
+def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, StoreSnapshot]]:
     with ExitStack() as stack:
         with borrowed(url) as connection:
             catalog = read_catalog(connection, url)
             tables = ", ".join(table for store in catalog.values() for table in store.by_day)
             connection.script(f"BEGIN; LOCK TABLE {tables} IN ACCESS SHARE MODE")
             moment = connection.value("SELECT pg_export_snapshot()")
-            found: dict[str, Snapshot] = {
+            found: dict[str, StoreSnapshot] = {
                 kind: stack.enter_context(closing(PostgresSnapshot(url, kind, moment)))
                 for kind in catalog
             }
@@ -112,7 +112,7 @@ def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, Snapshot]]:
 
 
 @contextmanager
-def borrowed(url: DatabaseUrl) -> Iterator[Connection]:
+def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
     """A connection for a few statements.
 
     Raises E_DATA_DIR if the server refuses one, and E_UNREACHABLE if it does not answer.
@@ -127,7 +127,7 @@ def borrowed(url: DatabaseUrl) -> Iterator[Connection]:
         raise user_error(url, error) from error
 
 
-def _borrow(url: DatabaseUrl) -> Connection:
+def _borrow(url: DatabaseUrl) -> PostgresConnection:
     for of, connection in _take_idle():
         # The server may have gone since
         with suppress(psycopg.Error):
@@ -135,10 +135,10 @@ def _borrow(url: DatabaseUrl) -> Connection:
                 connection.script("")
                 return connection
         connection.close()
-    return Connection(url, "reader")
+    return PostgresConnection(url, "reader")
 
 
-def _give_back(url: DatabaseUrl, connection: Connection) -> None:
+def _give_back(url: DatabaseUrl, connection: PostgresConnection) -> None:
     idle = _idle.setdefault(os.getpid(), [])
     with suppress(psycopg.Error):
         connection.driver.rollback()
@@ -148,7 +148,7 @@ def _give_back(url: DatabaseUrl, connection: Connection) -> None:
     connection.close()
 
 
-def _take_idle() -> Iterator[tuple[DatabaseUrl, Connection]]:
+def _take_idle() -> Iterator[tuple[DatabaseUrl, PostgresConnection]]:
     """Take this process's idle connections one by one; other threads may do the same."""
     with suppress(IndexError):
         while True:

@@ -28,7 +28,7 @@ from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.connection import (
     Array,
-    Connection,
+    PostgresConnection,
     PostgresSql,
     array,
     damaged,
@@ -104,7 +104,7 @@ class PostgresTables(Tables, PostgresSql):
         self.name, self._url, self._kind = f"{url.text} ({kind})", url, kind
         self.sql: Sql = self
         self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
-        self._connection: Connection | None = None
+        self._connection: PostgresConnection | None = None
         self._owner = secrets.randbits(63)
         # The last confirmed claim, and the number of decisions up to it
         self._turn = self._decisions = 0
@@ -206,7 +206,7 @@ class PostgresTables(Tables, PostgresSql):
             self._maintain(partial(create_day, store=self._store, day=day))
         self.rows(self._function.call, [*self._claim(decisions), *arguments])
 
-    def _take_over(self, connection: Connection, run: str) -> None:
+    def _take_over(self, connection: PostgresConnection, run: str) -> None:
         """Claim the next number, whichever owner has the last one."""
         migrate(connection, self._url)
         self._store = store = find_store(connection, self._url, self._kind)
@@ -240,7 +240,7 @@ class PostgresTables(Tables, PostgresSql):
             connection.script(self._function.definition)
         self._read_meta(connection)
 
-    def _read_meta(self, connection: Connection) -> None:
+    def _read_meta(self, connection: PostgresConnection) -> None:
         self._meta = read_meta(connection, self._store)
         days = connection.rows("SELECT day FROM days WHERE store = ?", [self._store.number])
         self._days: set[int] = {day for (day,) in days}
@@ -256,10 +256,10 @@ class PostgresTables(Tables, PostgresSql):
         """The arguments of the SQL function `claim` for the next write transaction."""
         return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
 
-    def _maintain(self, work: Callable[[Connection], object]) -> None:
+    def _maintain(self, work: Callable[[PostgresConnection], object]) -> None:
         """Run statements that create or drop something, in a write transaction of their own."""
 
-        def turn(connection: Connection) -> None:
+        def turn(connection: PostgresConnection) -> None:
             with connection.driver.transaction():
                 if connection.value("SELECT claim(?, ?, ?, ?, ?)", self._claim(self._decisions)):
                     work(connection)
@@ -268,7 +268,7 @@ class PostgresTables(Tables, PostgresSql):
         self._turn += 1
         self._call(self._read_meta)
 
-    def _call(self, work: Callable[[Connection], T]) -> T:
+    def _call(self, work: Callable[[PostgresConnection], T]) -> T:
         """Retry a call, each time on a new connection, until the server answers it."""
         self._call_s, pause_s = time.monotonic(), 0.0
         try:
@@ -283,7 +283,7 @@ class PostgresTables(Tables, PostgresSql):
         finally:
             self._call_s, self._problem = 0.0, ""
 
-    def _attempt(self, work: Callable[[Connection], T]) -> T:
+    def _attempt(self, work: Callable[[PostgresConnection], T]) -> T:
         try:
             connection = self._connection
             if connection is None:
@@ -312,7 +312,7 @@ class PostgresTables(Tables, PostgresSql):
             log_event("store_unavailable", level="ERROR", message=f"{self.name}: {describe(error)}")
         self._problem = describe(error)
 
-    def _give_up(self, connection: Connection) -> NoReturn:
+    def _give_up(self, connection: PostgresConnection) -> NoReturn:
         """Stop this owner, whose last claim is not the store's last in the current history."""
         is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
@@ -325,8 +325,8 @@ class PostgresTables(Tables, PostgresSql):
         self._ended = SupersededError(f"{self.name}: {reason}")
         raise self._ended
 
-    def _connect(self) -> Connection:
-        self._connection = connection = Connection(
+    def _connect(self) -> PostgresConnection:
+        self._connection = connection = PostgresConnection(
             self._url, self._kind, target_session_attrs="read-write"
         )
         self._warnings: list[str] = []

@@ -15,10 +15,10 @@ from raytx.orchestrator.storage.sqlite.schema import (
     STORE_MIGRATIONS,
 )
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
-from raytx.orchestrator.storage.tables import ADDED_TABLES, LOG_KIND, Columns, Snapshot
+from raytx.orchestrator.storage.tables import ADDED_TABLES, LOG_KIND, Columns, StoreSnapshot
 
 
-class SqliteSnapshot(SqliteSql, Snapshot):
+class SqliteSnapshot(SqliteSql, StoreSnapshot):
     """A lock-free snapshot of a database file; raises E_STORE_REFUSED if that is unreadable."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:

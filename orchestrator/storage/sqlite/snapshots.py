@@ -28,7 +28,7 @@ _PAGES: Final = 256
 _SEQUENCE: Final = "SELECT value FROM meta WHERE name = 'sequence'"
 
 
-class Snapshot:
+class QuerySnapshot:
     """A renewable snapshot of a database; raises E_STORE_REFUSED if that is unreadable."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
@@ -100,7 +100,7 @@ class Snapshot:
         self._newest.close()
 
 
-def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Snapshot]:
+def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[QuerySnapshot]:
     """Take snapshots of databases that all show the same moment.
 
     Raises:
@@ -110,7 +110,7 @@ def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Sna
     with ExitStack() as undo:
         snapshots = []
         for path in paths:
-            snapshots.append(Snapshot(path, files))
+            snapshots.append(QuerySnapshot(path, files))
             undo.callback(snapshots[-1].close)
         try:
             _align(snapshots)
@@ -122,7 +122,7 @@ def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Sna
     return snapshots
 
 
-def _align(snapshots: Sequence[Snapshot]) -> None:
+def _align(snapshots: Sequence[QuerySnapshot]) -> None:
     end_s = time.monotonic() + ALIGN_S_MAX
     while stale := [snapshot for snapshot in snapshots if not snapshot.is_current()]:
         if time.monotonic() > end_s:

@@ -35,10 +35,10 @@ from raytx.orchestrator.storage.tables import (
     LogChanges,
     LogMemory,
     ServiceChanges,
-    Snapshot,
     Sql,
     StoreError,
     StoreFullError,
+    StoreSnapshot,
     SupersededError,
     Tables,
     Write,
@@ -174,7 +174,7 @@ class SqliteTables(Tables):
     def size_bytes(self) -> int:
         return database_bytes(self._path)
 
-    def load(self, kind: str, snapshot: Snapshot) -> None:
+    def load(self, kind: str, snapshot: StoreSnapshot) -> None:
         """Fill a new database with the content of another store of its kind."""
         for table, rows in chunks_of(kind, snapshot):
             marks = ", ".join("?" * len(rows[0]))

@@ -58,7 +58,7 @@ class Sample(NamedTuple):
         return [(Kind.PREPARE, Kind.COMMIT), (Kind.PREPARE, Kind.ROLLBACK)]
 
 
-class Message(NamedTuple):
+class StepMessage(NamedTuple):
     """A message about the step of a transaction, which has a small number for a name."""
 
     kind: Kind
@@ -179,7 +179,7 @@ class ContractHarness:
     def send(self, kind: Kind, number: int, sample: Sample, step: str = "") -> Reply:
         """Send one message; check that a refusal or failure changed nothing; return the reply."""
         before = self.state()
-        (reply,) = self.send_all([Message(kind, number, sample, step)])
+        (reply,) = self.send_all([StepMessage(kind, number, sample, step)])
         if reply.status in _NOTHING_DONE:
             answer = f"{reply.status.name} {reply.code}".strip()
             detail = f" ({reply.message})" if reply.message else ""
@@ -188,14 +188,14 @@ class ContractHarness:
         self.check_end(sample, reply)
         return reply
 
-    def send_all(self, messages: Sequence[Message]) -> list[Reply]:
+    def send_all(self, messages: Sequence[StepMessage]) -> list[Reply]:
         """Send several messages as one batch, and return all replies."""
         replies = self.post(messages)
         while self._participant.busy or self._participant.asked:
             replies.extend(self.answer(self.waits))
         return replies
 
-    def post(self, messages: Sequence[Message]) -> list[Reply]:
+    def post(self, messages: Sequence[StepMessage]) -> list[Reply]:
         """Send several messages as one batch; asynchronous parts do not answer yet."""
         together = f" (one batch of {len(messages)})" if len(messages) > 1 else ""
         self.sent.extend(f"{message}{together}" for message in messages)
@@ -281,7 +281,7 @@ class ContractHarness:
         self.calls.append(call)
         return returned
 
-    def _command(self, message: Message) -> Command:
+    def _command(self, message: StepMessage) -> Command:
         self._attempts += 1
         request = message.sample.request if message.kind is message.sample.first else b""
         execution = ALL_EXECUTIONS if message.kind is Kind.ROLLBACK else 1

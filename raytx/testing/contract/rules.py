@@ -20,7 +20,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.testing.contract.harness import ContractHarness, Message, Sample, number_of
+from raytx.testing.contract.harness import ContractHarness, Sample, StepMessage, number_of
 from raytx.testing.contract.report import Rule, differences, differing
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
@@ -202,7 +202,10 @@ def idempotent(harness: ContractHarness, sample: Sample) -> None:
 
 def _repeat(fork: ContractHarness, kind: Kind, sample: Sample, first: Reply) -> None:
     before = fork.state()
-    repeated = [fork.send(kind, _A, sample), *fork.send_all([Message(kind, _A, sample)] * REPEATS)]
+    repeated = [
+        fork.send(kind, _A, sample),
+        *fork.send_all([StepMessage(kind, _A, sample)] * REPEATS),
+    ]
     fork.reopen()
     repeated.append(fork.send(kind, _A, sample))
     what = f"a repeated {kind.name.lower()}"
@@ -218,7 +221,7 @@ def _together(
     """Send the same messages as duplicates that arrive at the same time."""
     fork = harness.fork()
     for kind in kinds:
-        replies = fork.send_all([Message(kind, _A, sample)] * REPEATS)
+        replies = fork.send_all([StepMessage(kind, _A, sample)] * REPEATS)
         alike = len(replies) == REPEATS and all(_same(reply, replies[0]) for reply in replies)
         problem = f"{REPEATS} duplicates at the same time were answered {replies!r}"
         fork.expect(Rule.IDEMPOTENT, alike, sample, problem)
@@ -295,11 +298,11 @@ def late_answer(harness: ContractHarness, sample: Sample) -> None:
     """Roll back while the asynchronous part runs, then let it answer."""
     fork = harness.fork()
     before = fork.state()
-    replies = fork.post([Message(PREPARE, _A, sample)])
+    replies = fork.post([StepMessage(PREPARE, _A, sample)])
     waiting = fork.waits
     if not waiting:
         return
-    replies += fork.post([Message(ROLLBACK, _A, sample)])
+    replies += fork.post([StepMessage(ROLLBACK, _A, sample)])
     replies += fork.answer(waiting)
     if any(reply.status is Status.NOT_YET for reply in replies):
         # The external call has no result yet, so the rollback would be retried.
@@ -390,13 +393,13 @@ class _Plan:
     # Its first definite vote
     vote: Status | None = None
 
-    def last(self) -> Message | None:
+    def last(self) -> StepMessage | None:
         """Return the message that ends it, unless that is a commit without a yes vote."""
         if self.end is None or (self.end is COMMIT and self.vote is not Status.YES):
             return None
-        return Message(self.end, self.number, self.sample)
+        return StepMessage(self.end, self.number, self.sample)
 
-    def next(self, rng: random.Random) -> Message:
+    def next(self, rng: random.Random) -> StepMessage:
         """Return one of the messages that may come now; earlier ones may be repeated."""
         kinds = [self.sample.first]
         if self.end is ROLLBACK:
@@ -404,7 +407,7 @@ class _Plan:
             kinds += [PREPARE, ROLLBACK]
         elif self.end is COMMIT and self.vote is Status.YES:
             kinds.append(COMMIT)
-        return Message(rng.choice(kinds), self.number, self.sample)
+        return StepMessage(rng.choice(kinds), self.number, self.sample)
 
 
 def run_random_case(harness: ContractHarness, conflicting: ConflictingRequests, case: int) -> None:
@@ -428,7 +431,9 @@ def run_random_case(harness: ContractHarness, conflicting: ConflictingRequests, 
     harness.verdicts.case = None
 
 
-def _send_batch(fork: ContractHarness, plans: Mapping[int, _Plan], batch: list[Message]) -> None:
+def _send_batch(
+    fork: ContractHarness, plans: Mapping[int, _Plan], batch: list[StepMessage]
+) -> None:
     for reply in fork.send_all(batch):
         plan = plans[number_of(reply.transaction)]
         if plan.vote is None and reply.kind is PREPARE and reply.status in (Status.YES, Status.NO):

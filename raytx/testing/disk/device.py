@@ -163,11 +163,11 @@ class Device:
             other.store(path, bytes(self._names[path].cached))
         return other
 
-    def open(self, path: str, *, create: bool = False, other_process: bool = False) -> Handle:
+    def open(self, path: str, *, create: bool = False, other_process: bool = False) -> FileHandle:
         """Open a file as the owner of its database, or as another process."""
         if create and path not in self._names:
             self._change_names("create", path, (path, Inode()))
-        handle = Handle(path, self.existing(path), other_process)
+        handle = FileHandle(path, self.existing(path), other_process)
         self.resources.append(handle)
         return handle
 
@@ -177,21 +177,21 @@ class Device:
         if handle in self.resources:
             self.resources.remove(handle)
 
-    def write(self, handle: Handle, data: bytes, offset: int) -> None:
+    def write(self, handle: FileHandle, data: bytes, offset: int) -> None:
         """Write to the page cache."""
         self._change(handle, "write", Change(offset, data), offset + len(data))
 
-    def truncate(self, handle: Handle, size: int) -> None:
+    def truncate(self, handle: FileHandle, size: int) -> None:
         """Truncate or extend a file."""
         self._change(handle, "truncate", Change(size, None), size)
 
-    def allocate(self, handle: Handle, size: int) -> None:
+    def allocate(self, handle: FileHandle, size: int) -> None:
         """Reserve space for a file."""
         self._point(handle, "write")
         self._take(max(size - handle.inode.size, 0))
         handle.inode.reserved = max(handle.inode.reserved, size)
 
-    def sync(self, handle: Handle) -> None:
+    def sync(self, handle: FileHandle) -> None:
         """Make a file's writes durable."""
         self._point(handle, "sync")
         inode = handle.inode
@@ -223,11 +223,11 @@ class Device:
                     kept.append(named)
             self._unsynced_names = kept
 
-    def lock(self, path: str) -> Handle:
+    def lock(self, path: str) -> FileHandle:
         """Take a lock; the process that held it is killed, as the production lock does."""
         if any(handle.path == path for handle in self.resources):
             self.process_kill(Path(path.removesuffix(".lock")))
-        handle = Handle(path, Inode())
+        handle = FileHandle(path, Inode())
         self.resources.append(handle)
         return handle
 
@@ -236,7 +236,7 @@ class Device:
         self._number += 1
         return self._number
 
-    def _change(self, handle: Handle, operation: Operation, change: Change, size: int) -> None:
+    def _change(self, handle: FileHandle, operation: Operation, change: Change, size: int) -> None:
         self._point(handle, operation)
         fault = self._due(operation, handle.path) if self._faults else None
         if fault is None or (
@@ -284,7 +284,7 @@ class Device:
             raise OSError(self.error_when_full, os.strerror(self.error_when_full))
         self.used += grown
 
-    def _point(self, handle: Handle, operation: Operation) -> None:
+    def _point(self, handle: FileHandle, operation: Operation) -> None:
         if handle.alive and self.on_point is not None:
             self.on_point(handle.path, operation)
         if not handle.alive:
@@ -305,7 +305,7 @@ class Device:
     def _kill(self, chosen: Callable[[str], bool], *, other_process: bool) -> None:
         self._last_killed = chosen
         # Files first, so that a connection writes nothing when it closes
-        for one in sorted(self.resources, key=lambda one: not isinstance(one, Handle)):
+        for one in sorted(self.resources, key=lambda one: not isinstance(one, FileHandle)):
             if chosen(one.path) and other_process >= one.other_process:
                 self.close(one)
 
@@ -401,7 +401,7 @@ class Inode:
 
 
 @dataclass(slots=True, eq=False)
-class Handle:
+class FileHandle:
     """An open file of a process, or its lock."""
 
     path: str

@@ -32,7 +32,7 @@ from raytx.orchestrator.storage.sqlite.disk import (
     Lock,
     sqlite_error,
 )
-from raytx.testing.disk.device import Device, Handle
+from raytx.testing.disk.device import Device, FileHandle
 from raytx.testing.simulation.world import Crashed
 
 _NAME: Final = "raytx-simulated"
@@ -114,7 +114,7 @@ class SimulatedFiles:
 class _SimulatedFile:
     """A `DataFile`, or a `Lock`."""
 
-    def __init__(self, disk: Device, handle: Handle) -> None:
+    def __init__(self, disk: Device, handle: FileHandle) -> None:
         self._disk, self._handle = disk, handle
 
     def read(self, size: int, offset: int) -> bytes:
@@ -248,7 +248,7 @@ class SimulatedCursor:
 class _File:
     """A file that SQLite has open."""
 
-    def __init__(self, disk: Device, handle: Handle, *, syncs_name: bool) -> None:
+    def __init__(self, disk: Device, handle: FileHandle, *, syncs_name: bool) -> None:
         self._disk, self._handle, self._syncs_name = disk, handle, syncs_name
 
     def xRead(self, amount: int, offset: int) -> bytes:
@@ -312,7 +312,7 @@ class _SharedFile(_File, apsw.VFSFile):
     SQLite's own file object below it provides the locks and the memory.
     """
 
-    def __init__(self, disk: Device, handle: Handle) -> None:
+    def __init__(self, disk: Device, handle: FileHandle) -> None:
         _File.__init__(self, disk, handle, syncs_name=False)
         assert disk.shared_memory is not None
         place = disk.shared_memory / f"{_name_of(disk)}-{id(handle.inode):x}"

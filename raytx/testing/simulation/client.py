@@ -29,7 +29,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import Act, encode
 from raytx.testing.simulation.failure_coverage import Failure
 from raytx.testing.simulation.process import Ports, SimulatedProcess
-from raytx.testing.simulation.workload import NO_ARGUMENTS, Answer, Signal, Snapshot, Submit
+from raytx.testing.simulation.workload import NO_ARGUMENTS, Answer, Signal, Submit, TimedSnapshot
 
 RETRY_S = 0.7
 SNAPSHOT_TIMEOUT_S = 120.0
@@ -149,7 +149,7 @@ class SimulatedClient(SimulatedProcess):
         ]
         cluster.note("snapshot", f"at position {found.position}")
         taken = TakenSnapshot(found.position, answers)
-        cluster.snapshots.append(Snapshot(began, len(cluster.trace), taken))
+        cluster.snapshots.append(TimedSnapshot(began, len(cluster.trace), taken))
 
     async def _follow(self, handle: Handle) -> None:
         """Use the handle's other methods, whose answers must be true when they arrive."""

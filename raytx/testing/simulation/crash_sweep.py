@@ -50,7 +50,7 @@ CANCEL_MS = 100
 ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
 
 
-class Delivery(NamedTuple):
+class EventArrival(NamedTuple):
     """How the event of a flow's wait arrives; waits are counted from 0."""
 
     wait: int
@@ -72,7 +72,7 @@ class Case:
     # Steps that their services refuse
     refused: tuple[str, ...] = ()
     # Events that do not come on time with their first sample body
-    deliveries: tuple[Delivery, ...] = ()
+    deliveries: tuple[EventArrival, ...] = ()
     # Whether the next example is submitted at the same time, to compete for locks
     rival: bool = False
     # A step during whose prepare the caller cancels
@@ -351,11 +351,11 @@ class _Follower:
             cluster.freeze(process, CANCEL_MS)
         cluster.plan(CANCEL_MS // 2, lambda: cluster.client.cancel(KEY))
 
-    def _on_time(self, event: str, item: str) -> Delivery:
+    def _on_time(self, event: str, item: str) -> EventArrival:
         assert isinstance(self._flow, Flow)
-        return Delivery(0, event, item, ON_TIME, bodies_of(self._flow.by_event[event])[0])
+        return EventArrival(0, event, item, ON_TIME, bodies_of(self._flow.by_event[event])[0])
 
-    def _send(self, transaction: str, delivery: Delivery) -> None:
+    def _send(self, transaction: str, delivery: EventArrival) -> None:
         self._cluster.send_event(Signal(transaction, delivery.event, delivery.item, delivery.body))
 
 
@@ -480,7 +480,7 @@ def _variations(
             first, *others = bodies_of(flow.by_event[at.name])
             ways = [(timing, first) for timing in (EARLY, LATE, NEVER)]
             for timing, body in [*ways, *((ON_TIME, body) for body in others)]:
-                delivery = Delivery(waits.index(at), at.name, at.detail, timing, body)
+                delivery = EventArrival(waits.index(at), at.name, at.detail, timing, body)
                 changed = replace(case, deliveries=(*case.deliveries, delivery))
                 yield changed, None if timing == EARLY else at
         elif refusing is None or at.service in refusing:

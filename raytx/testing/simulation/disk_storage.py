@@ -16,7 +16,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
-from raytx.orchestrator.storage.tables import LogTables, ServiceTables, Snapshot
+from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
 from raytx.testing.disk.device import Operation
 from raytx.testing.disk.simulated_disk import SimulatedDisk
 from raytx.testing.simulation.failure_coverage import Failure
@@ -76,7 +76,7 @@ class DiskStores(SqlStores):
     def make_room(self, name: str) -> None:
         self.disks[name].capacity = None
 
-    def _read(self, name: str) -> Snapshot:
+    def _read(self, name: str) -> StoreSnapshot:
         kind = SqliteLogSnapshot if name == "log" else SqliteServiceSnapshot
         return kind(_path(name), self.disks[name].files)
 

@@ -35,7 +35,7 @@ class Made(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class Failure:
     """One failure."""
 
     number: str
@@ -46,10 +46,10 @@ class Row:
     reason: str = ""
 
 
-def _read_rows() -> dict[str, Row]:
+def _read_rows() -> dict[str, Failure]:
     tables = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
     return {
-        number: msgspec.convert({"number": number, **table}, Row)
+        number: msgspec.convert({"number": number, **table}, Failure)
         for number, table in tables.items()
     }
 

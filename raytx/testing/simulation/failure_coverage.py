@@ -28,8 +28,8 @@ from raytx.orchestrator.wire.records import (
     Decision,
     Ended,
     Record,
-    State,
     TakeRequest,
+    TransactionState,
 )
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.workload import Answer
@@ -293,12 +293,15 @@ def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> I
     phases = {progress.phase for progress in txn.steps.values() if not progress.step.after_commit}
     if not begun:
         yield "1"
-    elif txn.state is State.PREPARING and not decided:
+    elif txn.state is TransactionState.PREPARING and not decided:
         if txn.deciding is None:
             yield "3" if sent else "2"
         elif txn.deciding.decision is Decision.COMMIT:
             yield "4"
-    if txn.state in (State.COMMITTING, State.ABORTING) and {Phase.DONE, Phase.FINISHING} <= phases:
+    if (
+        txn.state in (TransactionState.COMMITTING, TransactionState.ABORTING)
+        and {Phase.DONE, Phase.FINISHING} <= phases
+    ):
         yield "7"
 
 

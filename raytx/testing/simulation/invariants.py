@@ -14,7 +14,7 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import OutcomeStatus
-from raytx.orchestrator.wire.records import Begun, LoggedStep, State, StoredTransaction
+from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.failure_coverage import Failure
 from raytx.testing.simulation.isolation import anomalies, differences_from_serial_run
@@ -104,7 +104,7 @@ def _atomicity(
             rows.setdefault(found.row.transaction, []).append(found)
     for txn, stored in log.transactions.items():
         yield from _judge(cluster, stored, rows.pop(txn, []), purged=txn < oldest)
-        if stored.state not in (State.COMMITTED, State.ABORTED):
+        if stored.state not in (TransactionState.COMMITTED, TransactionState.ABORTED):
             yield "L", f"{txn} is {stored.state.name} at rest"
     for txn, unknown in rows.items():
         yield from (("H", one.text) for one in judge_unknown(txn, unknown, purged=txn < oldest))
@@ -197,7 +197,7 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
     for key, times in rejected.items():
         stored = log.by_key(key)
         submits = sum(one.key == key for one in cluster.submits)
-        if times == submits and stored and stored.state is State.COMMITTED:
+        if times == submits and stored and stored.state is TransactionState.COMMITTED:
             yield "K", f"{key} got a definite error, but {stored.begun.transaction} committed"
 
 

@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.testing.simulation.calm_phase import APPEND, APPENDED
 from raytx.testing.simulation.failure_coverage import SLOW_MS, Failure
-from raytx.testing.simulation.process import Call, Message, SimulatedProcess
+from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
 
 _NO_OWNER = Owner(-1, 0, "")
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
@@ -45,7 +45,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def boot(self) -> None:
         # By append, which of its records had a superseded epoch when it first arrived
-        self._superseded: dict[Call, list[bool]] = {}
+        self._superseded: dict[SimulatedCall, list[bool]] = {}
         self.actor = TransactionLog(LogSpec("", "", self.cluster.run, self.settings()), self)
 
     def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
@@ -88,7 +88,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         )
         cluster.coverage.log_dying(cluster.stores.log_journal, when, appending=appending)
 
-    def arrived(self, request: Message) -> None:
+    def arrived(self, request: NetworkMessage) -> None:
         if request.method == "append" and request.call not in self._superseded:
             self._superseded[request.call] = [
                 self.serving
@@ -102,7 +102,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         if self.contents.expired(self.wall_ms() - self.cluster.options.retention_ms):
             self.loop.run(self.actor._writer.call, self._purge)
 
-    def answering(self, request: Message, answer: bytes) -> str:
+    def answering(self, request: NetworkMessage, answer: bytes) -> str:
         if request.method == "append":
             append, reply = APPEND.decode(request.body), APPENDED.decode(answer)
             from_zombie = self.cluster.is_zombie(append.incarnation)
@@ -121,7 +121,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                     self.cluster.calm.unanswered([*held, *records[len(answered) :]])
         return "answer"
 
-    def _check_fence(self, call: Call, reply: AppendReply) -> None:
+    def _check_fence(self, call: SimulatedCall, reply: AppendReply) -> None:
         for superseded, result in zip(self._superseded[call], reply.results, strict=False):
             if superseded and result.status is not AppendStatus.FENCED:
                 self.cluster.violation(

@@ -24,7 +24,7 @@ LATER_MS = 15_000
 _ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
 
 
-class Operator:
+class SimulatedOperator:
     """The operator actions of one cluster, and what must hold for them."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:

@@ -27,7 +27,7 @@ from raytx.orchestrator.storage.memory.journal import Point
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.storage.postgres.connection import (
-    Connection,
+    PostgresConnection,
     PostgresSql,
     damaged,
     may_pass,
@@ -49,8 +49,8 @@ from raytx.orchestrator.storage.tables import (
     Columns,
     LogTables,
     ServiceTables,
-    Snapshot,
     StoreError,
+    StoreSnapshot,
     service_kind,
 )
 from raytx.testing.scratch_database import (
@@ -70,7 +70,7 @@ class Schema:
     """The tables of all stores, for one cluster at a time."""
 
     url: DatabaseUrl
-    connection: Connection
+    connection: PostgresConnection
     catalog: Mapping[str, StoreEntry]
 
     def __call__(self, world: World) -> Stores:
@@ -97,7 +97,7 @@ def scratch_schema(
         return
     url = database._replace(schema=PREFIX + secrets.token_hex(8))
     try:
-        with closing(Connection(url, "test", **database.secrets())) as connection:
+        with closing(PostgresConnection(url, "test", **database.secrets())) as connection:
             if not connection.value("SELECT has_database_privilege(current_database(), 'CREATE')"):
                 raise config_error(
                     f"--postgres: {url.text}: the role may not create a scratch schema: "
@@ -164,7 +164,7 @@ class PostgresStores(SqlStores):
             self._world.coverage.fire(Failure.FAILED_SYNC)
             raise StoreError("a failed commit")
 
-    def _read(self, name: str) -> Snapshot:
+    def _read(self, name: str) -> StoreSnapshot:
         return _Snapshot(self.schema.connection, self.schema.catalog[name])
 
 
@@ -183,7 +183,7 @@ class _SimulatedTables(PostgresTables):
         self._stores.at(Point.SYNCED, self._role)
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
-        def write(connection: Connection) -> list[Columns]:
+        def write(connection: PostgresConnection) -> list[Columns]:
             with connection.driver.transaction():
                 return connection.rows(query, values)
 
@@ -198,7 +198,7 @@ class _SimulatedTables(PostgresTables):
             self._stores.outage = self._stores.outage or error
         raise error
 
-    def _connect(self) -> Connection:
+    def _connect(self) -> PostgresConnection:
         self._connection, self._warnings = self._stores.schema.connection, []
         return self._connection
 
@@ -223,15 +223,15 @@ class _AppTables(AppTables, _ServiceTables):
             self.rollback()
             raise
 
-    def _take_over(self, connection: Connection, run: str) -> None:
+    def _take_over(self, connection: PostgresConnection, run: str) -> None:
         """Do not terminate the predecessor's session, which all processes share."""
         super(AppTables, self)._take_over(connection, run)
 
 
-class _Snapshot(PostgresSql, Snapshot):
+class _Snapshot(PostgresSql, StoreSnapshot):
     """Reads on the schedule's connection, while no process runs."""
 
-    def __init__(self, connection: Connection, store: StoreEntry) -> None:
+    def __init__(self, connection: PostgresConnection, store: StoreEntry) -> None:
         self._connection, self._store, self.prefix = connection, store, store.prefix
         self.renew()
 
@@ -251,7 +251,7 @@ class _Snapshot(PostgresSql, Snapshot):
         """Leave the connection to the others."""
 
 
-def _create(connection: Connection, url: DatabaseUrl, app: App) -> InitialState:
+def _create(connection: PostgresConnection, url: DatabaseUrl, app: App) -> InitialState:
     allow(connection.driver)
     kinds = {"log": LOG_KIND} | {name: service_kind(name) for name in app.by_service}
     with connection.driver.transaction():

@@ -49,7 +49,7 @@ PROVIDER_FAULTS = ("late", "twice", "never", "lost")
 _CALL_MS_MAX = round(CALL_S_MAX * 1_000)
 
 
-class Call(msgspec.Struct, eq=False):
+class SimulatedCall(msgspec.Struct, eq=False):
     """A call of an actor's method; `answer` fails when the caller gives up."""
 
     caller: SimulatedProcess
@@ -58,7 +58,7 @@ class Call(msgspec.Struct, eq=False):
     answer: asyncio.Future[bytes]
 
 
-class Message(msgspec.Struct):
+class NetworkMessage(msgspec.Struct):
     """The request or the answer of a call.
 
     Attributes:
@@ -70,7 +70,7 @@ class Message(msgspec.Struct):
     source: SimulatedProcess
     target: str | SimulatedProcess
     method: str
-    call: Call
+    call: SimulatedCall
     body: Any
 
     @property
@@ -236,7 +236,7 @@ class Network(World):
             at_ms, order, process, action = heapq.heappop(events)
             self.now_ms = at_ms
             if process is None:
-                if type(action) is Message:
+                if type(action) is NetworkMessage:
                     self._arrive(action, order)
                 else:
                     action()
@@ -246,13 +246,13 @@ class Network(World):
                 self.run_as(process, action)
         self.now_ms = end_ms
 
-    def send(self, message: Message) -> None:
+    def send(self, message: NetworkMessage) -> None:
         self.point("before sending", message.method)
         if self.calm is not None:
             self.calm.sent(message.method, message.body)
         self._transmit(message)
 
-    def _transmit(self, message: Message) -> None:
+    def _transmit(self, message: NetworkMessage) -> None:
         """Deliver a message, unless random faults lose, duplicate or delay it."""
         if not self.faulty:
             self._deliver_after(1, message)
@@ -277,7 +277,7 @@ class Network(World):
             self.note("doubled", f"{message.method} to {target}")
             self._deliver_after(self._delay_ms(), message)
 
-    def _break(self, message: Message) -> None:
+    def _break(self, message: NetworkMessage) -> None:
         """Fail the call of a message; whether it has run, or will, the caller cannot know."""
         delay_ms = self.rng.between("broken", 1, BROKEN_MS) if self.faulty else BROKEN_MS
         message.call.caller.fail_after(delay_ms, message.call)
@@ -288,11 +288,11 @@ class Network(World):
             return options.late_ms
         return 1 if options.delay_ms <= 1 else rng.between("delay", 1, options.delay_ms)
 
-    def _deliver_after(self, delay_ms: int, message: Message) -> None:
+    def _deliver_after(self, delay_ms: int, message: NetworkMessage) -> None:
         self._order += 1
         heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, None, message))
 
-    def _arrive(self, message: Message, order: int, *, late: bool = False) -> None:
+    def _arrive(self, message: NetworkMessage, order: int, *, late: bool = False) -> None:
         target = message.target
         process = self._process_of(target) if isinstance(target, str) else target
         if process is None or not process.alive:
@@ -307,7 +307,7 @@ class Network(World):
         else:
             self.run_as(process, self._receive, process, message)
 
-    def _receive(self, process: SimulatedProcess, message: Message) -> None:
+    def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
         self.note(message.method, process.name)
         self.point("on receiving", message.method)
         process.handle(message)
@@ -383,8 +383,8 @@ class SimulatedProcess(Process):
         self.loop = SimulatedLoop(self)  # type: ignore[abstract]
         self.monotonic_s = self.loop.time
         # Unanswered calls that it has made, and that it has received; ordered sets
-        self.calls: dict[Call, None] = {}
-        self.received: dict[Call, None] = {}
+        self.calls: dict[SimulatedCall, None] = {}
+        self.received: dict[SimulatedCall, None] = {}
         self._ids = itertools.count()
 
     def __repr__(self) -> str:
@@ -423,8 +423,8 @@ class SimulatedProcess(Process):
 
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         """Call the process that has a role, once."""
-        call = Call(self, role, method, self.loop.create_future())
-        request = Message(self, role, _request_name(call, payload), call, payload)
+        call = SimulatedCall(self, role, method, self.loop.create_future())
+        request = NetworkMessage(self, role, _request_name(call, payload), call, payload)
         self.calls[call] = None
         # Not sent from here: a crash has to reach the loop, and a task would keep it
         self.loop.call_soon(self.cluster.send, request)
@@ -434,15 +434,15 @@ class SimulatedProcess(Process):
         finally:
             del self.calls[call]
 
-    def fail_after(self, delay_ms: int, call: Call) -> None:
+    def fail_after(self, delay_ms: int, call: SimulatedCall) -> None:
         self.cluster.after(delay_ms, self, partial(self._give_up, call))
 
-    def _give_up(self, call: Call) -> None:
+    def _give_up(self, call: SimulatedCall) -> None:
         if not call.answer.done():
             error = unreachable_error(f"{call.role} did not answer")
             self.loop.run(call.answer.set_exception, error)
 
-    def handle(self, message: Message) -> None:
+    def handle(self, message: NetworkMessage) -> None:
         if message.call.caller is self:
             self.loop.run(self._answered, message)
         else:
@@ -452,30 +452,30 @@ class SimulatedProcess(Process):
     def dying(self, when: str) -> None:
         """Observe this process's crash at a point; "" = between two events."""
 
-    def arrived(self, request: Message) -> None:
+    def arrived(self, request: NetworkMessage) -> None:
         """Observe a request before the actor gets it."""
 
-    def answering(self, request: Message, answer: bytes) -> str:  # noqa: ARG002 - for subclasses
+    def answering(self, request: NetworkMessage, answer: bytes) -> str:  # noqa: ARG002 - for subclasses
         """Observe the actor's answer before it leaves, and return its name."""
         return "answer"
 
-    def _serve(self, request: Message) -> None:
+    def _serve(self, request: NetworkMessage) -> None:
         self.received[request.call] = None
         task = self.loop.create_task(getattr(self.actor, request.call.method)(request.body))
         task.add_done_callback(partial(self._served, request))
 
-    def _served(self, request: Message, task: asyncio.Task[bytes]) -> None:
+    def _served(self, request: NetworkMessage, task: asyncio.Task[bytes]) -> None:
         if task.cancelled():
             return
         call, error = request.call, task.exception()
         if isinstance(error, IndefiniteError):
-            self.cluster.send(Message(self, call.caller, "answer", call, error))
+            self.cluster.send(NetworkMessage(self, call.caller, "answer", call, error))
         else:
             name = self.answering(request, task.result())
-            self.cluster.send(Message(self, call.caller, name, call, task.result()))
+            self.cluster.send(NetworkMessage(self, call.caller, name, call, task.result()))
         self.received.pop(call, None)
 
-    def _answered(self, message: Message) -> None:
+    def _answered(self, message: NetworkMessage) -> None:
         answer = message.call.answer
         if not answer.done():
             failed = isinstance(message.body, IndefiniteError)
@@ -592,7 +592,7 @@ class _NoWatchdog(Watchdog):
 _NO_WATCHDOG = _NoWatchdog()
 
 
-def _request_name(call: Call, payload: Any) -> str:
+def _request_name(call: SimulatedCall, payload: Any) -> str:
     if call.method != "exchange":
         return call.method
     if call.caller.role == "client":

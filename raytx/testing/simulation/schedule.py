@@ -36,7 +36,7 @@ from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.invariants import findings
-from raytx.testing.simulation.operator import LATER_MS, Operator
+from raytx.testing.simulation.operator import LATER_MS, SimulatedOperator
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
 from raytx.testing.simulation.seeded_random import Draw, SeededRandom
 from raytx.testing.simulation.shard import SimulatedShard
@@ -175,7 +175,7 @@ def _run(cluster: SimulatedCluster, workload: Workload) -> None:
     cluster.watched = cluster.options.crash > 0
     _plan_load(cluster, workload)
     _plan_faults(cluster)
-    operator = Operator(cluster)
+    operator = SimulatedOperator(cluster)
     if cluster.options.signal:
         EventSender(cluster)
     cluster.run_until(BOOT_MS + cluster.options.phase_ms)

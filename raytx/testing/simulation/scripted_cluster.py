@@ -24,7 +24,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.testing.simulation.cluster import SimulatedCluster, describe_error
 from raytx.testing.simulation.fault_options import Options
-from raytx.testing.simulation.process import Message
+from raytx.testing.simulation.process import NetworkMessage
 from raytx.testing.simulation.schedule import SLICE_MS, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.storage import InitialState
@@ -168,7 +168,7 @@ class ScriptedCluster(SimulatedCluster):
             self.power_fails = crash.power
         return crash is not None
 
-    def _transmit(self, message: Message) -> None:
+    def _transmit(self, message: NetworkMessage) -> None:
         def matches(one: MessageFault) -> bool:
             return one.method in ("", message.method) and one.to in ("", message.target_role)
 

@@ -29,7 +29,7 @@ from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, K
 from raytx.orchestrator.wire.records import Decided, Decision
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.failure_coverage import Failure
-from raytx.testing.simulation.process import Message, Network, SimulatedProcess
+from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.step_checks import StepChecks
 
@@ -142,7 +142,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         batch = self.actor._batch if self.actor else ()  # noqa: SLF001
         self.cluster.coverage.service_dying([work.command for work in batch], when)
 
-    def arrived(self, request: Message) -> None:
+    def arrived(self, request: NetworkMessage) -> None:
         if request.call.method != "exchange":
             return
         batch = COMMANDS.decode(request.body)
@@ -251,7 +251,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
 
-    def answering(self, request: Message, answer: bytes) -> str:
+    def answering(self, request: NetworkMessage, answer: bytes) -> str:
         if request.call.method != "exchange":
             return "answer"
         return "replies" if REPLIES.decode(answer).replies else "nothing"

@@ -28,7 +28,7 @@ from raytx.testing.simulation.calm_phase import (
     REQUESTS,
 )
 from raytx.testing.simulation.failure_coverage import Failure
-from raytx.testing.simulation.process import Message, SimulatedProcess
+from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
 
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)
 
@@ -96,7 +96,7 @@ class SimulatedShard(SimulatedProcess):
         held = self.open if self.serving else None
         self.cluster.coverage.shard_dying(self.role, self.partitions, held, self.unlogged)
 
-    def arrived(self, request: Message) -> None:
+    def arrived(self, request: NetworkMessage) -> None:
         coverage = self.cluster.coverage
         if request.method == "exchange":
             batch = REQUESTS.decode(request.body)
@@ -117,7 +117,7 @@ class SimulatedShard(SimulatedProcess):
                 if inquiry.epoch > self.core.epochs.get(partition_of(inquiry.transaction), 0):
                     coverage.fire(Failure.INQUIRY_ABOVE_EPOCH)
 
-    def answering(self, request: Message, answer: bytes) -> str:
+    def answering(self, request: NetworkMessage, answer: bytes) -> str:
         if request.call.method != "exchange":
             return "answer"
         return "outcomes" if OUTCOMES.decode(answer).outcomes else "nothing"

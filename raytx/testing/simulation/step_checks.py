@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from raytx.actors.runtime.batch import Batch, BatchRunner, Runs, Work
+from raytx.actors.runtime.batch import BatchRunner, Runs, ServiceBatch, Work
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.locks import Writes
 from raytx.actors.runtime.state import State
@@ -17,7 +17,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.testing.simulation.world import World
 
-Handle = Callable[[Work, Batch, Runs], Reply | None]
+Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
 
 
 class StepChecks:
@@ -34,7 +34,7 @@ class StepChecks:
         self._watched = _WatchedState(state)
         return self._watched
 
-    def handle(self, handle: Handle, work: Work, batch: Batch, runs: Runs) -> Reply | None:
+    def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         command, self._watched = work.command, None
         reply = handle(work, batch, runs)
         if reply is not None and reply.lock is None and reply.code != ErrorCode.TOO_LARGE:
@@ -44,7 +44,7 @@ class StepChecks:
             self._check_stamp(command)
         return reply
 
-    def _check_reads(self, command: Command, reply: Reply, batch: Batch) -> None:
+    def _check_reads(self, command: Command, reply: Reply, batch: ServiceBatch) -> None:
         """No vote, refusal or error may rest on, or change, what another transaction holds."""
         state, locks = self._watched, self._runner.locks
         if state is None or locks is None:
@@ -84,7 +84,7 @@ class _WatchedState(State):
         self._written: set[str] = set()
         self._prefixes: list[str] = []
 
-    def affected_by(self, writes: Writes, batch: Batch) -> Iterator[str]:
+    def affected_by(self, writes: Writes, batch: ServiceBatch) -> Iterator[str]:
         """Yield the written keys that were read, or that enter or leave a listed range."""
         for key, value in writes.items():
             is_listed = key.startswith(tuple(self._prefixes))

@@ -28,9 +28,9 @@ from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.storage.tables import (
     LogTables,
     ServiceTables,
-    Snapshot,
     StoreError,
     StoreFullError,
+    StoreSnapshot,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
@@ -257,5 +257,5 @@ class SqlStores(Stores):
         return iter([f"{found.check}: {found.text}" for found in report.examples])
 
     @abstractmethod
-    def _read(self, name: str) -> Snapshot:
+    def _read(self, name: str) -> StoreSnapshot:
         """Take a snapshot of a role's store."""

@@ -65,7 +65,7 @@ class Signal(NamedTuple):
     body: bytes
 
 
-class Snapshot(NamedTuple):
+class TimedSnapshot(NamedTuple):
     began: int
     ended: int
     taken: TakenSnapshot

@@ -21,7 +21,7 @@ from raytx.testing.simulation.failure_coverage import FailureCoverage
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.outside import Outside
 from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.workload import Answer, Signal, Snapshot, Submit
+from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
 
 WALL_MS = 1_700_000_000_000
 # The message of an exception may differ in every attempt
@@ -80,7 +80,7 @@ class World(ABC):
         self.answers: list[Answer] = []
         # With the code of the refusal; "" if the event was accepted
         self.signals: list[tuple[Signal, str]] = []
-        self.snapshots: list[Snapshot] = []
+        self.snapshots: list[TimedSnapshot] = []
         # The number of comparisons by the serial replay, by kind
         self.replayed: Counter[str] = Counter()
         # By service and partition, the epoch and shard that got the last reply

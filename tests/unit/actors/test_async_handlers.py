@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from raytx import HttpService
 from raytx.actors.runtime import batch
 from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
-from raytx.actors.runtime.batch import BatchRunner, Outcome, RefusedRequest, Work
+from raytx.actors.runtime.batch import BatchRunner, Handled, RefusedRequest, Work
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.provider import Provider, is_unreachable
 from raytx.actors.runtime.store import Retention, Store
@@ -147,7 +147,7 @@ class Office:
     def run(self, works: list[Work]) -> None:
         self.deliver(self.runner.run(works, Retention(), NOW_MS))
 
-    def deliver(self, outcomes: list[Outcome]) -> None:
+    def deliver(self, outcomes: list[Handled]) -> None:
         for one in outcomes:
             if one.reply is None:
                 self.calls.start(one.work)

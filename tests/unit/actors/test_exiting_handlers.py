@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime.async_calls import AsyncCalls, CallThread
-from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
+from raytx.actors.runtime.batch import BatchRunner, Handled, Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
@@ -127,7 +127,7 @@ def test_a_handler_that_exits_fails_alone(tmp_path: Path, exits: str, at: str, k
 
 @pytest.mark.parametrize("exits", EXITS)
 async def test_a_call_to_the_outside_that_exits_is_one_that_failed(exits: str) -> None:
-    told: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
+    told: asyncio.Future[list[Handled]] = asyncio.get_running_loop().create_future()
     asking = AsyncCalls(
         "tools",
         Tools().bound,

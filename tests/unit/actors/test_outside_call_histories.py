@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, FutureDatetime
 
 from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop
-from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
+from raytx.actors.runtime.batch import BatchRunner, Handled, Work
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
@@ -94,7 +94,7 @@ class Office:
     def run(self, works: list[Work]) -> None:
         self.deliver(self.runner.run(works, Retention(), NOW_MS))
 
-    def deliver(self, outcomes: list[Outcome]) -> None:
+    def deliver(self, outcomes: list[Handled]) -> None:
         for outcome in outcomes:
             work, reply = outcome.work, outcome.reply
             if reply is None:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import BatchRunner, Outcome, Work
+from raytx.actors.runtime.batch import BatchRunner, Handled, Work
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
@@ -83,7 +83,7 @@ class Desk:
         *works: Work,
         retention: Retention = Retention(),  # noqa: B008
         admitting: bool = True,
-    ) -> list[Outcome]:
+    ) -> list[Handled]:
         return self.runner.run(works, retention, NOW_MS, admitting=admitting)
 
     def state(self) -> dict[str, object]:

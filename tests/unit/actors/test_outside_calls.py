@@ -13,7 +13,7 @@ from raytx.actors.runtime.async_calls import (
     CallsOnSameLoop,
     OutsideCalls,
 )
-from raytx.actors.runtime.batch import UNASKED, Outcome, Work
+from raytx.actors.runtime.batch import UNASKED, Handled, Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
@@ -154,7 +154,7 @@ async def results_of(bank: Bank, messages: dict[int, Work]) -> list[str]:
     def answered(works: list[Work]) -> None:
         results.extend(work.answer for work in works)
 
-    def failed(outcomes: list[Outcome]) -> None:
+    def failed(outcomes: list[Handled]) -> None:
         results.extend(one.reply.message for one in outcomes)
 
     calls = AsyncCalls(

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from pydantic import BaseModel
 
 from raytx import FaultSettings
-from raytx.actors.runtime.batch import Outcome, Work
+from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.operation import bind_operations
 from raytx.actors.runtime.tracing import ServiceSpans, open_service_spans
@@ -68,8 +68,8 @@ def command(kind: Kind = Kind.PREPARE, attempt: int = 1, place: str = PLACE) -> 
     return Command("t", "s", kind, attempt, 1, "hold", b"", place)
 
 
-def outcome(of: Command, status: Status, code: str = "") -> Outcome:
-    return Outcome(
+def outcome(of: Command, status: Status, code: str = "") -> Handled:
+    return Handled(
         Work(of, "shard"), Reply(of.transaction, of.step, of.kind, of.attempt, status, code)
     )
 
@@ -139,7 +139,7 @@ def test_a_message_whose_answer_is_waited_for_stays_open_and_a_repeat_joins(
     spans, exporter
 ) -> None:
     spans.arrived([command()])
-    spans.delivered([Outcome(Work(command(), "shard"), None)])
+    spans.delivered([Handled(Work(command(), "shard"), None)])
     spans.arrived([command()])
     assert exporter.get_finished_spans() == ()
     spans.delivered([outcome(command(), Status.NO, "POOR"), outcome(command(), Status.NO, "POOR")])

@@ -23,7 +23,7 @@ from benchmarks.systems.rivals import Money, Outbox, Parcels, Stock
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.ledger import Row
 from raytx.actors.runtime.store import Retention, Store, row_of, value_crc
-from raytx.loadgen.workloads.workload import Workload
+from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain, encode_plain
 from raytx.orchestrator.runtime.app import load_app
@@ -40,7 +40,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def opened(stores: BaselineStores, workload: Workload) -> None:
+def opened(stores: BaselineStores, workload: ShopWorkload) -> None:
     for number, books in enumerate(workload.seed_inputs()):
         stores.load_seed_data(f"{workload.run}-books-{number}", books)
 
@@ -59,7 +59,7 @@ def left(store: Store) -> tuple[list[Row], dict[str, bytes]]:
     return [row for row in rows if row is not None], values
 
 
-def by_the_services(stores: BaselineStores, workload: Workload) -> None:
+def by_the_services(stores: BaselineStores, workload: ShopWorkload) -> None:
     """One order, by the handlers of the services."""
     saga = stores.app.saga("place_order")
     model = saga.validate_input(workload.work(0).input)

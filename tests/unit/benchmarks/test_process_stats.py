@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from benchmarks import inspection, orders
-from benchmarks.inspection import Snapshot, figures, look, size_of
+from benchmarks.inspection import CounterReading, figures, look, size_of
 from benchmarks.paired_runs import FailedRunError, execute
 from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.stores import BaselineStores
@@ -31,7 +31,7 @@ from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.wire.ids import make_id
 
-BEFORE = Snapshot(
+BEFORE = CounterReading(
     rss={"log": 100},
     written={"log": 1_000, "gone": 5},
     commits={"log": 10, "payment": 4},
@@ -39,7 +39,7 @@ BEFORE = Snapshot(
     appends=3,
     oldest_ms={"log": 1_000, "payment": 2_000},
 )
-AFTER = Snapshot(
+AFTER = CounterReading(
     rss={"log": 150},
     written={"log": 3_000, "new": 9},
     commits={"log": 30, "payment": 14},

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from benchmarks import comparisons
 from benchmarks.__main__ import cli, render, to_json
-from benchmarks.comparisons import BENCHMARKS, Options, missing
+from benchmarks.comparisons import BENCHMARKS, BenchmarkOptions, missing
 from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
 from benchmarks.run_plan import Measured, Plan, System
 from raytx.orchestrator.errors import DefiniteError
@@ -31,7 +31,7 @@ def measured(per_s: float, *, ok: bool = True, **figures: float) -> Measured:
 
 def prepared(name: str, **options) -> comparisons.Comparison:
     with ExitStack() as undo:
-        return BENCHMARKS[name](Options(name=name, **options), undo)
+        return BENCHMARKS[name](BenchmarkOptions(name=name, **options), undo)
 
 
 def test_sides_take_turns_and_the_order_turns_round() -> None:

@@ -13,7 +13,7 @@ from benchmarks.run_plan import Measured, Plan, System
 from benchmarks.smallbank import on_postgres
 from benchmarks.smallbank.app import NOT_COVERED, app
 from benchmarks.smallbank.on_raytx import openings, work_of
-from benchmarks.smallbank.workload import MIX, OPENING_MINOR, Call, calls_of, check_run
+from benchmarks.smallbank.workload import MIX, OPENING_MINOR, BankRequest, calls_of, check_run
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
@@ -24,15 +24,15 @@ from unit.actors.shop.shop_in_process import Shop
 
 # Each call, and whether it commits; the first empties customer 0
 CALLS = [
-    (Call("amalgamate", 0, 1, 0), True),
-    (Call("balance", 0, 1, 0), True),
-    (Call("send_payment", 0, 1, 500), False),
-    (Call("transact_savings", 0, 1, 2_020), False),
-    (Call("write_check", 0, 1, 500), True),
-    (Call("deposit_checking", 0, 1, 130), True),
-    (Call("send_payment", 1, 0, 500), True),
-    (Call("transact_savings", 1, 0, 2_020), True),
-    (Call("write_check", 1, 0, 500), True),
+    (BankRequest("amalgamate", 0, 1, 0), True),
+    (BankRequest("balance", 0, 1, 0), True),
+    (BankRequest("send_payment", 0, 1, 500), False),
+    (BankRequest("transact_savings", 0, 1, 2_020), False),
+    (BankRequest("write_check", 0, 1, 500), True),
+    (BankRequest("deposit_checking", 0, 1, 130), True),
+    (BankRequest("send_payment", 1, 0, 500), True),
+    (BankRequest("transact_savings", 1, 0, 2_020), True),
+    (BankRequest("write_check", 1, 0, 500), True),
 ]
 BALANCES = {
     "savings": [0, OPENING_MINOR - 2_020],
@@ -118,7 +118,7 @@ def test_each_system_runs_with_its_best_number_in_flight(monkeypatch) -> None:
     monkeypatch.setattr(comparisons, "execute", run)
 
     def sides(only: System) -> dict[str, int]:
-        asked = comparisons.Options(name="smallbank", only=[only])
+        asked = comparisons.BenchmarkOptions(name="smallbank", only=[only])
         found = comparisons.smallbank(asked, ExitStack()).sides
         return {name: plan.concurrency for name, plan in found.items()}
 

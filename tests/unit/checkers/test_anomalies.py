@@ -8,14 +8,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raytx.checkers.anomalies import CYCLES_MAX, Access, Anomaly, Transaction, find_anomalies
+from raytx.checkers.anomalies import (
+    CYCLES_MAX,
+    Access,
+    Anomaly,
+    ObservedTransaction,
+    find_anomalies,
+)
 
 
 def txn(name, reads="", writes="", after=""):
     def accesses(text):
         return [Access(word[0], int(word[1:])) for word in text.split()]
 
-    return Transaction(name, accesses(reads), accesses(writes), after.split())
+    return ObservedTransaction(name, accesses(reads), accesses(writes), after.split())
 
 
 def found(*transactions):
@@ -107,7 +113,7 @@ def test_what_ran_serially_is_clean(plans, random):
                 versions[key] += 1
                 writes[key] = versions[key]
         accesses = [[Access(*one) for one in some.items()] for some in (reads, writes)]
-        history.append(Transaction(f"t{number}", *accesses))
+        history.append(ObservedTransaction(f"t{number}", *accesses))
     for first, then in pairwise(history):
         then.after.append(first.name)
     random.shuffle(history)
@@ -117,7 +123,7 @@ def test_what_ran_serially_is_clean(plans, random):
 @given(st.integers(2, 6), st.randoms())
 def test_a_ring_of_skewed_writes_is_found(size, random):
     ring = [
-        Transaction(f"t{at}", [Access(f"k{(at + 1) % size}", 0)], [Access(f"k{at}", 1)])
+        ObservedTransaction(f"t{at}", [Access(f"k{(at + 1) % size}", 0)], [Access(f"k{at}", 1)])
         for at in range(size)
     ]
     random.shuffle(ring)

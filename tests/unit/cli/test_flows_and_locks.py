@@ -18,7 +18,13 @@ from raytx.cli.status import backlog_lines
 from raytx.cli.top import frame, view
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.admin.operator import Operator
-from raytx.orchestrator.admin.timeline import Phase, join_timeline, lanes, timeline, with_lock_waits
+from raytx.orchestrator.admin.timeline import (
+    LanePhase,
+    join_timeline,
+    lanes,
+    timeline,
+    with_lock_waits,
+)
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -120,7 +126,7 @@ def test_a_wait_has_a_lane_between_its_steps(data: Path) -> None:
     found = lanes(timeline(data, market.app, COMMITTED), BEGAN_MS + 9 * DAY_MS)
     assert [lane.step for lane in found] == ["book", "book.2", "approval", "charge"]
     (span,) = found[2].spans
-    assert (span.phase, span.to_ms, span.going) == (Phase.SLEEP, BEGAN_MS + DAY_MS + 2, False)
+    assert (span.phase, span.to_ms, span.going) == (LanePhase.SLEEP, BEGAN_MS + DAY_MS + 2, False)
     # Without ledger rows, a step that has answered still ends with its stage
     assert [lane.spans[-1].to_ms - lane.spans[-1].from_ms for lane in found[:2]] == [4, 4]
 

@@ -8,7 +8,7 @@ from anyio.from_thread import BlockingPortal
 from starlette.testclient import TestClient
 
 from raytx.actors.shop import app as shop
-from raytx.console.charts import RecentMetrics, Sample
+from raytx.console.charts import ChartSample, RecentMetrics
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
@@ -50,9 +50,9 @@ class FakeConnection:
 
     def attach(self, *statuses: dict[str, Any], at_ms: int = BEGAN_MS) -> None:
         self.status = ConnectionStatus(ConnectionState.ATTACHED, BEGAN_MS, "")
-        self.metrics.add(Sample(at_ms, list(statuses)))
+        self.metrics.add(ChartSample(at_ms, list(statuses)))
 
-    def latest(self) -> Sample | None:
+    def latest(self) -> ChartSample | None:
         return self.metrics.latest()
 
     def window(self) -> MetricsWindow:

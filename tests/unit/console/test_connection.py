@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raytx.console import connection as module
-from raytx.console.connection import Connection, ConnectionState
+from raytx.console.connection import ConnectionState, ConsoleConnection
 from raytx.orchestrator.admin.operator import Operator
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -25,7 +25,7 @@ def link(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "RETRY_S", 0.01)
     directory = DataDirectory(tmp_path)
     directory.prepare()
-    with closing(Connection(directory)) as found:
+    with closing(ConsoleConnection(directory)) as found:
         found.start()
         yield found
     found._sampler.join()

@@ -9,8 +9,8 @@ from raytx.console.charts import (
     RIGHT,
     TOP,
     WIDTH,
+    ChartSample,
     RecentMetrics,
-    Sample,
     Series,
     axis_end,
     plot,
@@ -66,8 +66,8 @@ def shard_status(at_ms, committed, since_ms=0, name="shard-0", slow=0):
 
 def test_rates_and_percentiles_are_those_of_the_last_seconds():
     metrics = RecentMetrics()
-    metrics.add(Sample(10_000, [shard_status(10_000, 1_000, slow=50)]))
-    metrics.add(Sample(12_000, [shard_status(12_000, 1_200, slow=50)]))
+    metrics.add(ChartSample(10_000, [shard_status(10_000, 1_000, slow=50)]))
+    metrics.add(ChartSample(12_000, [shard_status(12_000, 1_200, slow=50)]))
     point = metrics.points()[-1]
     assert point.values["committed"] == pytest.approx(100)
     assert point.values["open"] == 7
@@ -78,10 +78,12 @@ def test_rates_and_percentiles_are_those_of_the_last_seconds():
 def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
     metrics = RecentMetrics()
     metrics.add(
-        Sample(10_000, [shard_status(10_000, 1_000), shard_status(10_000, 500, name="shard-1")])
+        ChartSample(
+            10_000, [shard_status(10_000, 1_000), shard_status(10_000, 500, name="shard-1")]
+        )
     )
     metrics.add(
-        Sample(
+        ChartSample(
             12_000,
             [
                 shard_status(12_000, 1_200),
@@ -95,7 +97,7 @@ def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
 def test_what_no_actor_reports_is_unknown_and_not_zero():
     metrics = RecentMetrics()
     assert metrics.window().total("open") is None
-    metrics.add(Sample(10_000, [{"name": "shard-0", "state": "unreachable"}]))
+    metrics.add(ChartSample(10_000, [{"name": "shard-0", "state": "unreachable"}]))
     point = metrics.points()[-1]
     assert (point.values["committed"], point.values["p50"], point.values["open"]) == (
         None,
@@ -108,7 +110,7 @@ def test_what_no_actor_reports_is_unknown_and_not_zero():
 def test_old_points_are_dropped_and_outages_interrupt_the_line():
     metrics = RecentMetrics()
     for at_ms in (0, 1_000, KEPT_MS // 2, KEPT_MS + 500, KEPT_MS + 1_500):
-        metrics.add(Sample(at_ms, [shard_status(at_ms, 1 + at_ms)]))
+        metrics.add(ChartSample(at_ms, [shard_status(at_ms, 1 + at_ms)]))
     assert [point.at_ms for point in metrics.points()] == [
         KEPT_MS // 2,
         KEPT_MS + 500,

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from raytx.cli.main import cli
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.transaction_log.queries import Waiting
+from raytx.orchestrator.transaction_log.queries import WaitingSteps
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import Decided, Decision, Parked
 from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, begun, transaction_id, write_log
@@ -47,8 +47,10 @@ def test_the_backlog_counts_waits_and_takes_none_for_a_fault(directory):
         backlog = log.backlog(BEGAN_MS + 3_600_000)
         assert log.verify() == []
     assert backlog.waiting == (
-        Waiting("inventory", "receive", 2, transaction_id(0), SINCE_MS, REASON),
-        Waiting("inventory", "print", 1, transaction_id(3), SINCE_MS + 2, "the printer is busy"),
+        WaitingSteps("inventory", "receive", 2, transaction_id(0), SINCE_MS, REASON),
+        WaitingSteps(
+            "inventory", "print", 1, transaction_id(3), SINCE_MS + 2, "the printer is busy"
+        ),
     )
     assert (backlog.open, backlog.unfinished, backlog.parked) == (4, 0, {})
 

@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from typer.testing import CliRunner
 
 from raytx.cli.doctor import doctor
-from raytx.doctor import Finding, Health
+from raytx.doctor import Diagnosis, Health
 from raytx.doctor import machine as preflight
 from raytx.doctor.machine import CHECKS, FSYNCS, SLOW, Machine, examine
 from raytx.orchestrator.errors import IndefiniteError
@@ -236,7 +236,7 @@ def test_the_command_tells_json_and_ends_with_1_where_something_is_bad(tmp_path:
     assert bad.exit_code == 1
     found = json.loads(bad.stdout)
     assert not found["ok"]
-    (finding,) = [Finding(**one) for one in found["checks"] if one["check"] == "data directory"]
+    (finding,) = [Diagnosis(**one) for one in found["checks"] if one["check"] == "data directory"]
     assert (finding.health, finding.do) == ("bad", "name a directory")
 
 

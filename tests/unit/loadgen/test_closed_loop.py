@@ -13,7 +13,13 @@ from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
-from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer, OrderFeed, SeedDataFeed, Workload
+from raytx.loadgen.workloads.workload import (
+    RETURN_ITEMS,
+    Answer,
+    OrderFeed,
+    SeedDataFeed,
+    ShopWorkload,
+)
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
 
@@ -72,7 +78,7 @@ class ThreadClient(ImmediateClient):
 def workload(orders, returns=()):
     made = []
     made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
-    return Workload(made, orders=orders, run="run", returns=returns)
+    return ShopWorkload(made, orders=orders, run="run", returns=returns)
 
 
 def run(client, load, concurrency=4, patience_s=60.0, **options):

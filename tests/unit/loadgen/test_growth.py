@@ -5,7 +5,7 @@ from __future__ import annotations
 from raytx.loadgen.checker.isolation import VersionCheck
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.clients.history import Call, History, Operation, Read
+from raytx.loadgen.clients.history import ClientCall, History, Read, RecordedOperation
 from raytx.loadgen.tables import table, times
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.runtime.participant import LedgerRow
@@ -52,7 +52,9 @@ def test_many_failovers():
     def prepare(count):
         """Each failover loses one of its ten outcomes."""
         operations = [
-            Operation("a", Call.SUBMIT, key, "", {}, at_ms - 1, Answer.COMMITTED, key, "", at_ms)
+            RecordedOperation(
+                "a", ClientCall.SUBMIT, key, "", {}, at_ms - 1, Answer.COMMITTED, key, "", at_ms
+            )
             for at_ms in range(5, 100 * count, 10)
             for key in [str(at_ms)]
         ]

@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from raytx.loadgen.clients.history import Call, HistoryWriter, read_history
+from raytx.loadgen.clients.history import ClientCall, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
@@ -33,13 +33,13 @@ def test_operations_are_closed_by_what_was_told(path):
     with HistoryWriter(path, "driver") as writer:
         writer.ok(writer.invoke("a", saga="place_order", asked={"amount_minor": 5}), "t1")
         writer.fail(writer.invoke("b"), "OUT_OF_STOCK", "t2")
-        writer.fail(writer.invoke("c", call=Call.CANCEL), "E_OVERLOADED")
-        writer.unknown(writer.invoke("d", call=Call.LOOKUP), "E_PENDING")
+        writer.fail(writer.invoke("c", call=ClientCall.CANCEL), "E_OVERLOADED")
+        writer.unknown(writer.invoke("d", call=ClientCall.LOOKUP), "E_PENDING")
         writer.invoke("e")
     a, b, c, d, e = read_history([path]).operations
     assert (a.process, a.call, a.key, a.saga, a.asked) == (
         "driver",
-        Call.SUBMIT,
+        ClientCall.SUBMIT,
         "a",
         "place_order",
         {"amount_minor": 5},
@@ -51,7 +51,7 @@ def test_operations_are_closed_by_what_was_told(path):
         (Answer.UNKNOWN, "", "E_PENDING"),
         (Answer.UNKNOWN, "", ""),
     ]
-    assert c.call is Call.CANCEL
+    assert c.call is ClientCall.CANCEL
     assert 0 < a.invoked_ms <= a.ended_ms
     assert e.ended_ms == 0
 

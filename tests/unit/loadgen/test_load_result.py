@@ -20,11 +20,11 @@ from typer.testing import CliRunner
 
 from raytx.cli.main import cli
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.clients.cpu_usage import Sample, Usage
+from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.results.compare import Comparison
+from raytx.loadgen.results.compare import RunComparison
 from raytx.loadgen.results.html_report import _capacity, _reasons, _svg, _utilisation, write_report
-from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult, StepResult
+from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult, RateResult
 from raytx.loadgen.results.summary import Summary, marks_of, seconds_of
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError
@@ -42,7 +42,7 @@ class Audit:
 
 def usage():
     samples = [
-        Sample(BEGIN_NS + int(at_s * NS), {"client": 0.2 * at_s, "log": 0.5 * at_s}, 0.9)
+        CpuSample(BEGIN_NS + int(at_s * NS), {"client": 0.2 * at_s, "log": 0.5 * at_s}, 0.9)
         for at_s in (-0.5, 0.5, 1.0, 1.5, 2.0)
     ]
     found = Usage(restarts=1, samples=samples, deaths=[(BEGIN_NS + NS * 3 // 2, "shard-0")])
@@ -79,7 +79,7 @@ def summary(**changes):
             p99_ms_max=50.0,
             rate_per_s=90.0,
             steps=[
-                StepResult(
+                RateResult(
                     rate_per_s=rate, told_per_s=told, p99_ms=9.0, refused=0, holds=bool(rate)
                 )
                 for rate, told in ((0.0, 100.0), (90.0, 90.0))
@@ -133,7 +133,7 @@ def seconds(*samples, last=3):
     made = Tally()
     made.seconds[last]
     kept = [
-        Sample(BEGIN_NS + int(at_s * NS), {"log": cpu_s}, busy) for at_s, cpu_s, busy in samples
+        CpuSample(BEGIN_NS + int(at_s * NS), {"log": cpu_s}, busy) for at_s, cpu_s, busy in samples
     ]
     return [
         (second["cpu_share"].get("log"), second["busy"])
@@ -353,7 +353,7 @@ def test_results_side_by_side_are_ratios():
         settings={"workload": "retail", "concurrency": 8, "data": "y"},
     )
     faster.tally.ended_in_window = 6
-    compared = Comparison(result(), LoadResult.model_validate(faster.to_json()))
+    compared = RunComparison(result(), LoadResult.model_validate(faster.to_json()))
     figures = compared.to_json()["figures"]
     assert figures["orders/s"] == {"first": 2.0, "second": 4.0, "ratio": 2.0}
     assert figures["latency max ms"]["ratio"] == pytest.approx(0.5, rel=0.01)
@@ -389,7 +389,7 @@ def test_what_two_runs_ran_on_is_compared_as_well():
             (4, "ray", {"payment": {"decline": 0.1}}, None),
         )
     )
-    compared = Comparison(*(LoadResult.model_validate(one.to_json()) for one in (first, second)))
+    compared = RunComparison(*(LoadResult.model_validate(one.to_json()) for one in (first, second)))
     assert compared.differing == {
         "faults": ({}, {"payment": {"decline": 0.1}}),
         "orders": (10, None),
@@ -511,6 +511,6 @@ def test_codes_and_settings_stay_text_in_a_terminal():
     next(iter(found.tally.by_saga.values())).aborted_by_code["[/red]"] = 1
     other = result().model_copy(update={"settings": {"trace": "[/old].csv"}, "orders_per_s": 2e6})
     console = Console(width=200, record=True, file=io.StringIO())
-    console.print(found.render(), Comparison(result(), other).render())
+    console.print(found.render(), RunComparison(result(), other).render())
     text = console.export_text()
     assert [part for part in ("[/red]", "[/old].csv", "2,000,000") if part not in text] == []

@@ -17,7 +17,7 @@ from raytx.loadgen.clients.measurements import LATENCY_US_MAX, Second, Tally, Ti
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load import describe
 from raytx.loadgen.workloads.baskets import Basket, Line
-from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
+from raytx.loadgen.workloads.workload import Answer, OrderFeed, ShopWorkload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from unit.loadgen.test_closed_loop import ImmediateClient
 
@@ -51,7 +51,7 @@ class Slow:
 def feed(orders=100_000):
     made = []
     made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
-    return OrderFeed(Workload(made, orders=orders, run="run"))
+    return OrderFeed(ShopWorkload(made, orders=orders, run="run"))
 
 
 def tally(answer=Answer.COMMITTED, second=0, warm=True):

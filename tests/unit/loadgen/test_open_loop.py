@@ -12,7 +12,7 @@ from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.baskets import Basket, Line
-from raytx.loadgen.workloads.workload import Answer, OrderFeed, Workload
+from raytx.loadgen.workloads.workload import Answer, OrderFeed, ShopWorkload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
 
@@ -41,7 +41,7 @@ class Client:
 def feed(orders=10_000):
     made = []
     made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
-    return OrderFeed(Workload(made, orders=orders, run="run"))
+    return OrderFeed(ShopWorkload(made, orders=orders, run="run"))
 
 
 def run(client, *, rate=500.0, duration=0.4, seed=7, patience_s=60.0, orders=10_000, **options):

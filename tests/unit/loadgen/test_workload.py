@@ -14,7 +14,7 @@ from raytx.loadgen.workloads.workload import (
     Answer,
     OrderFeed,
     SeedDataFeed,
-    Workload,
+    ShopWorkload,
     new_run,
 )
 from raytx.orchestrator.errors import DefiniteError
@@ -29,8 +29,8 @@ def baskets(orders: int = 3) -> Baskets:
     ]
 
 
-def workload(orders: int = 3, *, of: int = 3, **options) -> Workload:
-    return Workload(baskets(of), orders=orders, run="run", **options)
+def workload(orders: int = 3, *, of: int = 3, **options) -> ShopWorkload:
+    return ShopWorkload(baskets(of), orders=orders, run="run", **options)
 
 
 def drain(feed: OrderFeed, answer: Answer = Answer.COMMITTED) -> list[str]:
@@ -106,7 +106,7 @@ def test_large_sums_are_split_into_lines_that_fit():
         Basket(str(number), "1", "France", [Line("22423", 10_000_000, 1_000_000)])
         for number in range(150)
     ]
-    load = Workload(made, orders=150, run="run")
+    load = ShopWorkload(made, orders=150, run="run")
     stock, accounts = load.seed_inputs()
     assert [line["quantity"] for line in stock["stock"]] == [1_000_000_000, 500_000_000]
     assert sum(line["amount_minor"] for line in accounts["accounts"]) == load.demand.amount_minor
@@ -116,7 +116,7 @@ def test_large_sums_are_split_into_lines_that_fit():
 
 def test_no_orders_is_refused():
     with pytest.raises(DefiniteError, match="no order"):
-        Workload([], orders=1, run="run")
+        ShopWorkload([], orders=1, run="run")
 
 
 def test_a_return_comes_in_its_place_once_its_order_has_committed():

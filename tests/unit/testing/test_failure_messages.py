@@ -134,7 +134,7 @@ def test_a_failed_scenario_leads_with_the_exception_of_a_handler(run) -> None:
 def test_raytx_test_names_the_exception_of_a_handler_above_a_short_trace(part, monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(simulator, "_SHRINK_RUNS_MAX", 0)
-    plan = run_all.Plan(f"{__name__}:broken", parts=(part,), seeds=20, pairs=0)
+    plan = run_all.CheckPlan(f"{__name__}:broken", parts=(part,), seeds=20, pairs=0)
     (text,) = run_all.to_json(plan, run_all.run_all(plan))["violations"]
     assert RAISED_AT in text.partition(" ms  ")[0]
     assert len(text.splitlines()) < 50
@@ -150,7 +150,7 @@ def test_the_sweep_reports_its_progress(monkeypatch, capsys) -> None:
     monkeypatch.setattr(prove, "PROGRESS_S", 0)
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(crash_sweep, "MESSAGE_FAULTS", ())
-    results = prove._run(run_all.Plan(LOCKING, parts=("sweep",), pairs=0))
+    results = prove._run(run_all.CheckPlan(LOCKING, parts=("sweep",), pairs=0))
     runs = sum(results.sweeps["send"].trials.values())
     heading, *lines = capsys.readouterr().err.splitlines()
     assert heading == f"{LOCKING}: sweep"
@@ -165,6 +165,6 @@ def test_an_interrupted_test_does_not_warn_about_coroutines(monkeypatch) -> None
     monkeypatch.setattr(SimulatedLoop, "create_task", interrupt)
     with warnings.catch_warnings(record=True, action="always") as caught:
         with pytest.raises(KeyboardInterrupt):
-            prove._run(run_all.Plan(LOCKING, parts=("sweep",)))
+            prove._run(run_all.CheckPlan(LOCKING, parts=("sweep",)))
         gc.collect()
     assert [str(one.message) for one in caught if one.category is RuntimeWarning] == []

@@ -16,7 +16,7 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.testing import Rule, Simulator, Workload, check_app, check_service, given, sweep
 from raytx.testing.contract import flows
 from raytx.testing.contract.events import bodies_of
-from raytx.testing.run_all import Plan, run_all
+from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation import crash_sweep
 from raytx.testing.simulation.client import SimulatedClient
 from unit.testing import parcels
@@ -255,7 +255,7 @@ def test_an_event_that_cannot_be_made_up_asks_for_examples(monkeypatch) -> None:
     coded = app_of(parcels.file, Register(), events=[Event("coded", Coded)])
     monkeypatch.setattr(parcels, "coded", coded, raising=False)
     with pytest.raises(DefiniteError, match=r"cannot make up a valid Coded.*json_schema_extra"):
-        run_all(Plan(f"{parcels.__name__}:coded", parts=("simulator",)))
+        run_all(CheckPlan(f"{parcels.__name__}:coded", parts=("simulator",)))
 
 
 def sweeps_of(swept) -> list[crash_sweep.Sweep]:

@@ -13,7 +13,7 @@ from raytx.loadgen.chaos.fault_plan import (
     ONE_ACTOR,
     PLANNED,
     USUAL,
-    Kind,
+    FaultKind,
     make_plan,
     parse_kinds,
 )
@@ -31,17 +31,17 @@ def test_ten_minutes_hold_every_kind_and_enough_kills():
     plan = make_plan(3, 600, ACTORS)
     kinds = plan.kinds()
     assert set(kinds) == USUAL
-    assert kinds[Kind.ALL] >= 5
+    assert kinds[FaultKind.ALL] >= 5
     kills = sum(
-        {Kind.NESTED: step.times, Kind.TOGETHER: len(step.actors)}.get(step.kind, 1)
+        {FaultKind.NESTED: step.times, FaultKind.TOGETHER: len(step.actors)}.get(step.kind, 1)
         for step in plan.steps
-        if step.kind not in (Kind.STOP, Kind.SLOW_DISK, Kind.DISK_ERROR)
+        if step.kind not in (FaultKind.STOP, FaultKind.SLOW_DISK, FaultKind.DISK_ERROR)
     )
     assert kills >= 200
     killed = Counter(
         actor
         for step in plan.steps
-        if step.kind in (Kind.KILL, Kind.RAY_KILL)
+        if step.kind in (FaultKind.KILL, FaultKind.RAY_KILL)
         for actor in step.actors
     )
     assert set(killed) == set(ACTORS)
@@ -50,36 +50,42 @@ def test_ten_minutes_hold_every_kind_and_enough_kills():
 def test_a_step_says_what_its_kind_needs():
     for step in make_plan(5, 3_000, ACTORS, PLANNED).steps:
         assert (len(step.actors) == 1) == (step.kind in ONE_ACTOR)
-        assert (len(step.actors) > 1) == (step.kind is Kind.TOGETHER)
-        assert (step.hold_ms > 0) == (step.kind in (Kind.STOP, Kind.SLOW_DISK, Kind.FULL_DISK))
-        assert (step.at > 0) == (step.kind in (Kind.STRACE, Kind.DISK_ERROR))
+        assert (len(step.actors) > 1) == (step.kind is FaultKind.TOGETHER)
+        assert (step.hold_ms > 0) == (
+            step.kind in (FaultKind.STOP, FaultKind.SLOW_DISK, FaultKind.FULL_DISK)
+        )
+        assert (step.at > 0) == (step.kind in (FaultKind.STRACE, FaultKind.DISK_ERROR))
         assert bool(step.calls) == (step.kind in DISK_KINDS)
-        assert step.times == 1 or step.kind is Kind.NESTED
+        assert step.times == 1 or step.kind is FaultKind.NESTED
         assert not (step.kind in DISK_KINDS and step.actors[0].startswith("shard-"))
         assert str(step).startswith(step.kind)
 
 
 def test_rare_kinds_are_spread_over_the_run():
     steps = make_plan(11, 600, ACTORS).steps
-    places = [step.number for step in steps if step.kind in (Kind.ALL, *HEAD)]
+    places = [step.number for step in steps if step.kind in (FaultKind.ALL, *HEAD)]
     assert min(places) < len(steps) / 3
     assert max(places) > len(steps) * 2 / 3
 
 
 def test_only_what_was_asked_for():
-    assert {step.kind for step in make_plan(1, 60, ACTORS, {Kind.STOP}).steps} == {Kind.STOP}
-    assert {step.kind for step in make_plan(1, 60, ACTORS, {Kind.ALL}).steps} == {Kind.ALL}
+    assert {step.kind for step in make_plan(1, 60, ACTORS, {FaultKind.STOP}).steps} == {
+        FaultKind.STOP
+    }
+    assert {step.kind for step in make_plan(1, 60, ACTORS, {FaultKind.ALL}).steps} == {
+        FaultKind.ALL
+    }
     assert {step.kind for step in make_plan(1, 30, ACTORS, HEAD).steps} == set(HEAD)
     assert not {step.kind for step in make_plan(1, 60, ACTORS, ON_ACTORS).steps} - ON_ACTORS
 
 
 def test_no_time_for_anything_is_refused():
     with pytest.raises(DefiniteError, match="no fault fits"):
-        make_plan(1, 0.5, ACTORS, {Kind.KILL})
+        make_plan(1, 0.5, ACTORS, {FaultKind.KILL})
 
 
 def test_kinds_are_named_as_they_are_shown():
-    assert parse_kinds("kill, all", PLANNED) == {Kind.KILL, Kind.ALL}
+    assert parse_kinds("kill, all", PLANNED) == {FaultKind.KILL, FaultKind.ALL}
     assert parse_kinds(None, PLANNED) is None
     with pytest.raises(DefiniteError, match=r"'gcs'.*kill"):
         parse_kinds("kill,gcs", ON_ACTORS)

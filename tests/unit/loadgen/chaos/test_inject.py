@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from raytx.loadgen.chaos.fault_plan import Kind, Step
+from raytx.loadgen.chaos.fault_plan import FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
 from raytx.loadgen.chaos.ray_cluster import Drop, Network
@@ -109,15 +109,15 @@ def test_kill_stop_and_wake_exactly_that_process(tmp_path):
     load = Load(silent=("payment",))
     injector = injector_on(tmp_path, load)
     with actor(tmp_path, "log") as log, actor(tmp_path, "payment") as payment:
-        [fault] = injector.inject(Step(1, Kind.STOP, 0, ("log",), hold_ms=50))
+        [fault] = injector.inject(PlannedFault(1, FaultKind.STOP, 0, ("log",), hold_ms=50))
         assert (fault.killed, fault.missed, fault.took_ms) == (False, False, 1.0)
         assert is_alive(log)
-        faults = injector.inject(Step(2, Kind.TOGETHER, 0, ("log", "payment")))
+        faults = injector.inject(PlannedFault(2, FaultKind.TOGETHER, 0, ("log", "payment")))
         assert [one.killed for one in faults] == [True, True]
         assert [one.took_ms for one in faults] == [1.0, None]
         assert wait_for_exit(log, 5)
         assert wait_for_exit(payment, 5)
-    [fault] = injector.inject(Step(3, Kind.KILL, 0, ("log",)))
+    [fault] = injector.inject(PlannedFault(3, FaultKind.KILL, 0, ("log",)))
     assert fault.missed
     assert not fault.killed
     assert injector.faults[-1] is fault
@@ -126,7 +126,7 @@ def test_kill_stop_and_wake_exactly_that_process(tmp_path):
 def test_an_actor_with_two_processes_loses_both(tmp_path):
     injector = injector_on(tmp_path, Load())
     with actor(tmp_path, "log") as first, actor(tmp_path, "log") as second:
-        [fault] = injector.inject(Step(1, Kind.KILL, 0, ("log",)))
+        [fault] = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("log",)))
         assert fault.killed
         assert wait_for_exit(first, 5)
         assert wait_for_exit(second, 5)
@@ -137,7 +137,7 @@ def test_a_nested_kill_waits_for_the_successor(tmp_path):
     with actor(tmp_path, "log") as first:
         striking = threading.Thread(
             target=lambda: faults.extend(
-                injector.inject(Step(1, Kind.NESTED, 0, ("log",), times=2))
+                injector.inject(PlannedFault(1, FaultKind.NESTED, 0, ("log",), times=2))
             )
         )
         striking.start()
@@ -153,7 +153,7 @@ def test_a_nested_kill_waits_for_the_successor(tmp_path):
 
 def test_a_driver_is_started_again_after_its_kill(tmp_path):
     load = Load()
-    [fault] = injector_on(tmp_path, load).inject(Step(1, Kind.DRIVER, 0))
+    [fault] = injector_on(tmp_path, load).inject(PlannedFault(1, FaultKind.DRIVER, 0))
     assert (load.lives, load.marked, fault.took_ms) == (2, ["log"], 1.0)
 
 
@@ -162,7 +162,7 @@ def test_what_is_stopped_is_woken_up_when_it_is_healed(tmp_path):
     with actor(tmp_path, "log") as log:
         injector.heal()
         began_s = time.monotonic()
-        injector.inject(Step(1, Kind.STOP, 60_000, ("log",), hold_ms=60_000))
+        injector.inject(PlannedFault(1, FaultKind.STOP, 60_000, ("log",), hold_ms=60_000))
         assert time.monotonic() - began_s < 5
         assert send(log, signal.SIGKILL)
         assert wait_for_exit(log, 5)
@@ -172,7 +172,7 @@ def test_what_is_stopped_is_woken_up_when_it_is_healed(tmp_path):
 def test_nobody_is_waited_for_whom_nobody_waits_for(tmp_path):
     injector, load = injector_on(tmp_path, Load()), Load()
     with actor(tmp_path, "notification"):
-        faults = injector.inject(Step(1, Kind.KILL, 0, ("notification",)))
+        faults = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("notification",)))
     await_recoveries(load, faults, lambda _: None)
     assert load.marked == []
 

@@ -24,7 +24,7 @@ from raytx.loadgen.chaos.chaos_workload import (
     scarce_seed_inputs,
 )
 from raytx.loadgen.chaos.during_load import PlanText
-from raytx.loadgen.chaos.fault_plan import ON_ACTORS, Kind
+from raytx.loadgen.chaos.fault_plan import ON_ACTORS, FaultKind
 from raytx.loadgen.chaos.faults import (
     Failovers,
     KilledNodes,
@@ -37,7 +37,7 @@ from raytx.loadgen.chaos.load_process import OutcomeCounts
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import RecoveryTimer
 from raytx.loadgen.clients.history import Answer as Heard
-from raytx.loadgen.clients.history import Call, HistoryWriter, read_history
+from raytx.loadgen.clients.history import ClientCall, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.settings import Transport
@@ -162,11 +162,11 @@ def test_everything_that_is_asked_is_recorded(tmp_path):
     assert witness.counts == {"repeated": 1, "cancelled": 1}
     operations = read_history([path]).operations
     assert [(one.call, one.key) for one in operations] == [
-        (Call.SUBMIT, plain),
-        (Call.SUBMIT, twice),
-        (Call.SUBMIT, twice),
-        (Call.SUBMIT, cancelled),
-        (Call.CANCEL, cancelled),
+        (ClientCall.SUBMIT, plain),
+        (ClientCall.SUBMIT, twice),
+        (ClientCall.SUBMIT, twice),
+        (ClientCall.SUBMIT, cancelled),
+        (ClientCall.CANCEL, cancelled),
     ]
     assert {one.outcome for one in operations} == {Heard.COMMITTED}
 
@@ -213,7 +213,7 @@ def test_events_are_sent_at_once_later_or_never(tmp_path, monkeypatch):
 def test_a_plan_as_text(text, parsed):
     assert PlanText.parse(text) == parsed
     kinds = {step.kind for step in parsed.plan(["log", "payment", "shard-0"]).steps}
-    assert kinds <= ({Kind.KILL, Kind.STOP} if parsed.faults else ON_ACTORS)
+    assert kinds <= ({FaultKind.KILL, FaultKind.STOP} if parsed.faults else ON_ACTORS)
 
 
 @pytest.mark.parametrize("text", ["", "seed", "seed=x", "minutes=3", "faults=gcs", "faults=all"])

@@ -8,7 +8,7 @@ import pytest
 
 from raytx.actors.shop import with_providers
 from raytx.loadgen.chaos.campaign import terminal_s_max
-from raytx.loadgen.chaos.fault_plan import Kind
+from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.faults import PlannedFaults, possible_kinds
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Kill, RecoveryTimer
@@ -26,7 +26,7 @@ class Checking:
         return {"violations": 0 if self.ok else 3}
 
 
-def fault(kind=Kind.KILL, actor="log", took_ms=500.0, **more):
+def fault(kind=FaultKind.KILL, actor="log", took_ms=500.0, **more):
     return InjectedFault(1, kind, actor, 0, took_ms=took_ms, **more)
 
 
@@ -35,14 +35,18 @@ GOOD = ChaosReport(
     replay="raytx chaos --seed 1",
     planned=3,
     done=3,
-    faults=[fault(), fault(Kind.ALL, "deployment", 9_000.0), fault(Kind.STOP, "payment", 100.0)],
+    faults=[
+        fault(),
+        fault(FaultKind.ALL, "deployment", 9_000.0),
+        fault(FaultKind.STOP, "payment", 100.0),
+    ],
     placed_s=10.0,
     outcomes={"COMMITTED": 90, "ABORTED": 10},
     aborted_by_code={"OUT_OF_STOCK": 10},
     starts=2,
     terminal_s=1.0,
     checks={"offline audit": Checking()},
-    required=RequiredFaults(kills=2, deployments=1, others={Kind.STOP: 1}),
+    required=RequiredFaults(kills=2, deployments=1, others={FaultKind.STOP: 1}),
 )
 
 
@@ -94,7 +98,7 @@ def test_what_a_run_must_have_contained():
 def test_faults_that_cannot_be_had_are_refused():
     with pytest.raises(DefiniteError, match="--disk-mb"):
         possible_kinds(ChaosOptions(app="", faults="full-disk"))
-    assert Kind.FULL_DISK in possible_kinds(ChaosOptions(app="", disk_mb=128))
+    assert FaultKind.FULL_DISK in possible_kinds(ChaosOptions(app="", disk_mb=128))
 
 
 def test_spread():

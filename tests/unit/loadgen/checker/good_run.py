@@ -10,7 +10,7 @@ import msgspec
 from raytx.actors.shop import app
 from raytx.loadgen.checker.check import Limits, check_stores
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.clients.history import Call, History, Operation
+from raytx.loadgen.clients.history import ClientCall, History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.wire.ids import (
     began_ms_of,
@@ -50,13 +50,21 @@ class Run:
         assert isinstance(found, MemoryLedger)
         return found
 
-    def operation(self, key: str) -> Operation:
+    def operation(self, key: str) -> RecordedOperation:
         return next(one for one in self.history.operations if one.key == key)
 
     def ask(self, key: str, outcome: Answer, transaction: str = "", **fields: Any) -> None:
         self.history.operations.append(
-            Operation(
-                "other", Call.SUBMIT, key, "place_order", {}, 1, outcome, transaction, **fields
+            RecordedOperation(
+                "other",
+                ClientCall.SUBMIT,
+                key,
+                "place_order",
+                {},
+                1,
+                outcome,
+                transaction,
+                **fields,
             )
         )
 
@@ -136,14 +144,14 @@ class Run:
         return report
 
 
-def operation_of(shop: Shop, key: str, amount_minor: int) -> Operation:
+def operation_of(shop: Shop, key: str, amount_minor: int) -> RecordedOperation:
     asked = {"amount_minor": amount_minor} if amount_minor else {}
     found = shop.outcomes.get(key)
     if found is None:
-        return Operation("driver", Call.SUBMIT, key, "place_order", asked, 1)
-    return Operation(
+        return RecordedOperation("driver", ClientCall.SUBMIT, key, "place_order", asked, 1)
+    return RecordedOperation(
         "driver",
-        Call.SUBMIT,
+        ClientCall.SUBMIT,
         key,
         "place_order",
         asked,

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raytx.loadgen.checker.report import Invariant
-from raytx.loadgen.clients.history import Call, Operation
+from raytx.loadgen.clients.history import ClientCall, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import FlowWait
@@ -114,5 +114,7 @@ def test_only_an_abandoned_step_may_be_rolled_back(original, commits, is_right):
 )
 def test_the_sender_of_an_event_gets_the_right_answer(original, wake, outcome, code, is_right):
     run = as_flow(original, f"first wait {wake} last")
-    run.history.signals.append(Operation("driver", Call.SIGNAL, KEY, "", {}, 1, outcome, "", code))
+    run.history.signals.append(
+        RecordedOperation("driver", ClientCall.SIGNAL, KEY, "", {}, 1, outcome, "", code)
+    )
     assert set(run.check().findings) == (set() if is_right else {Invariant.KEPT})

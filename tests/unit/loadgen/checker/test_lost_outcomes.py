@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
-from raytx.loadgen.clients.history import Call, History, Operation
+from raytx.loadgen.clients.history import ClientCall, History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.storage.place import Loss
 
@@ -16,7 +16,9 @@ DECIDED_MS = {"kept": 110, "decided again": 350, "waited": 390}
 
 def settle(*losses):
     operations = [
-        Operation("driver", Call.SUBMIT, key, "order", {}, 1, Answer.COMMITTED, key, "", ended_ms)
+        RecordedOperation(
+            "driver", ClientCall.SUBMIT, key, "order", {}, 1, Answer.COMMITTED, key, "", ended_ms
+        )
         for key, ended_ms in ENDED_MS.items()
     ]
     (found,) = settle_losses(History(operations), DECIDED_MS, [Failover(100, 200)], losses)

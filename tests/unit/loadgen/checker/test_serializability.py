@@ -9,7 +9,7 @@ import pytest
 from raytx.checkers.serial_replay import QueryAnswer
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.serializability import check_lists
-from raytx.loadgen.clients.history import HistoryWriter, Snapshot, read_history
+from raytx.loadgen.clients.history import HistoryWriter, SnapshotRead, read_history
 from raytx.orchestrator.wire.records import Decided
 from unit.loadgen.checker.good_run import good_run
 
@@ -67,7 +67,7 @@ def test_a_snapshot_of_the_ordinary_shop_shows_only_commits(original, on_hand, r
     sequence = run.log.stored[run.log.of(Decided, run.id_of["k-1"])].sequence
     stock = {"on_hand": on_hand, "reserved": reserved, "available": on_hand - reserved}
     answers = [QueryAnswer("inventory", "stock", {"sku": "85123A"}, stock)]
-    run.history.snapshots.append(Snapshot(0, 0, began_us=0, sequence=sequence, answers=answers))
+    run.history.snapshots.append(SnapshotRead(0, 0, began_us=0, sequence=sequence, answers=answers))
     report = run.check()
     assert set(report.findings) == (set() if fits else {Invariant.SERIAL})
     assert (report.counts["serial_snapshots"], report.counts["serial_replays"]) == (1, 1)

@@ -23,7 +23,7 @@ from raytx.orchestrator.runtime.participant import (
 )
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Begun, Resolved, State, StoredTransaction
+from raytx.orchestrator.wire.records import Begun, Resolved, StoredTransaction, TransactionState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -118,7 +118,7 @@ class FakeLog:
                 begun = Begun(
                     transaction, one.key, b"", one.saga, one.version, b"", one.began_ms, 0, 0
                 )
-                return StoredTransaction(begun, State[one.state.upper()])
+                return StoredTransaction(begun, TransactionState[one.state.upper()])
         return None
 
     def resolved(self) -> dict[str, list[Resolved]]:
@@ -535,15 +535,22 @@ def test_a_row_that_no_state_in_between_explains_is_a_violation(
 
 
 def test_states_between() -> None:
-    assert states_between(None, State.COMMITTED) == (
-        State.PREPARING,
-        State.COMMITTING,
-        State.COMMITTED,
+    assert states_between(None, TransactionState.COMMITTED) == (
+        TransactionState.PREPARING,
+        TransactionState.COMMITTING,
+        TransactionState.COMMITTED,
     )
-    assert states_between(State.COMMITTING, State.COMMITTED) == (State.COMMITTING, State.COMMITTED)
-    assert states_between(State.ABORTED, State.ABORTED) == (State.ABORTED,)
+    assert states_between(TransactionState.COMMITTING, TransactionState.COMMITTED) == (
+        TransactionState.COMMITTING,
+        TransactionState.COMMITTED,
+    )
+    assert states_between(TransactionState.ABORTED, TransactionState.ABORTED) == (
+        TransactionState.ABORTED,
+    )
     # Two decisions explain nothing
-    assert states_between(State.ABORTING, State.COMMITTED) == (State.COMMITTED,)
+    assert states_between(TransactionState.ABORTING, TransactionState.COMMITTED) == (
+        TransactionState.COMMITTED,
+    )
 
 
 def test_progress_is_reported(history: History) -> None:

@@ -21,9 +21,9 @@ from raytx.orchestrator.wire.records import (
     FlowRecords,
     LoggedStep,
     Staged,
-    State,
     StepAnswer,
     StoredTransaction,
+    TransactionState,
 )
 from unit.orchestrator.admin.test_audit import BEGAN_MS, FakeLedger, FakeLog, History, found, id_of
 
@@ -106,7 +106,7 @@ class Case:
         after_abort = (LoggedStep("sorry", "post", "tell"),) * is_flow
         self.log.records[id_of(1)] = StoredTransaction(
             Begun(id_of(1), "key", b"", saga, 1, b"", BEGAN_MS, 0, 0, "", "", is_flow, after_abort),
-            State[state.upper()],
+            TransactionState[state.upper()],
             decided,
             flow=FlowRecords(STAGES[:stages]) if is_flow else None,
         )

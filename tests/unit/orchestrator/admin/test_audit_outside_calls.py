@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 from pydantic import BaseModel
 
-from raytx.orchestrator.admin.audit_rules import Check, Found, Plan, judge, judge_unknown
+from raytx.orchestrator.admin.audit_rules import Check, ExpectedRows, Found, judge, judge_unknown
 from raytx.orchestrator.admin.timeline import _row_events
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.runtime.participant import LedgerRow, StepState
-from raytx.orchestrator.wire.records import State
+from raytx.orchestrator.wire.records import TransactionState
 
 
 class Input(BaseModel):
     pass
 
 
-PLAN = Plan(
+PLAN = ExpectedRows(
     "buy",
     [
         Step(
@@ -30,16 +30,16 @@ ROW = [Found("cards", StepState("t", "pay", "hold", "ASKED"))]
 @pytest.mark.parametrize(
     ("state", "checks"),
     [
-        (State.PREPARING, []),
-        (State.ABORTING, []),
-        (State.COMMITTING, [Check.ATOMICITY]),
-        (State.COMMITTED, [Check.ORPHAN_HOLD]),
-        (State.ABORTED, [Check.ORPHAN_HOLD]),
+        (TransactionState.PREPARING, []),
+        (TransactionState.ABORTING, []),
+        (TransactionState.COMMITTING, [Check.ATOMICITY]),
+        (TransactionState.COMMITTED, [Check.ORPHAN_HOLD]),
+        (TransactionState.ABORTED, [Check.ORPHAN_HOLD]),
     ],
 )
 @pytest.mark.parametrize("purged", [False, True])
 def test_a_call_to_the_outside_without_a_rollback(
-    state: State, checks: list[Check], *, purged: bool
+    state: TransactionState, checks: list[Check], *, purged: bool
 ) -> None:
     verdict = judge("t", state, PLAN, ROW, earlier=lambda: state, purged=purged)
     assert [violation.check for violation in verdict.violations] == checks

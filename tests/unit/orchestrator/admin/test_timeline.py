@@ -26,8 +26,8 @@ from raytx.orchestrator.wire.records import (
     Ended,
     Parked,
     Record,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 if TYPE_CHECKING:
@@ -90,7 +90,10 @@ class MemoryLedger:
 
 class MemoryLog:
     def __init__(
-        self, state: State, *records: tuple[int, Record], parked: list[Parked] | None = None
+        self,
+        state: TransactionState,
+        *records: tuple[int, Record],
+        parked: list[Parked] | None = None,
     ) -> None:
         self._records = [
             StoredRecord(number, at_ms, record) for number, (at_ms, record) in enumerate(records, 1)
@@ -158,7 +161,7 @@ def row(step: str, state: str, prepared_ms: int, finished_ms: int, **changes: ob
 
 def committed() -> Timeline:
     log = MemoryLog(
-        State.COMMITTED,
+        TransactionState.COMMITTED,
         (BEGAN_MS, BEGUN),
         (BEGAN_MS + 5, Decided(ID, Decision.COMMIT, BEGAN_MS + 5)),
         (BEGAN_MS + 9, Ended(ID, BEGAN_MS + 9)),
@@ -187,7 +190,7 @@ def test_events_of_log_and_ledgers_are_sorted_by_time() -> None:
 
 def test_events_of_one_millisecond_are_in_the_order_of_the_protocol() -> None:
     log = MemoryLog(
-        State.COMMITTED,
+        TransactionState.COMMITTED,
         (BEGAN_MS, BEGUN),
         (BEGAN_MS, Decided(ID, Decision.COMMIT, BEGAN_MS)),
         (BEGAN_MS, Ended(ID, BEGAN_MS)),
@@ -222,7 +225,7 @@ def test_state_steps_and_attempts() -> None:
 @pytest.mark.parametrize(("flags", "told"), [("01", TRACE), ("00", f"{TRACE}  (not sampled)")])
 def test_the_trace_id_is_shown(flags: str, told: str) -> None:
     begun = msgspec.structs.replace(BEGUN, traceparent=f"00-{TRACE}-00f067aa0ba902b7-{flags}")
-    view = join_timeline(APP, MemoryLog(State.PREPARING, (BEGAN_MS, begun)), {}, ID)
+    view = join_timeline(APP, MemoryLog(TransactionState.PREPARING, (BEGAN_MS, begun)), {}, ID)
     assert f"trace {told}\n" in rendered(view).replace(" \n", "\n")
     assert (view.to_json()["trace_id"], view.to_json()["sampled"]) == (TRACE, flags == "01")
     assert "trace" not in rendered(committed())
@@ -240,7 +243,7 @@ def test_secrets_are_redacted_in_json_and_on_the_terminal() -> None:
 def test_an_abort_says_where_and_why_with_its_tombstone() -> None:
     refusal = "stock holds 2, asked for 3"
     log = MemoryLog(
-        State.ABORTED,
+        TransactionState.ABORTED,
         (BEGAN_MS, BEGUN),
         (
             BEGAN_MS + 4,
@@ -266,7 +269,9 @@ def test_an_abort_says_where_and_why_with_its_tombstone() -> None:
 
 def test_parked_steps_are_shown() -> None:
     parked = Parked(ID, "tell", "E_SERVICE_ERROR", f"mail said no to {TOKEN}", BEGAN_MS + 8)
-    log = MemoryLog(State.COMMITTING, (BEGAN_MS, BEGUN), (BEGAN_MS + 8, parked), parked=[parked])
+    log = MemoryLog(
+        TransactionState.COMMITTING, (BEGAN_MS, BEGUN), (BEGAN_MS + 8, parked), parked=[parked]
+    )
     view = join_timeline(APP, log, {}, ID)
     assert view.to_json()["parked"] == [
         {
@@ -286,20 +291,20 @@ def test_json_times_are_utc() -> None:
 def test_bytes_and_undecodable_input_do_not_break_the_view() -> None:
     begun = msgspec.structs.replace(BEGUN, input=b"\xc1\xc1")
     ledgers = {"stock": MemoryLedger(row("hold", "REFUSED", 1, 1, request=b"\xc1"))}
-    view = join_timeline(APP, MemoryLog(State.PREPARING, (BEGAN_MS, begun)), ledgers, ID)
+    view = join_timeline(APP, MemoryLog(TransactionState.PREPARING, (BEGAN_MS, begun)), ledgers, ID)
     assert view.input == "2 bytes that are not msgpack"
     json.dumps(view.to_json())
 
 
 def test_a_step_that_the_definition_does_not_have_is_shown() -> None:
     ledgers = {"stock": MemoryLedger(row("wrap", "PREPARED", 1, 0))}
-    view = join_timeline(APP, MemoryLog(State.PREPARING, (BEGAN_MS, BEGUN)), ledgers, ID)
+    view = join_timeline(APP, MemoryLog(TransactionState.PREPARING, (BEGAN_MS, BEGUN)), ledgers, ID)
     assert [one.step for one in view.steps] == ["hold", "charge", "tell", "wrap"]
 
 
 def test_an_unknown_transaction() -> None:
     with pytest.raises(DefiniteError, match="retention period") as caught:
-        join_timeline(APP, MemoryLog(State.PREPARING), {}, ID)
+        join_timeline(APP, MemoryLog(TransactionState.PREPARING), {}, ID)
     assert caught.value.code == ErrorCode.UNKNOWN
 
 
@@ -307,7 +312,7 @@ def test_for_a_transaction_that_is_only_in_a_ledger_the_error_suggests_the_audit
     with pytest.raises(DefiniteError, match="ledgers of stock do: run `raytx audit`") as caught:
         join_timeline(
             APP,
-            MemoryLog(State.PREPARING),
+            MemoryLog(TransactionState.PREPARING),
             {"stock": MemoryLedger(row("hold", "PREPARED", 1, 0))},
             ID,
         )

@@ -12,7 +12,7 @@ from rich.console import Console
 from raytx.cli.show import Waterfall
 from raytx.orchestrator.admin.number_text import format_duration
 from raytx.orchestrator.admin.timeline import (
-    Phase,
+    LanePhase,
     Scale,
     Span,
     StepView,
@@ -171,9 +171,9 @@ def test_unfinished_spans_end_now() -> None:
     waits = StepView("ship", "post", "ship", after=["pay"])
     found = lanes(view(held, asked, waits, decision="", decided_ms=0, ended_ms=0), BEGAN + 1_000)
     assert [lane.spans[-1] for lane in found] == [
-        Span(Phase.HELD, BEGAN + 10, BEGAN + 1_000, going=True),
-        Span(Phase.PREPARE, BEGAN, BEGAN + 1_000, going=True),
-        Span(Phase.WAIT, BEGAN, BEGAN + 1_000, going=True),
+        Span(LanePhase.HELD, BEGAN + 10, BEGAN + 1_000, going=True),
+        Span(LanePhase.PREPARE, BEGAN, BEGAN + 1_000, going=True),
+        Span(LanePhase.WAIT, BEGAN, BEGAN + 1_000, going=True),
     ]
 
 

@@ -18,8 +18,8 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Record,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 CALLER = ReplyTo("client", 1)
@@ -59,8 +59,11 @@ def stored_transaction(
         30_000,
     )
     if decision is None:
-        return StoredTransaction(begun, State.PREPARING, **more)
-    states = ((State.COMMITTING, State.COMMITTED), (State.ABORTING, State.ABORTED))
+        return StoredTransaction(begun, TransactionState.PREPARING, **more)
+    states = (
+        (TransactionState.COMMITTING, TransactionState.COMMITTED),
+        (TransactionState.ABORTING, TransactionState.ABORTED),
+    )
     decided = Decided(
         begun.transaction, decision, 950, "" if decision is Decision.COMMIT else "E_TIMEOUT"
     )

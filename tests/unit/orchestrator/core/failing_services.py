@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
-from raytx.orchestrator.core.service_limits import FLOW_CONTROL, FlowControlPolicy
+from raytx.orchestrator.core.service_limits import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
 from raytx.orchestrator.wire.messages import (
     Command,
@@ -52,11 +52,11 @@ class Deployment:
     def __init__(
         self,
         open_max: int = 1_000_000,
-        policy: FlowControlPolicy = FLOW_CONTROL,
+        policy: ServiceLimitsPolicy = SERVICE_LIMITS,
         per_turn: int = PER_TURN,
     ) -> None:
         self.per_turn = per_turn
-        self.core = Coordinator(SAGAS, open_max=open_max, flow_control=policy)
+        self.core = Coordinator(SAGAS, open_max=open_max, service_limits=policy)
         self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
         self.now_ms = 0
         self.number = 0

@@ -226,15 +226,15 @@ def test_a_paused_service_does_not_count_as_down() -> None:
 
 def test_services_are_down_if_the_breaker_of_one_of_them_is_open() -> None:
     deployment = Deployment(open_max=1_000_000)
-    flow_control = deployment.core.flow_control
-    assert not flow_control.is_down(["stock", "pay"])
+    service_limits = deployment.core.service_limits
+    assert not service_limits.is_down(["stock", "pay"])
     deployment.ill.add("pay")
     for _ in range(100):
         deployment.submit("order")
         deployment.turn()
-    while not flow_control.is_down(["pay"]):
+    while not service_limits.is_down(["pay"]):
         deployment.turn()
-    assert (flow_control.is_down(["stock", "pay"]), flow_control.is_down(["stock"])) == (
+    assert (service_limits.is_down(["stock", "pay"]), service_limits.is_down(["stock"])) == (
         True,
         False,
     )

@@ -32,8 +32,8 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Parked,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 WAITER = ReplyTo("client", 1)
@@ -184,7 +184,7 @@ def stored(number: int, **more) -> StoredTransaction:
         90_000,
         30_000,
     )
-    return StoredTransaction(begun, State.PREPARING, **more)
+    return StoredTransaction(begun, TransactionState.PREPARING, **more)
 
 
 def done(effects: Effects, core: Coordinator, now_ms: int = 1_001) -> Effects:
@@ -250,7 +250,10 @@ def test_a_repeat_of_an_accepted_submit_is_never_refused() -> None:
         3,
     )
     ended = StoredTransaction(
-        begun, State.ABORTED, Decided(begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK"), 6
+        begun,
+        TransactionState.ABORTED,
+        Decided(begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK"),
+        6,
     )
     ((_, outcome),) = core.loaded(lookup, ended, 1_000).outcomes
     assert (outcome.status, outcome.code) == (OutcomeStatus.ABORTED, "OUT_OF_STOCK")
@@ -264,7 +267,10 @@ def test_after_a_conflict_the_other_callers_get_the_outcome_of_the_key() -> None
     mine = fingerprint_of("sample", encode_plain({}))
     begun = Begun(make_id(900, 5, 1, 1), "k", mine, "sample", 1, encode_plain({}), 1, 2, 3)
     ended = StoredTransaction(
-        begun, State.ABORTED, Decided(begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK"), 6
+        begun,
+        TransactionState.ABORTED,
+        Decided(begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK"),
+        6,
     )
     effects = core.appended([(rival, AppendResult(AppendStatus.CONFLICT, stored=ended))], 1_001)
     assert [outcome.code for _, outcome in effects.outcomes] == [
@@ -294,7 +300,7 @@ def test_a_parked_perform_is_tried_again_after_a_restart() -> None:
     mark = Parked(stored(1).begun.transaction, "t", "E_SERVICE_UNAVAILABLE", "", 1)
     decided = Decided(stored(1).begun.transaction, Decision.COMMIT, 5)
     open_ = msgspec.structs.replace(
-        stored(1), state=State.COMMITTING, decided=decided, parked=[mark]
+        stored(1), state=TransactionState.COMMITTING, decided=decided, parked=[mark]
     )
     effects = core.take_partitions({5: 2}, [open_], 1_000)
     (commit,) = effects.commands["s"]
@@ -308,7 +314,9 @@ def test_an_ended_transaction_below_the_watermark_is_reported_without_results() 
     core.watermark_ms = 2_000
     lookup = core.lookup(WAITER, "q1", "", 1_000).lookups[0]
     decided = Decided(stored(1).begun.transaction, Decision.COMMIT, 5)
-    ended = msgspec.structs.replace(stored(1), state=State.COMMITTED, decided=decided, ended_ms=6)
+    ended = msgspec.structs.replace(
+        stored(1), state=TransactionState.COMMITTED, decided=decided, ended_ms=6
+    )
     effects = core.loaded(lookup, ended, 1_000)
     assert effects.outcomes[0][1].status is OutcomeStatus.COMMITTED
     assert core.open_count == 0
@@ -319,7 +327,9 @@ def test_a_commit_that_is_parked_does_not_keep_its_caller_waiting() -> None:
     core = core_of()
     decided = Decided(stored(1).begun.transaction, Decision.COMMIT, 5)
     core.take_partitions(
-        {5: 2}, [msgspec.structs.replace(stored(1), state=State.COMMITTING, decided=decided)], 1_000
+        {5: 2},
+        [msgspec.structs.replace(stored(1), state=TransactionState.COMMITTING, decided=decided)],
+        1_000,
     )
     assert not core.lookup(WAITER, "q1", "", 1_001).outcomes
     violation = Reply(decided.transaction, "a", Kind.COMMIT, 1, Status.VIOLATION, "E_VIOLATION")
@@ -330,7 +340,7 @@ def test_a_commit_that_is_parked_does_not_keep_its_caller_waiting() -> None:
 def test_cancel_of_an_undeployed_saga_does_not_end_it() -> None:
     core = core_of()
     begun = msgspec.structs.replace(stored(1).begun, version=99)
-    core.take_partitions({5: 2}, [StoredTransaction(begun, State.PREPARING)], 1_000)
+    core.take_partitions({5: 2}, [StoredTransaction(begun, TransactionState.PREPARING)], 1_000)
     (decided,) = core.cancel(WAITER, "q1", "", 1_001).records
     effects = core.appended([(decided, AppendResult(AppendStatus.STORED, decided))], 1_002)
     assert not effects.records
@@ -342,7 +352,9 @@ def test_a_saga_that_is_not_deployed_is_parked_not_dropped(occurred) -> None:
     begun = Begun(
         make_id(900, 5, 1, 1), "q", b"x", "sample", 99, encode_plain({}), 900, 90_000, 30_000
     )
-    effects = core.take_partitions({5: 2}, [StoredTransaction(begun, State.PREPARING)], 1_000)
+    effects = core.take_partitions(
+        {5: 2}, [StoredTransaction(begun, TransactionState.PREPARING)], 1_000
+    )
     assert effects.records[0].code == "E_UNKNOWN_SAGA"
     assert core.open_count == 1
     occurred("87")
@@ -364,9 +376,9 @@ def test_ids_contain_time_partition_epoch_and_counter() -> None:
     assert make_id(1, 2, 3, 4) < make_id(2, 0, 0, 0)
 
 
-@pytest.mark.parametrize("state", list(State))
+@pytest.mark.parametrize("state", list(TransactionState))
 @pytest.mark.parametrize("event", list(StateEvent))
-def test_every_cell_of_the_transition_table(state: State, event: StateEvent) -> None:
+def test_every_cell_of_the_transition_table(state: TransactionState, event: StateEvent) -> None:
     begun = Begun(make_id(1, 2, 1, 1), "k", b"", "sample", 1, b"", 1, 2, 3)
     txn = Transaction(begun, saga(), 1)
     txn.state = state
@@ -396,7 +408,9 @@ def test_a_rollback_that_keeps_failing_is_parked_and_repeated(occurred) -> None:
     )
     decided = Decided(stored(1).begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK")
     effects = core.take_partitions(
-        {5: 2}, [msgspec.structs.replace(stored(1), state=State.ABORTING, decided=decided)], 1_000
+        {5: 2},
+        [msgspec.structs.replace(stored(1), state=TransactionState.ABORTING, decided=decided)],
+        1_000,
     )
     now_ms, asked, parked = 1_000, [], []
     while len(asked) < 20:

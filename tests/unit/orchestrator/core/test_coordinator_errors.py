@@ -15,7 +15,7 @@ from raytx.orchestrator.core.effects import (
     retry_message,
 )
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.service_limits import FLOW_CONTROL, SLOW_MS_MAX, FlowControl
+from raytx.orchestrator.core.service_limits import SERVICE_LIMITS, SLOW_MS_MAX, ServiceLimits
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.core.timers import BUCKET_MS, Timers
 from raytx.orchestrator.core.transaction import StepProgress, Transaction
@@ -37,8 +37,8 @@ from raytx.orchestrator.wire.records import (
     CancelledKey,
     Decided,
     Decision,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
@@ -88,7 +88,7 @@ def test_a_key_bound_to_another_transaction_is_answered_with_that_one() -> None:
             2,
             3,
         ),
-        State.ABORTED,
+        TransactionState.ABORTED,
         ended.decided,
     )
     effects = bound(bench, 2, fitting)
@@ -338,41 +338,41 @@ def test_forgetting_a_transaction_keeps_a_key_that_another_one_has() -> None:
     assert not table.holds(make_id(1, 6, 1, 1))
 
 
-def test_flow_control_counts_each_step_once_and_measures_first_attempts() -> None:
-    flow_control, progress = FlowControl(FLOW_CONTROL, [].append), StepProgress(step("a"))
+def test_service_limits_count_each_step_once_and_measures_first_attempts() -> None:
+    service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
     policy = progress.step.prepare_retry
     progress.attempt = 1
-    assert flow_control.on_send(progress, policy, 1_000) == policy.attempt_timeout_ms
+    assert service_limits.on_send(progress, policy, 1_000) == policy.attempt_timeout_ms
     progress.attempt = 2
-    flow_control.on_send(progress, policy, 2_000)
+    service_limits.on_send(progress, policy, 2_000)
     a = [("A", "a")]
     assert (
-        flow_control.find_overload([("Z", "z"), *a], 1, 1).service,
-        flow_control.find_overload(a, 2, 1),
+        service_limits.find_overload([("Z", "z"), *a], 1, 1).service,
+        service_limits.find_overload(a, 2, 1),
         progress.first_sent_ms,
     ) == ("A", None, 1_000)
-    flow_control.on_answer(progress, 1, 5_000)
-    assert flow_control.find_overload(a, 1, 1) is None
-    flow_control.stop_waiting(progress)
-    assert flow_control.on_send(progress, policy, 3_000) == 3 * (5_000 - 1_000) // 8
-    assert flow_control.find_overload(a, 1, 1).service == "A"
+    service_limits.on_answer(progress, 1, 5_000)
+    assert service_limits.find_overload(a, 1, 1) is None
+    service_limits.stop_waiting(progress)
+    assert service_limits.on_send(progress, policy, 3_000) == 3 * (5_000 - 1_000) // 8
+    assert service_limits.find_overload(a, 1, 1).service == "A"
     for _ in range(50):
-        flow_control.on_answer(progress, 1, 100_000)
-    assert flow_control.on_send(progress, policy, 3_000) == SLOW_MS_MAX
+        service_limits.on_answer(progress, 1, 100_000)
+    assert service_limits.on_send(progress, policy, 3_000) == SLOW_MS_MAX
     parked = StepProgress(step("b"))
     parked.parked = True
-    assert flow_control.on_send(parked, policy, 1) == policy.backoff_ms_max
-    assert flow_control.find_overload([("B", "b")], 1, 1) is None
+    assert service_limits.on_send(parked, policy, 1) == policy.backoff_ms_max
+    assert service_limits.find_overload([("B", "b")], 1, 1) is None
 
 
 def test_only_an_answer_to_the_latest_repeat_allows_more_repeats() -> None:
     def left(attempt: int) -> int:
-        flow_control, progress = FlowControl(FLOW_CONTROL, [].append), StepProgress(step("a"))
-        while flow_control.may_retry(progress, 0):
+        service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
+        while service_limits.may_retry(progress, 0):
             pass
         progress.attempt = 3
-        flow_control.on_answer(progress, attempt, 0)
-        return sum(flow_control.may_retry(progress, 0) for _ in range(9))
+        service_limits.on_answer(progress, attempt, 0)
+        return sum(service_limits.may_retry(progress, 0) for _ in range(9))
 
     assert [left(attempt) for attempt in (1, 2, 3)] == [0, 0, 2]
 
@@ -470,7 +470,7 @@ def test_rejections_say_what_to_do() -> None:
 
 
 def test_the_transition_table() -> None:
-    preparing, committing, committed, aborting, aborted = State
+    preparing, committing, committed, aborting, aborted = TransactionState
     assert {
         (preparing, StateEvent.COMMIT_DURABLE): committing,
         (preparing, StateEvent.ABORT_DURABLE): aborting,

@@ -11,7 +11,12 @@ from raytx.orchestrator.client.handle import from_message
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, State, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    AppendResult,
+    AppendStatus,
+    StoredTransaction,
+    TransactionState,
+)
 from raytx.serve.documents import as_document
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
@@ -38,7 +43,7 @@ def ended(**changed):
     for prepare in commands(bench.stored(submitted)):
         voted = bench.reply(prepare, Status.YES)
     decided = replace(voted.records[0], **changed)
-    return StoredTransaction(submitted.records[0], State.COMMITTED, decided, 2_000)
+    return StoredTransaction(submitted.records[0], TransactionState.COMMITTED, decided, 2_000)
 
 
 def answer(bench, effects):

@@ -96,7 +96,7 @@ def test_an_abort_rolls_back_all_executions() -> None:
 def test_waiting_uses_neither_attempts_nor_the_retry_budget() -> None:
     bench = bench_of(saga(step("a", prepare_retry=RetryPolicy(attempts_max=1))))
     (prepare,) = commands(bench.begun())
-    budget = bench.core.flow_control.services["A"].budget
+    budget = bench.core.service_limits.services["A"].budget
     while budget.take(bench.now_ms + 60_000):
         pass
     for _ in range(20):
@@ -105,7 +105,7 @@ def test_waiting_uses_neither_attempts_nor_the_retry_budget() -> None:
         assert (sent(reminded), reminded.log_events) == ([("a", "PREPARE", 1)], [])
     assert codes(bench.reply(prepare, Status.YES)) == [("Decided", "")]
     assert bench.core.executions.waits == {"A": 1}
-    assert bench.core.flow_control.services["A"].answer_ms == 0
+    assert bench.core.service_limits.services["A"].answer_ms == 0
 
 
 def test_a_waiter_whose_service_falls_silent_uses_attempts_again() -> None:

@@ -139,7 +139,7 @@ def test_the_room_of_a_wait_is_free_again_when_its_partition_moves():
     bench = CoreBench()
     begin_waiting(bench, 40)
     bench.core.drop_partitions(range(256), NOW_MS)
-    assert (bench.core.overloaded, bench.core.flow_control.services["A"].waiting) == ({}, 0)
+    assert (bench.core.overloaded, bench.core.service_limits.services["A"].waiting) == ({}, 0)
 
 
 def test_polls_do_not_use_up_the_retries_of_other_transactions():

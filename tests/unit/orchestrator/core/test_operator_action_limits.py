@@ -29,8 +29,8 @@ from raytx.orchestrator.wire.records import (
     Parked,
     Record,
     Resolved,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 ONCE = RetryPolicy(attempts_max=1, backoff_ms=10, backoff_ms_max=20)
@@ -205,7 +205,9 @@ def test_a_restarted_shard_repeats_resolved_steps_and_does_not_count_them_as_ope
     assert isinstance(begun, Begun)
     assert isinstance(decided, Decided)
     resolved = Resolved(transaction, "hold", Decision.COMMIT, "ada", "", 5)
-    later = Shard(StoredTransaction(begun, State.COMMITTED, decided, 9, [], 0, [resolved]), epoch=2)
+    later = Shard(
+        StoredTransaction(begun, TransactionState.COMMITTED, decided, 9, [], 0, [resolved]), epoch=2
+    )
     assert later.core.open_count == 0
     assert later.sent["hold"].kind is Kind.COMMIT
     later.answer("hold", Status.ACK)

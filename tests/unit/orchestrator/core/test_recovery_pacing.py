@@ -18,8 +18,8 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Ended,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 
 NOW_MS = 1_000_000
@@ -48,8 +48,8 @@ def stored(
     identity = make_id(NOW_MS - 10_000 + number % 5_000, 5, 1, number)
     begun = Begun(identity, f"k{number}", b"", "sample", 1, INPUT, NOW_MS, deadline_ms, DURATION_MS)
     if decided is None:
-        return StoredTransaction(begun, State.PREPARING, **more)
-    state = State.COMMITTING if decided is Decision.COMMIT else State.ABORTING
+        return StoredTransaction(begun, TransactionState.PREPARING, **more)
+    state = TransactionState.COMMITTING if decided is Decision.COMMIT else TransactionState.ABORTING
     return StoredTransaction(begun, state, Decided(identity, decided, NOW_MS), **more)
 
 

@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.service_limits import FlowControl, FlowControlPolicy
+from raytx.orchestrator.core.service_limits import ServiceLimits, ServiceLimitsPolicy
 from raytx.orchestrator.core.transaction import StepProgress
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.retry import (
@@ -34,7 +34,7 @@ from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
 # Submits: 200 a second
 PER_TURN = 4
 # The budget bench
-NO_BREAKER = FlowControlPolicy(breaker=BreakerPolicy(failures=0))
+NO_BREAKER = ServiceLimitsPolicy(breaker=BreakerPolicy(failures=0))
 
 
 @pytest.mark.parametrize("answer", [None, Status.ERROR, Status.NOT_YET])
@@ -92,16 +92,16 @@ def test_the_share_and_the_floor_of_a_budget_can_be_set() -> None:
 
 
 def test_every_first_attempt_that_leaves_adds_its_share() -> None:
-    flow_control = FlowControl(
-        FlowControlPolicy(repeats_per_s=1, repeats_percent=100), lambda _: None
+    service_limits = ServiceLimits(
+        ServiceLimitsPolicy(repeats_per_s=1, repeats_percent=100), lambda _: None
     )
     steps = [StepProgress(step("a")) for _ in range(10)]
-    while flow_control.may_retry(steps[0], 1):
+    while service_limits.may_retry(steps[0], 1):
         pass
     for progress in steps:
         progress.attempt = 1
-        flow_control.on_send(progress, PREPARE_RETRY, 1)
-    assert [flow_control.may_retry(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
+        service_limits.on_send(progress, PREPARE_RETRY, 1)
+    assert [service_limits.may_retry(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
 
 
 def test_postponed_repeats_are_spread_over_time() -> None:
@@ -157,7 +157,7 @@ def test_no_step_counts_as_waiting_after_its_transaction_has_ended() -> None:
     world.run(40)
     assert world.core.open_count == 0
     assert not any(
-        service.waiting for service in world.core._protocol.flow_control._services.values()
+        service.waiting for service in world.core._protocol.service_limits._services.values()
     )
 
 

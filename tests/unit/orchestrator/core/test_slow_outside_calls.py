@@ -140,7 +140,7 @@ def test_an_abort_counts_the_calls_and_not_the_messages() -> None:
     assert len(shard.sent) == sent
     shard.say(rollback, Status.ACK)
     assert shard.core.open_count == 0
-    assert shard.core.flow_control.awaiting_outside == 0
+    assert shard.core.service_limits.awaiting_outside == 0
 
 
 def test_a_step_with_one_attempt_waits_until_its_call_times_out() -> None:
@@ -260,7 +260,7 @@ def test_failing_calls_keep_out_only_sagas_that_make_them() -> None:
         shard.say(command, Status.ACK)
     assert (
         shard.core.open_count,
-        shard.core.flow_control.awaiting_outside,
+        shard.core.service_limits.awaiting_outside,
         shard.core.full_ms,
     ) == (0, 0, {})
 

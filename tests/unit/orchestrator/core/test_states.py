@@ -16,7 +16,7 @@ from raytx.orchestrator.core.states import (
     StepEvent,
 )
 from raytx.orchestrator.core.transaction import Transaction, Wait
-from raytx.orchestrator.wire.records import Decided, Decision, State
+from raytx.orchestrator.wire.records import Decided, Decision, TransactionState
 from unit.orchestrator.core.coordinator_bench import saga, step, stored_transaction
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, take
 
@@ -89,7 +89,7 @@ DECIDED = Decided("t", Decision.ABORT, 0)
     ("part", "changes", "says"),
     [
         (lambda txn: txn, {"decided": DECIDED, "deciding": DECIDED}, "ends every proposal"),
-        (lambda txn: txn, {"state": State.COMMITTING}, "only a decision"),
+        (lambda txn: txn, {"state": TransactionState.COMMITTING}, "only a decision"),
         (lambda txn: txn, {"run_state": RunState.NEW}, "before Begun"),
         (lambda txn: txn, {"run_state": RunState.HELD, "decided": DECIDED}, "releases it"),
         (lambda txn: txn, {"run_state": RunState.HELD}, "awaits no vote"),

@@ -30,7 +30,7 @@ from raytx.orchestrator.rpc.framing import (
 )
 from raytx.orchestrator.rpc.ray_calls import port_maker
 from raytx.orchestrator.rpc.server import UNAUTHENTICATED_MAX, Endpoint, this_host
-from raytx.orchestrator.wire.address import Address
+from raytx.orchestrator.wire.address import ActorAddress
 
 
 class Actor:
@@ -429,7 +429,10 @@ async def test_an_impostor_at_an_actors_place_is_told_no_token(monkeypatch):
 
     server = await asyncio.start_unix_server(listen, "\0raytx-test-impostor")
     actor = Actor()
-    ray, lost = Introduction(actor), encode(Address("i", b"t" * 32, path="\0raytx-test-impostor"))
+    ray, lost = (
+        Introduction(actor),
+        encode(ActorAddress("i", b"t" * 32, path="\0raytx-test-impostor")),
+    )
     monkeypatch.setattr(actor.endpoint, "address", lambda _host: asyncio.sleep(0, lost))
     monkeypatch.setattr("raytx.orchestrator.rpc.connection.is_same_user", lambda _transport: False)
     plane = SocketTransport(ray)
@@ -461,7 +464,7 @@ async def test_an_answer_that_cannot_be_read_ends_the_connection_and_is_counted_
 
     server = await asyncio.start_unix_server(answer, "\0raytx-test-babbler")
     actor = Actor()
-    found = encode(Address("i", b"t" * 32, path="\0raytx-test-babbler"))
+    found = encode(ActorAddress("i", b"t" * 32, path="\0raytx-test-babbler"))
     monkeypatch.setattr(actor.endpoint, "address", lambda _host: asyncio.sleep(0, found))
     refused = Counter()
     plane = SocketTransport(Introduction(actor), refused)

@@ -31,7 +31,7 @@ from raytx.orchestrator.telemetry.event_log import configure_logging, newest_tra
 from raytx.orchestrator.wire.messages import ClientBatch, Command, Kind, Status, SubmitRequest
 from raytx.orchestrator.wire.records import Decided, encode
 from raytx.testing import check_app
-from raytx.testing.run_all import Plan, run_all
+from raytx.testing.run_all import CheckPlan, run_all
 from unit.actors.test_actor import Rig
 from unit.console.site import begun, transaction_id, write_log
 from unit.orchestrator.core.coordinator_bench import CoreBench
@@ -125,7 +125,7 @@ def path_of(monkeypatch, app):
 def error_of_test(monkeypatch, app):
     """Return the error of `raytx test` for an app."""
     with pytest.raises(DefiniteError) as caught:
-        run_all(Plan(path_of(monkeypatch, app), seeds=5, pairs=2))
+        run_all(CheckPlan(path_of(monkeypatch, app), seeds=5, pairs=2))
     return caught.value.message
 
 
@@ -508,7 +508,7 @@ def test_sockets_work_again_afterwards():
 def test_an_app_that_fails_when_it_is_imported_names_the_line(tmp_path, monkeypatch, text, told):
     (tmp_path / "broken_app.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
-    for load in (load_app, lambda path: run_all(Plan(path))):
+    for load in (load_app, lambda path: run_all(CheckPlan(path))):
         monkeypatch.delitem(sys.modules, "broken_app", raising=False)
         with pytest.raises(DefiniteError, match="E_CONFIG") as caught:
             load("broken_app:app")

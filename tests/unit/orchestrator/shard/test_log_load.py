@@ -8,12 +8,13 @@ from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard.log_load import Loader
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Begun, State, StoredTransaction
+from raytx.orchestrator.wire.records import Begun, StoredTransaction, TransactionState
 
 
 def stored(number: int) -> StoredTransaction:
     return StoredTransaction(
-        Begun(make_id(1, 3, 1, number), f"k{number}", b"", "s", 1, b"", 1, 2, 3), State.PREPARING
+        Begun(make_id(1, 3, 1, number), f"k{number}", b"", "s", 1, b"", 1, 2, 3),
+        TransactionState.PREPARING,
     )
 
 

@@ -32,8 +32,8 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Record,
-    State,
     StoredTransaction,
+    TransactionState,
 )
 from raytx.orchestrator.wire.trace_context import parse, span_id_of
 
@@ -224,7 +224,13 @@ def test_a_recovered_transaction_goes_on_in_its_trace(exporter) -> None:
     begun = first.log[0]
     assert isinstance(begun, Begun)
     second = Life(exporter, epoch=2)
-    second.take([StoredTransaction(msgspec.structs.replace(begun), State.PREPARING, recoveries=1)])
+    second.take(
+        [
+            StoredTransaction(
+                msgspec.structs.replace(begun), TransactionState.PREPARING, recoveries=1
+            )
+        ]
+    )
     second.finish()
     spans = written(exporter)
     assert problems(spans, steps=["hold", "charge", "tell"], above=DRIVER, recovered=True) == []
@@ -244,7 +250,7 @@ def test_a_decided_one_tells_its_decision_again(exporter) -> None:
     assert isinstance(decided, Decided)
     exporter.clear()
     second = Life(exporter, epoch=2)
-    second.take([StoredTransaction(begun, State.COMMITTING, decided, recoveries=1)])
+    second.take([StoredTransaction(begun, TransactionState.COMMITTING, decided, recoveries=1)])
     second.finish()
     assert (
         problems(written(exporter), steps=["hold", "charge", "tell"], above=DRIVER, recovered=True)
@@ -259,7 +265,7 @@ def test_what_has_ended_and_is_held_for_a_ledger_is_not_followed(exporter) -> No
     first.finish()
     begun, decided = (record for record in first.log if isinstance(record, (Begun, Decided)))
     second = Life(exporter, epoch=2)
-    second.take([StoredTransaction(begun, State.COMMITTED, decided, ended_ms=5)])
+    second.take([StoredTransaction(begun, TransactionState.COMMITTED, decided, ended_ms=5)])
     assert not second.spans.open
 
 

@@ -10,7 +10,7 @@ import pytest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite import snapshots
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.sqlite.snapshots import Snapshot, take_snapshots
+from raytx.orchestrator.storage.sqlite.snapshots import QuerySnapshot, take_snapshots
 
 NAMES = ("first", "second", "third")
 
@@ -68,7 +68,7 @@ def write_between(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], Non
     return begin
 
 
-def counts(taken: list[Snapshot], folder: Path) -> list[int]:
+def counts(taken: list[QuerySnapshot], folder: Path) -> list[int]:
     """Copy the snapshots, and count the items in each copy."""
     found = []
     for snapshot in taken:

@@ -26,8 +26,8 @@ from raytx.orchestrator.wire.records import (
     EpochRecord,
     Parked,
     Record,
-    State,
     TakeRequest,
+    TransactionState,
 )
 
 if TYPE_CHECKING:
@@ -237,7 +237,7 @@ def test_stored_and_by_key(reader: LogReader) -> None:
     assert stored == reader.by_key("key-4")
     assert (stored.begun, stored.state, stored.decided, stored.parked) == (
         begun(PARKED),
-        State.COMMITTING,
+        TransactionState.COMMITTING,
         HISTORY[10],
         [HISTORY[11]],
     )

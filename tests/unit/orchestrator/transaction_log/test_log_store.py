@@ -21,8 +21,8 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Ended,
     Parked,
-    State,
     TakeRequest,
+    TransactionState,
 )
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def test_the_same_key_twice_in_one_batch(log: Log) -> None:
     )
     assert statuses(results) == ["STORED", "STORED", "BOUND", "CONFLICT"]
     assert results[2].stored is not None
-    assert results[2].stored.state is State.ABORTING
+    assert results[2].stored.state is TransactionState.ABORTING
 
 
 def test_the_same_key_from_two_requests_of_one_group(log: Log) -> None:
@@ -268,7 +268,7 @@ def test_a_cancel_binds_an_unknown_key_to_an_aborted_transaction(log: Log, occur
     submit = only(log.append(begun(late, "k")))
     assert submit.status is AppendStatus.BOUND
     assert submit.stored is not None
-    assert (submit.stored.begun.transaction, submit.stored.state) == (txn, State.ABORTED)
+    assert (submit.stored.begun.transaction, submit.stored.state) == (txn, TransactionState.ABORTED)
     occurred("47b")
 
 
@@ -278,7 +278,10 @@ def test_a_cancel_of_a_known_key_returns_its_transaction(log: Log) -> None:
     result = only(log.append(CancelledKey(log.id(), "k", NOW)))
     assert result.status is AppendStatus.BOUND
     assert result.stored is not None
-    assert (result.stored.begun.transaction, result.stored.state) == (txn, State.PREPARING)
+    assert (result.stored.begun.transaction, result.stored.state) == (
+        txn,
+        TransactionState.PREPARING,
+    )
 
 
 def test_taking_raises_epochs_and_returns_what_is_open(log: Log) -> None:
@@ -288,7 +291,7 @@ def test_taking_raises_epochs_and_returns_what_is_open(log: Log) -> None:
     reply = log.take("second")
     assert reply.epochs == [2, 2]
     assert [(s.begun.transaction, s.state, s.decided) for s in reply.open] == [
-        (open_txn, State.COMMITTING, decided(open_txn, COMMIT))
+        (open_txn, TransactionState.COMMITTING, decided(open_txn, COMMIT))
     ]
     assert log.store.owner(7) == (0, 2, "second")
     assert log.store.owner(9) is None

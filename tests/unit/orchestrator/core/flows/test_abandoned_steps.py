@@ -9,7 +9,7 @@ import pytest
 
 from raytx import RollbackOrder, StepFailed
 from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import Staged, State
+from raytx.orchestrator.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, flow_of, ship, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
@@ -62,7 +62,7 @@ def test_a_later_step_at_the_same_service_follows_the_rollbacks_and_each_is_sent
     bench = FlowBench(same_service)
     assert bench.said(bench.submit()) == COMMITTED
     assert sent(bench)[2:] == ["rollback room", "rollback seat", "prepare again", "commit again"]
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 def test_nothing_is_rolled_back_before_the_stage_that_abandons_it_is_durable() -> None:
@@ -98,7 +98,7 @@ def test_a_fallback_does_not_wait_for_a_service_that_is_down() -> None:
     assert (bench.steps(COMMIT), bench.steps(ROLLBACK)) == (["ship"], ["room", "seat"])
     bench.silent = set()
     bench.tick(1_100)
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 def test_steps_are_rolled_back_before_locking_steps_wait() -> None:
@@ -112,7 +112,7 @@ def test_steps_are_rolled_back_before_locking_steps_wait() -> None:
     assert bench.steps(ROLLBACK) == ["room", "seat"]
     bench.silent = set()
     bench.restart()
-    assert (bench.steps(COMMIT), bench.stored().state) == (["add"], State.COMMITTED)
+    assert (bench.steps(COMMIT), bench.stored().state) == (["add"], TransactionState.COMMITTED)
 
 
 def test_a_flow_sleeps_without_its_abandoned_holds_and_never_rolls_them_back_again() -> None:
@@ -122,7 +122,10 @@ def test_a_flow_sleeps_without_its_abandoned_holds_and_never_rolls_them_back_aga
     assert bench.said(1) == WAITING
     bench.restart()
     bench.signal()
-    assert (bench.steps(ROLLBACK), bench.stored().state) == (["room", "seat"], State.COMMITTED)
+    assert (bench.steps(ROLLBACK), bench.stored().state) == (
+        ["room", "seat"],
+        TransactionState.COMMITTED,
+    )
 
 
 def test_a_flow_sleeps_although_a_rollback_is_not_answered() -> None:
@@ -193,7 +196,10 @@ def test_reversed_rollbacks_keep_their_order_even_while_the_flow_sleeps() -> Non
     )
     bench.sent, bench.silent = [], set()
     bench.signal()
-    assert (bench.steps(ROLLBACK), bench.stored().state) == (["room", "first"], State.COMMITTED)
+    assert (bench.steps(ROLLBACK), bench.stored().state) == (
+        ["room", "first"],
+        TransactionState.COMMITTED,
+    )
 
 
 def test_a_stage_records_each_rollback_once() -> None:

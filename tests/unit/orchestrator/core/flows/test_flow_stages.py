@@ -10,7 +10,7 @@ import pytest
 from raytx import Abort, RetryPolicy, RollbackOrder, Step, StepFailed
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind, LockWait, Status
-from raytx.orchestrator.wire.records import Pause, Pauses, State
+from raytx.orchestrator.wire.records import Pause, Pauses, TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
     Number,
@@ -54,7 +54,7 @@ def test_a_commit_names_its_steps_and_rolls_back_the_one_that_refused() -> None:
     assert [one.step for one in outcome.results] == ["a", "b", "slow"]
     assert (decode_plain(outcome.value), outcome.applied) == ({"n": 9}, True)
     assert [bench.inquire(step) for step in ("slow", "fast")] == ["COMMIT", "ROLLBACK"]
-    assert list(bench.core.flow_control.services["stock"].prepared) == ["take"]
+    assert list(bench.core.service_limits.services["stock"].prepared) == ["take"]
 
 
 def test_the_outcome_of_an_ended_flow_comes_from_the_log_whatever_is_deployed() -> None:
@@ -72,7 +72,7 @@ def test_a_flow_without_steps_commits() -> None:
 
     bench = FlowBench(nothing)
     assert decode_plain(bench.answers[bench.submit()].value) == 5
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 def test_no_step_is_sent_before_its_stage_is_durable_and_a_cancel_rolls_that_stage_back() -> None:
@@ -161,7 +161,7 @@ def test_a_successor_finishes_a_commit_without_the_function() -> None:
     bench.restart(flow_of(with_fallback, version=2))
     assert (bench.steps(COMMIT), bench.steps(ROLLBACK)) == (["a", "b", "slow"], ["fast"])
     assert [decode_plain(c.request) for c in bench.sent if c.kind is PERFORM] == [{"n": 9}]
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 def test_a_replay_mismatch_aborts_a_flow_that_has_never_slept() -> None:
@@ -307,7 +307,7 @@ def test_a_step_after_the_abort_of_a_flow_without_stages_waits_for_its_version(
     bench.cancel()
     assert bench.marks() == [("sorry", "E_UNKNOWN_SAGA")]
     bench.restart(flow)
-    assert (bench.sent[-1].step, bench.stored().state) == ("sorry", State.ABORTED)
+    assert (bench.sent[-1].step, bench.stored().state) == ("sorry", TransactionState.ABORTED)
 
 
 @pytest.mark.parametrize("is_resolved", [False, True])
@@ -327,7 +327,7 @@ def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: 
     bench.sent, bench.silent = [], set()
     bench.restart()
     assert bench.steps(ROLLBACK) == ["second", "first"]
-    assert (bench.stored().state, bench.stored().resolved) == (State.ABORTED, [])
+    assert (bench.stored().state, bench.stored().resolved) == (TransactionState.ABORTED, [])
 
 
 def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_one() -> None:

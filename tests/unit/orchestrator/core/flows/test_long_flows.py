@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.core.flows import resident_flows
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import State, Woken
+from raytx.orchestrator.wire.records import TransactionState, Woken
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, take
 
 STARTS: list[str] = []
@@ -48,9 +48,9 @@ def test_a_flow_may_wait_1024_times(waits: int) -> None:
         bench.wait(DAY_MS)
     messages = [one.message.partition(":")[0] for one in bench.stored().parked]
     assert (bench.stored().state, messages) == (
-        (State.COMMITTED, [])
+        (TransactionState.COMMITTED, [])
         if waits == 1_024
-        else (State.PREPARING, ["a flow has at most 1024 waits and sleeps"])
+        else (TransactionState.PREPARING, ["a flow has at most 1024 waits and sleeps"])
     )
 
 

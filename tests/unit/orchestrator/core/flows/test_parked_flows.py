@@ -12,7 +12,7 @@ from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
-from raytx.orchestrator.wire.records import Staged, State
+from raytx.orchestrator.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
     FlowBench,
@@ -62,8 +62,8 @@ def test_a_handler_that_raises_parks_the_flow_without_its_locks_until_it_works(s
     assert "hold" not in bench.steps(ROLLBACK)
     bench.failing = set()
     bench.tick(63_000)
-    assert (bench.stored().state, bench.marks()) == (State.COMMITTED, [])
-    assert {load.waiting for load in bench.core.flow_control.services.values()} == {0}
+    assert (bench.stored().state, bench.marks()) == (TransactionState.COMMITTED, [])
+    assert {load.waiting for load in bench.core.service_limits.services.values()} == {0}
 
 
 @pytest.mark.parametrize("step", [take, add])
@@ -77,7 +77,10 @@ def test_a_request_that_the_service_cannot_run_parks_the_flow(step, code) -> Non
     assert bench.stored().parked[0].message.endswith(f"{code}: carrier: Field required")
     bench.silent = set()
     assert bench.said(bench.cancel()) == ("ABORTED", "E_CANCELLED")
-    assert (bench.stored().state, "hold" in bench.steps(ROLLBACK)) == (State.ABORTED, True)
+    assert (bench.stored().state, "hold" in bench.steps(ROLLBACK)) == (
+        TransactionState.ABORTED,
+        True,
+    )
 
 
 @pytest.mark.parametrize("options", LIMITS[1:])
@@ -114,7 +117,7 @@ def test_a_rollback_that_raises_and_holds_up_a_step_parks_the_flow() -> None:
     assert (bench.marks(), "again" in bench.steps(PREPARE)) == (PARKED, False)
     bench.failing = failing = set()
     bench.tick(63_000)
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -132,7 +135,7 @@ def test_a_parked_flow_survives_the_outage_in_which_the_fix_is_deployed(step, op
     assert (bench.stored().decided, bench.marks()) == (None, PARKED)
     bench.failing = bench.silent = set()
     bench.tick(2 * LOCK_MS_MAX + 63_000)
-    assert (bench.stored().state, bench.marks()) == (State.COMMITTED, [])
+    assert (bench.stored().state, bench.marks()) == (TransactionState.COMMITTED, [])
 
 
 def test_a_retried_flow_still_aborts_when_its_service_says_not_yet_for_too_long() -> None:
@@ -162,7 +165,7 @@ def test_a_failure_that_is_raised_again_after_its_rollback_aborts_the_flow() -> 
     bench.failing = {"bad"}
     bench.signal()
     bench.tick(1_020)
-    assert (bench.marks(), bench.stored().state) == ([], State.ABORTED)
+    assert (bench.marks(), bench.stored().state) == ([], TransactionState.ABORTED)
 
 
 def test_a_rollback_that_holds_up_no_step_is_not_blamed_for_a_stalled_log() -> None:
@@ -183,7 +186,7 @@ def test_a_rollback_that_holds_up_no_step_is_not_blamed_for_a_stalled_log() -> N
     bench.start_log()
     bench.tick(10_000)
     stages = [one.number for one in bench.records if isinstance(one, Staged)]
-    assert (stages, bench.stored().state) == ([0, 1, 2, 3], State.ABORTED)
+    assert (stages, bench.stored().state) == ([0, 1, 2, 3], TransactionState.ABORTED)
     assert bench.stored().decided.code == "E_TIMEOUT"
 
 
@@ -244,7 +247,7 @@ def test_sagas_that_fill_their_wake_quotas_keep_no_other_asleep(function) -> Non
     bench.tick(6_000)
     assert bench.core.crowded == names
     bench.signal()
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
     bench.other_flows = [flow_of(healthy, name=name) for name in names]
     if function is buggy:
         bench.restart()
@@ -252,7 +255,7 @@ def test_sagas_that_fill_their_wake_quotas_keep_no_other_asleep(function) -> Non
     bench.wait(0)
     bench.tick(20_000)
     assert ({bench.stored(key).state for key in keys}, bench.core.crowded) == (
-        {State.COMMITTED},
+        {TransactionState.COMMITTED},
         [],
     )
 
@@ -271,4 +274,4 @@ def test_the_next_suspect_is_tried_when_the_one_on_trial_moves_to_another_shard(
     bench.start_log()
     bench.tick(100)
     states = {bench.stored(key).state for key in ("first", "second")}
-    assert states == {State.PREPARING, State.COMMITTED}
+    assert states == {TransactionState.PREPARING, TransactionState.COMMITTED}

@@ -12,7 +12,7 @@ from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, first_execution
-from raytx.orchestrator.wire.records import Parked, State
+from raytx.orchestrator.wire.records import Parked, TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
     FlowBench,
@@ -52,7 +52,7 @@ def asleep(flow: Any = reviewed, **options: Any) -> FlowBench:
 
 def test_a_sleeper_leaves_memory_and_its_callers_learn_what_it_waits_for() -> None:
     bench = asleep()
-    assert (bench.core.open_count, bench.core.flow_control.services["stock"].waiting) == (0, 0)
+    assert (bench.core.open_count, bench.core.service_limits.services["stock"].waiting) == (0, 0)
     bench.wait(DAY_MS)
     bench.restart()
     for answer in (bench.answers[n] for n in (1, bench.lookup(), bench.submit())):
@@ -152,7 +152,7 @@ def test_a_cancel_rolls_a_sleeper_back_without_running_it(by_operator: bool) -> 
     assert (bench.said(number), bench.answers[number].applied) == (CANCELLED, True)
     assert [command.kind for command in bench.sent] == [PREPARE, ROLLBACK, PERFORM]
     assert (bench.stored().state, list(bench.core.counts.decided)) == (
-        State.ABORTED,
+        TransactionState.ABORTED,
         [("order", "E_CANCELLED")],
     )
 
@@ -173,7 +173,7 @@ def test_a_cancel_that_crosses_the_stage_of_the_wait() -> None:
     cancelled = bench.cancel()
     bench.start_log()
     assert (bench.said(submitted), bench.said(cancelled)) == (CANCELLED, CANCELLED)
-    assert (bench.steps(ROLLBACK), bench.stored().state) == (["hold"], State.ABORTED)
+    assert (bench.steps(ROLLBACK), bench.stored().state) == (["hold"], TransactionState.ABORTED)
 
 
 @pytest.mark.parametrize("flow", [reviewed, buggy])
@@ -184,7 +184,7 @@ def test_a_cancel_whose_lookup_is_stale_still_aborts_once(flow: Any) -> None:
     bench.silent = set()
     cancel = Lookup(Subscriber(ReplyTo("client", 99), None, cancel=True), "k", "")
     bench.run(bench.core.loaded(cancel, stale, bench.now_ms))
-    assert (bench.said(99), bench.stored().state) == (CANCELLED, State.ABORTED)
+    assert (bench.said(99), bench.stored().state) == (CANCELLED, TransactionState.ABORTED)
     bench.run(bench.core.loaded(cancel, stale, bench.now_ms))
     assert (bench.said(99), bench.core.open_count) == (RETRY, 0)
 
@@ -230,7 +230,7 @@ def test_woken_flows_use_a_quarter_of_the_slots_and_cancels_are_exempt() -> None
     assert (bench.said(bench.lookup("d")), bench.said(bench.cancel("e"))) == (RETRY, CANCELLED)
     bench.silent = set()
     bench.tick(1_200)
-    assert [bench.stored(key).state for key in "abcd"] == [State.COMMITTED] * 4
+    assert [bench.stored(key).state for key in "abcd"] == [TransactionState.COMMITTED] * 4
 
 
 def test_nothing_wakes_during_a_drain() -> None:
@@ -240,7 +240,7 @@ def test_nothing_wakes_during_a_drain() -> None:
     bench.wait(4_000)
     assert bench.steps(PREPARE) == ["hold"]
     bench.wait(1_000)
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 def test_a_fault_after_a_wake_parks_it_with_its_holds_until_a_release_fixes_it() -> None:
@@ -266,7 +266,7 @@ def test_a_retry_of_a_parked_flow_uses_a_new_execution_and_a_cancel_ends_it() ->
     first, second = (c.execution for c in bench.sent if (c.step, c.kind) == ("add", PREPARE))
     assert (first < second, bench.marks()) == (True, [("", "E_FLOW_FAILED")])
     assert bench.said(bench.cancel()) == CANCELLED
-    assert (bench.steps(ROLLBACK)[-1], bench.stored().state) == ("hold", State.ABORTED)
+    assert (bench.steps(ROLLBACK)[-1], bench.stored().state) == ("hold", TransactionState.ABORTED)
 
 
 def test_a_sleeper_whose_version_is_missing_parks_and_can_be_cancelled() -> None:
@@ -279,7 +279,7 @@ def test_a_sleeper_whose_version_is_missing_parks_and_can_be_cancelled() -> None
     assert bench.said(bench.cancel()) == CANCELLED
     assert (bench.steps(ROLLBACK), bench.marks()) == (["hold"], [("sorry", "E_UNKNOWN_SAGA")])
     bench.restart(flow_of(reviewed, steps=[SORRY]))
-    assert (bench.steps(PERFORM), bench.stored().state) == (["sorry"], State.ABORTED)
+    assert (bench.steps(PERFORM), bench.stored().state) == (["sorry"], TransactionState.ABORTED)
 
 
 def test_a_flow_that_falls_asleep_during_its_trial_loses_its_mark() -> None:
@@ -303,7 +303,7 @@ def test_a_quarantined_flow_that_has_slept_is_parked_and_a_retry_tries_it_again(
     bench.restart()
     bench.silent = set()
     bench.act(ActKind.RETRY)
-    assert bench.stored().state is State.COMMITTED
+    assert bench.stored().state is TransactionState.COMMITTED
 
 
 def test_no_timer_outlives_a_flow_for_long() -> None:
@@ -312,7 +312,7 @@ def test_no_timer_outlives_a_flow_for_long() -> None:
     assert bench.core.next_due_ms is None
     bench.signal()
     bench.tick(2_000)
-    assert (bench.stored().state, bench.core.next_due_ms) == (State.COMMITTED, None)
+    assert (bench.stored().state, bench.core.next_due_ms) == (TransactionState.COMMITTED, None)
 
 
 def test_a_parked_flow_does_not_get_its_old_deadline_back_after_a_trial() -> None:
