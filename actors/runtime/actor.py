@@ -34,7 +34,6 @@ from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
-from raytx.orchestrator.core.service_limits import ServiceLimitsPolicy
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.rpc.batching import BatchingServer
@@ -289,7 +288,7 @@ class ServiceActor(Actor):
             operations = self._faults.bound
         if self._settings.tracing is not None:
             operations = self._trace(self._settings.tracing, operations)
-        policy = ServiceLimitsPolicy.of(self._settings).breaker
+        policy = self._settings.service_limits().breaker
         provider = Provider(self._spec.name, policy, self._monotonic_s)
         held = await self._writer.result(partial(self._open_runner, operations, provider))
         self._async_calls = AsyncCalls(

@@ -9,12 +9,8 @@ from typing import Final
 from urllib.error import URLError
 
 from raytx.actors.runtime.cache import LruCache
-from raytx.orchestrator.core.circuit_breaker import (
-    QUIET_PROBES,
-    Breaker,
-    BreakerPolicy,
-    BreakerState,
-)
+from raytx.orchestrator.core.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # How many failing transactions are remembered

@@ -19,8 +19,9 @@ Source of the pattern: M. Nygard, "Release It!", 2007, "Circuit Breaker".
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import StrEnum
+
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 
 # Answers of a failing service are counted in windows of this length
 WINDOW_MS = 5_000
@@ -33,23 +34,6 @@ PROBES = 3
 # After this many `probe_ms` without a message to send, a new transaction may be the probe
 QUIET_PROBES = 2
 NEVER_MS = -(1 << 62)
-
-
-@dataclass(frozen=True, slots=True)
-class BreakerPolicy:
-    """When a breaker opens, and how often it probes.
-
-    Args:
-        failures: how many different transactions must have failed; 0 = it never opens.
-        silent_ms: how long after the first timeout nothing must have come from the service.
-            Together with the time of an attempt (1 s or more) it must be more than a slow answer
-            takes.
-        probe_ms: the time in which `PROBES` messages may leave while it is open.
-    """
-
-    failures: int = 10
-    silent_ms: int = 4_000
-    probe_ms: int = 1_000
 
 
 class BreakerState(StrEnum):

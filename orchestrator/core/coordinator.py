@@ -37,18 +37,13 @@ from raytx.orchestrator.core.flows.stages import FlowStages
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.recovery import Recovery
-from raytx.orchestrator.core.service_limits import (
-    SERVICE_LIMITS,
-    BreakerReport,
-    Overload,
-    ServiceLimits,
-    ServiceLimitsPolicy,
-)
+from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
 from raytx.orchestrator.core.states import RunState, Trust
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

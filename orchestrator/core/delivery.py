@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
-from raytx.orchestrator.core.service_limits import ServiceLimits, ServiceLimitsPolicy
+from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
+from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
 from raytx.orchestrator.wire.records import TransactionState

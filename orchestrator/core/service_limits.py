@@ -4,50 +4,23 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import NamedTuple
 
-from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerPolicy, BreakerState
+from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerState
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import LogEvent
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import ServiceLoad, StepProgress
-from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.retry import (
-    BUDGET_PER_S,
-    BUDGET_PERCENT,
-    RetryBudget,
-    RetryPolicy,
-    spread_ms,
-)
+from raytx.orchestrator.retry import RetryBudget, RetryPolicy, spread_ms
 from raytx.orchestrator.wire.messages import Kind
 
 # An answer is late after this many times the average answer time
 SLOW_FACTOR = 3
 SLOW_MS_MAX = 5_000
-BREAKER = BreakerPolicy()
 # Bound once: see `two_phase_commit`
 _SENT = Phase.SENT
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceLimitsPolicy:
-    """Limits for a service that answers badly; `Settings` describes them."""
-
-    repeats_per_s: int = BUDGET_PER_S
-    repeats_percent: int = BUDGET_PERCENT
-    breaker: BreakerPolicy = BREAKER
-
-    @classmethod
-    def of(cls, settings: Settings) -> ServiceLimitsPolicy:
-        breaker = BreakerPolicy(
-            settings.breaker_failures, settings.breaker_silent_ms, settings.breaker_probe_ms
-        )
-        return cls(settings.repeats_per_s, settings.repeats_percent, breaker)
-
-
-SERVICE_LIMITS = ServiceLimitsPolicy()
 
 
 class Overload(NamedTuple):

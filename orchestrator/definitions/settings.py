@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import config_error
 
@@ -196,6 +197,16 @@ class Settings(_Strict):
     faults: dict[str, FaultSettings] = Field(
         default={}, description="simulated failures, by service name"
     )
+
+    def service_limits(self) -> ServiceLimitsPolicy:
+        """Return the limits on a shard's calls to a slow or failing service."""
+        breaker = BreakerPolicy(
+            self.breaker_failures, self.breaker_silent_ms, self.breaker_probe_ms
+        )
+        return ServiceLimitsPolicy(self.repeats_per_s, self.repeats_percent, breaker)
+
+    # The name that earlier releases offered
+    flow_control = service_limits
 
     def pack(self) -> bytes:
         """Encode the settings, for an actor's constructor."""

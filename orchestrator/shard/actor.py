@@ -29,7 +29,6 @@ from raytx.orchestrator.core.effects import (
 from raytx.orchestrator.core.fencing import Ownership, UnknownTransactions, ownership_of
 from raytx.orchestrator.core.flows.sleepers import POLL_MS, POLL_WITHOUT_FLOWS_MS
 from raytx.orchestrator.core.inquiries import is_asleep
-from raytx.orchestrator.core.service_limits import ServiceLimitsPolicy
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
@@ -305,7 +304,7 @@ class Shard(Actor):
             },
             serializable=app.serializable,
             quarantine_after=self._settings.quarantine_after,
-            service_limits=ServiceLimitsPolicy.of(self._settings),
+            service_limits=self._settings.service_limits(),
             apply_wait_ms=self._settings.apply_wait_ms,
         )
 

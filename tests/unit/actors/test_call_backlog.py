@@ -12,7 +12,7 @@ from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Service
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind
 

@@ -17,7 +17,7 @@ from raytx.actors.runtime.batch import BatchRunner, Handled, Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

@@ -17,7 +17,7 @@ from raytx.actors.runtime.batch import UNASKED, Handled, Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.retry import CALL_AGAIN_MS
 from raytx.orchestrator.wire.ids import make_id

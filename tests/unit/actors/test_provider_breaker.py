@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.actors.runtime.provider import Provider
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 
 
 class ServerError(Exception):

@@ -12,7 +12,7 @@ import pytest
 import urllib3
 
 from raytx.actors.runtime.provider import Provider, is_unreachable
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
 
 

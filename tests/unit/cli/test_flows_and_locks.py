@@ -223,7 +223,8 @@ def test_sleepers_and_short_lock_waits_warn_nobody(data: Path) -> None:
     actors = [wallet(lock_wait(AWAKE, "a", PARKED, now_ms - 9_000))]
     overdue, parked = advise(Observed(actors=actors, backlog=backlog, now_ms=now_ms))
     assert overdue.what.startswith("1 transaction still undecided")
-    assert (parked.what, "restore it" in parked.do) == ("1 parked: E_REPLAY", True)
+    assert parked.what == "1 parked: E_REPLAY (on replay, the flow returned)"
+    assert "restore it" in parked.do
 
 
 def test_top_shows_who_waits_for_which_key() -> None:

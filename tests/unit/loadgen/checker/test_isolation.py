@@ -6,6 +6,7 @@ import copy
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from raytx.actors.shop import app
 from raytx.loadgen.checker.check import Limits, check_stores
@@ -250,13 +251,7 @@ def test_transitions_of_one_millisecond_have_no_order(made, reads):
     for ledger in stores.ledgers.values():
         assert isinstance(ledger, MemoryLedger)
         ledger.all_rows = [
-            type(row)(
-                *(
-                    *(getattr(row, name) for name in row.__struct_fields__[:-2]),
-                    5,
-                    5 if row.finished_ms else 0,
-                )
-            )
+            replace(row, prepared_ms=5, finished_ms=5 if row.finished_ms else 0)
             for row in ledger.all_rows
         ]
     report = CheckReport()

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
-from raytx.orchestrator.core.service_limits import SERVICE_LIMITS, ServiceLimitsPolicy
+from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
 from raytx.orchestrator.wire.messages import (
     Command,

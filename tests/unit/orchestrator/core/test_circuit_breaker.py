@@ -12,10 +12,10 @@ from raytx.orchestrator.core.circuit_breaker import (
     WINDOW_MS,
     WINDOW_MS_MIN,
     Breaker,
-    BreakerPolicy,
     BreakerState,
     Cause,
 )
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 
 POLICY = BreakerPolicy(failures=3, silent_ms=4_000, probe_ms=1_000)
 

@@ -15,10 +15,11 @@ from raytx.orchestrator.core.effects import (
     retry_message,
 )
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.service_limits import SERVICE_LIMITS, SLOW_MS_MAX, ServiceLimits
+from raytx.orchestrator.core.service_limits import SLOW_MS_MAX, ServiceLimits
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.core.timers import BUCKET_MS, Timers
 from raytx.orchestrator.core.transaction import StepProgress, Transaction
+from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy

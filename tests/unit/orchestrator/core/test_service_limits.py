@@ -6,11 +6,11 @@ from collections import Counter
 
 import pytest
 
-from raytx.orchestrator.core.circuit_breaker import BreakerPolicy
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.service_limits import ServiceLimits, ServiceLimitsPolicy
+from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.transaction import StepProgress
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.retry import (
     BUDGET_PER_S,

@@ -33,7 +33,7 @@ class Impostor(Wallet):
 def test_locking_steps_need_no_compensation_and_may_lie_between_compensating_ones() -> None:
     app = app_of(compensating("a"), locking("b", "a"), locking("c"), compensating("d", "b"))
     assert app.serializable == {"wallet"}
-    App([Stock(), Wallet()], [flow_of(nothing)])
+    App([Stock(), Wallet()], [flow_of(nothing, services=[stock, wallet])])
 
 
 @pytest.mark.parametrize(
@@ -50,8 +50,14 @@ def test_locking_steps_need_no_compensation_and_may_lie_between_compensating_one
             lambda: app_of(locking("a"), compensating("b", compensation=None, after_abort=True)),
             "'take' of 'stock' must have perform",
         ),
-        (lambda: App([stock], [flow_of(nothing)]), "'wallet' is not in the app: add it"),
-        (lambda: App([Impostor(), wallet], [flow_of(nothing)]), "'stock' differs from the app's"),
+        (
+            lambda: App([stock], [flow_of(nothing, services=[stock, wallet])]),
+            "'wallet' is not in the app: add it",
+        ),
+        (
+            lambda: App([Impostor(), wallet], [flow_of(nothing, services=[stock, wallet])]),
+            "'stock' differs from the app's",
+        ),
     ],
 )
 def test_a_wrong_definition_is_refused_with_what_to_write(make: Any, says: str) -> None:

@@ -281,7 +281,7 @@ BUGS = [
 def functions_in(traceback):
     """Those of this file; the traceback must begin here, and have nothing of raytx."""
     assert traceback.startswith(f'  File "{__file__}"')
-    assert not re.search(r'File "[^"]*/(actors/runtime|orchestrator)/', traceback)
+    assert not re.search(r'File "[^"]*(?<!/tests/unit)/(actors/runtime|orchestrator)/', traceback)
     return re.findall(rf'File "{re.escape(__file__)}", line \d+, in (\w+)', traceback)
 
 

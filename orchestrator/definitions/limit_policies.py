@@ -1,0 +1,37 @@
+"""The settings that limit a shard's calls to a slow or failing service."""
+
+from dataclasses import dataclass
+
+from raytx.orchestrator.retry import BUDGET_PER_S, BUDGET_PERCENT
+
+
+@dataclass(frozen=True, slots=True)
+class BreakerPolicy:
+    """When a breaker opens, and how often it probes.
+
+    Args:
+        failures: how many different transactions must have failed; 0 = it never opens.
+        silent_ms: how long after the first timeout nothing must have come from the service.
+            Together with the time of an attempt (1 s or more) it must be more than a slow answer
+            takes.
+        probe_ms: the time in which a few probes may be sent while it is open.
+    """
+
+    failures: int = 10
+    silent_ms: int = 4_000
+    probe_ms: int = 1_000
+
+
+BREAKER = BreakerPolicy()
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceLimitsPolicy:
+    """The retry budget and circuit breaker of each service; `Settings` describes the fields."""
+
+    repeats_per_s: int = BUDGET_PER_S
+    repeats_percent: int = BUDGET_PERCENT
+    breaker: BreakerPolicy = BREAKER
+
+
+SERVICE_LIMITS = ServiceLimitsPolicy()
