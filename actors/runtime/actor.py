@@ -1,44 +1,42 @@
 """The Ray actor of a service.
 
 Messages that arrive while a batch runs wait and become the next batch. So batches grow with the
-load, and a single message waits for nothing.
+load, and a single message waits for nothing. `inquirer` and `wounds` have the actor's
+background jobs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raytx.actors.runtime.async_calls import (
-    REPORT_AFTER_MS,
-    AsyncCalls,
-    CallThread,
-    Report,
-    working,
-)
+from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, AsyncCalls, Report, working
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Handled, Work, finish_first, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
+from raytx.actors.runtime.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.quarantine import Quarantine
 from raytx.actors.runtime.query_server import QueryServer, SnapshotAt, refuse_all
 from raytx.actors.runtime.serializable import SerializableRunner
-from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of, tables_of
+from raytx.actors.runtime.service_kinds import queries_of, runner_of
+from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
+from raytx.actors.runtime.wounds import WoundSender
 from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
-from raytx.orchestrator.runtime.actor import Actor, Process
+from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
@@ -46,9 +44,7 @@ from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.wire.ids import partition_in
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
-    Command,
     CommandBatch,
-    Inquiry,
     Kind,
     QueryBatch,
     QueryReply,
@@ -66,54 +62,9 @@ if TYPE_CHECKING:
 REGISTER_S = 5.0
 REGISTER_RETRY_S_MIN = 0.05
 REGISTER_RETRY_S_MAX = 2.0
-# Rows per call to the shards
-INQUIRIES_MAX = 256
-# Open steps that are tracked from the start. The others are read in pages, with a pause after each,
-# and tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are overdue.
-RECOVERED_MAX = 1_024
-OVERDUE_MAX = 4_096
-# The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work
-SWEEP_PAUSE_S = 0.5
-SWEEP_AGAIN_S = 60.0
-# Waiters that the status lists
-WAITS_SHOWN_MAX = 100
-
 _ROLLBACK = Kind.ROLLBACK
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _QUERIES = msgspec.msgpack.Decoder(QueryBatch)
-
-
-class ServiceProcess(Process):
-    """The process of a service, with the app and the database that are there."""
-
-    def load_service(self, spec: ParticipantSpec) -> Participant:
-        """Import the app, and return the service; raises E_CONFIG if it cannot be used."""
-        found = self.load_app(spec.app).by_service.get(spec.name)
-        if found is None:
-            raise config_error(f"app {spec.app!r} has no service {spec.name!r}")
-        found.check_settings()
-        return found
-
-    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
-        return operations_of(service)
-
-    def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
-        """Open the service's database as its new owner.
-
-        Raises:
-            StoreError: its disk or its server fails; it can be tried again.
-            DefiniteError: the database is refused.
-        """
-        return Store(tables_of(service, spec))
-
-    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
-        """Find out what the last process was running when it exited; None if none crashed."""
-        marks = place_at(spec.data_dir).path / "marks" / spec.name
-        return Quarantine.open(spec.name, store, spec.run, marks)
-
-    def make_call_thread(self, service: str) -> CallThread:
-        """Make the thread that runs the service's external calls."""
-        return CallThread(f"calls-{service}")
 
 
 class ServiceActor(Actor):
@@ -160,11 +111,10 @@ class ServiceActor(Actor):
         # Without simulated faults and spans, for snapshots
         self._operations: Mapping[str, Operation]
         self._stamps = Stamps(lambda: self._owner.position(), self._monotonic_s)  # noqa: PLW0108 - looked up at the first snapshot
-        # The runner of a serializable service; wounds that are not sent yet; its latest waiters
+        # Only a serializable service has these two
         self._locking: SerializableRunner | None = None
-        self._wounds: list[Inquiry] = []
-        self._wounding = self._repeating = False
-        self._waits: list[dict[str, Any]] = []
+        self._wounds: WoundSender | None = None
+        self._inquirer: Inquirer
         self._call_thread = process.make_call_thread(spec.name)
         self._async_calls: AsyncCalls
         # Made for the first query
@@ -252,10 +202,7 @@ class ServiceActor(Actor):
         return self._meter.snapshot(store, self._in_doubt, len(self._pending), self._locking)
 
     def _oldest_waits(self) -> list[dict[str, Any]]:
-        """While a batch changes the lock table, return the list from the last round of wounds."""
-        if self._locking is None or not self._locking.locks.waiting:
-            return []
-        return self._waits if self._running else self._locking.waits(WAITS_SHOWN_MAX)
+        return self._wounds.oldest_waits(is_batch_running=self._running) if self._wounds else []
 
     async def close(self) -> None:
         """Finish the batch that runs, then close the database."""
@@ -303,6 +250,7 @@ class ServiceActor(Actor):
             confirm=self._confirm if self._store.tables.is_remote else None,
         )
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
+        self._make_background_jobs()
         await self._register()
         await self._open_quarantine()
         self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
@@ -321,9 +269,23 @@ class ServiceActor(Actor):
             self._confirm_regularly(self._confirm) if is_remote else self._register_regularly()
         )
         self._spawn(self._attend_waiting())
-        if len(held) >= RECOVERED_MAX:
-            self._spawn(self._count_open_rows())
-            self._spawn(self._sweep_open_steps(held[-1]))
+        self._inquirer.sweep_after(held)
+
+    def _make_background_jobs(self) -> None:
+        parts = ServiceParts(
+            self._spec.name, self._owner, self._writer, self._meter, self._spawn, self._obey
+        )
+        self._inquirer = Inquirer(
+            parts,
+            self._store,
+            self._runner,
+            self._in_doubt,
+            calling=self._async_calls,
+            now_ms=lambda: _in_ms(self._monotonic_s()),
+            wake=self._active.set,
+        )
+        if self._locking is not None:
+            self._wounds = WoundSender(parts, self._locking)
 
     def _open_runner(self, operations: Mapping[str, Operation], provider: Provider) -> list[Key]:
         """Make the runner, and return the first open steps."""
@@ -331,8 +293,7 @@ class ServiceActor(Actor):
         runner.check_kind()
         if isinstance(runner, SerializableRunner):
             self._locking = runner
-        self._store.count_open_rows(RECOVERED_MAX)
-        return runner.open_keys(RECOVERED_MAX)
+        return first_open_steps(self._store, runner)
 
     async def _open_quarantine(self) -> None:
         opening = partial(self._process.open_quarantine, self._spec, self._store)
@@ -409,46 +370,20 @@ class ServiceActor(Actor):
     def _finish_batch(self, outcomes: list[Handled]) -> None:
         self._meter.finished(len(outcomes), self._monotonic_s())
         self._report(outcomes)
-        if self._locking is not None:
-            self._follow_locks(self._locking, outcomes)
+        if self._wounds is not None:
+            self._track_kept_rows(outcomes)
+            self._wounds.send_new()
         self._running = False
         self._server.idle()
         if self._pending:
             self._start_batch()
 
-    def _follow_locks(self, runner: SerializableRunner, outcomes: list[Handled]) -> None:
-        """Send a batch's wounds, and go on tracking the rows that a rollback has left alone."""
+    def _track_kept_rows(self, outcomes: list[Handled]) -> None:
+        """Keep tracking the lock rows that the rollback of an earlier execution did not remove."""
         commands = (outcome.work.command for outcome in outcomes)
         rolled_back = [(one.transaction, one.step) for one in commands if one.kind is _ROLLBACK]
-        for key in runner.still_open(rolled_back):
+        for key in self._runner.still_open(rolled_back):
             self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
-        self._wounds += runner.new_wounds()
-        if self._wounds and not self._wounding:
-            self._wounding = True
-            self._spawn(self._send_wounds())
-
-    async def _send_wounds(self) -> None:
-        """Send one call at a time; if a shard hangs, `_wound_again` still reaches the others."""
-        while self._wounds:
-            wounds, self._wounds = self._wounds, []
-            await self._ask_holders(wounds)
-        self._wounding = False
-
-    async def _wound_again(self, runner: SerializableRunner) -> None:
-        """Repeat the wounds, and ask about all holders in the way: any shard may be gone."""
-        # While the writer waits for its database, one job is enough
-        if self._repeating:
-            return
-        self._repeating = True
-        inquiries, self._waits = await self._writer.result(
-            lambda: (runner.repeated_wounds(), runner.waits(WAITS_SHOWN_MAX))
-        )
-        self._repeating = False
-        await self._ask_holders(inquiries)
-
-    async def _ask_holders(self, inquiries: list[Inquiry]) -> None:
-        self._meter.wounds += sum(inquiry.wound for inquiry in inquiries)
-        self._obey(await self._owner.ask_holders(inquiries))
 
     def _report(self, outcomes: list[Handled]) -> None:
         if self._spans is not None:
@@ -552,7 +487,6 @@ class ServiceActor(Actor):
         Senders that have waited for a while learn that their messages are not lost.
         """
         pause_s = min(REPORT_AFTER_MS, self._settings.in_doubt_after_ms / 2) / 1_000
-        inquiry = None
         while True:
             if not (self._running or self._in_doubt or self._async_calls):
                 self._active.clear()
@@ -560,11 +494,9 @@ class ServiceActor(Actor):
             await asyncio.sleep(pause_s)
             for peer, reply in (*self._async_calls.reports(), *self._waiting_for_batch()):
                 self._server.put(peer, [reply])
-            if self._locking is not None and self._locking.locks.waiting:
-                self._spawn(self._wound_again(self._locking))
-            if inquiry is None or inquiry.done():
-                due = self._due()
-                inquiry = self._spawn(self._inquire_all(due)) if due else None
+            if self._wounds is not None:
+                self._wounds.repeat()
+            self._inquirer.ask_if_due()
 
     def _waiting_for_batch(self) -> list[Report]:
         """Messages that wait for a batch which takes long, because of a slow disk or handler."""
@@ -575,115 +507,12 @@ class ServiceActor(Actor):
         new, self._reported = waiting[self._reported :], len(waiting)
         return working(new)
 
-    async def _inquire_all(self, due: list[Key]) -> None:
-        """Ask for the decisions of steps that have been prepared for too long."""
-        while due:
-            # These wait for an external call, not for a decision
-            under_way = [key for key in due if key in self._async_calls]
-            for key in under_way:
-                self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
-            if len(under_way) < len(due):
-                await self._inquire([key for key in due if key not in under_way])
-            due = self._due()
-
-    def _due(self) -> list[Key]:
-        due = self._in_doubt.due(_in_ms(self._monotonic_s()), INQUIRIES_MAX)
-        self._in_doubt.asking(due)
-        return due
-
-    async def _inquire(self, keys: list[Key]) -> None:
-        held = await self._writer.result(partial(self._runner.still_open, keys))
-        for key in set(keys).difference(held):
-            self._in_doubt.remove_unless_refreshed(key)
-        if not held:
-            return
-        self._meter.inquiries += len(held)
-        try:
-            answers = await self._owner.ask(list(held.values()))
-        except IndefiniteError as error:
-            log_event(
-                "owner_unreachable",
-                level="WARNING",
-                service=self._spec.name,
-                code=error.code,
-                message=error.message,
-            )
-            answers = []
-        waiting = {
-            (one.transaction, one.step) for batch in answers for one in _of(batch, Kind.PREPARE)
-        }
-        waiting.update(self._let_sleep(held, answers))
-        if doubted := self._in_doubt.answered(held, waiting):
-            log_event(
-                "in_doubt",
-                level="WARNING",
-                service=self._spec.name,
-                transaction=doubted[0][0],
-                step=doubted[0][1],
-                rows=len(doubted),
-                message="asked for the decision of steps that have been prepared for too long",
-            )
-        self._obey(answers)
-
-    def _let_sleep(self, held: Iterable[Key], answers: list[CommandBatch]) -> list[Key]:
-        """Stop tracking the holds of sleeping flows, and return them.
-
-        Their steps are in the log, so a shard finishes them unasked. A lock row's step is not.
-        """
-        asleep = {transaction for batch in answers for transaction in batch.asleep}
-        keys = [key for key in held if key[0] in asleep and self._locking is None]
-        for key in keys:
-            self._in_doubt.remove(key)
-        if keys:
-            self._writer.run(partial(self._runner.forget, keys), lambda _: None, writes=False)
-        return keys
-
     def _obey(self, answers: list[CommandBatch]) -> None:
         """Queue the commits and rollbacks that answer inquiries."""
         for batch in answers:
-            if decided := _of(batch, Kind.COMMIT, Kind.ROLLBACK):
+            if decided := [one for one in batch.commands if one.kind in (Kind.COMMIT, _ROLLBACK)]:
                 self._stamps.note(batch)
                 self._enqueue([Work(command, "") for command in decided])
-
-    async def _count_open_rows(self) -> None:
-        """Count in small jobs, so that batches run between them."""
-        is_done = False
-        while not is_done:
-            is_done = await self._writer.result(partial(self._store.count_open_rows, RECOVERED_MAX))
-
-    async def _sweep_open_steps(self, after: Key) -> None:
-        """Ask about the open steps that were too many to track from the start."""
-        newest = await self._writer.result(self._store.tables.newest_transaction)
-        await asyncio.sleep(self._settings.in_doubt_after_ms / 1_000)
-        start: Key | None = after
-        while (start := await self._sweep_from(start, newest)) is not None:  # noqa: ASYNC110 - no event reports that shards answer again
-            await asyncio.sleep(SWEEP_AGAIN_S)
-
-    async def _sweep_from(self, after: Key | None, newest: str) -> Key | None:
-        """Make one pass; returns where the next must begin, if some steps were left untracked."""
-        again = None
-        while after is not None:
-            page = await self._writer.result(partial(self._store.open_keys, after, INQUIRIES_MAX))
-            if not await self._sweep_page([key for key in page if key not in self._in_doubt]):
-                again = again or after
-            after = page[-1] if len(page) == INQUIRIES_MAX and page[-1][0] <= newest else None
-            await asyncio.sleep(SWEEP_PAUSE_S)
-        return again
-
-    async def _sweep_page(self, keys: list[Key]) -> bool:
-        """Ask about steps, and track those that are not asleep; False if there is no room."""
-        self._meter.inquiries += len(keys)
-        held = self._runner.inquiries(keys)
-        answers = await self._owner.ask_holders(list(held.values()))
-        self._obey(answers)
-        for key in self._let_sleep(held, answers):
-            del held[key]
-        if held and self._in_doubt.overdue >= OVERDUE_MAX:
-            return False
-        left = [key for key in held if key not in self._in_doubt]
-        self._in_doubt.add_recovered(left, _in_ms(self._monotonic_s()))
-        self._active.set()
-        return True
 
     def _progress(self) -> tuple[int, int] | None:
         """For the watchdog: the writer's job, and how many messages of the batch are done."""
@@ -714,10 +543,6 @@ class ServiceActor(Actor):
             code=error.code,
             message=error.message,
         )
-
-
-def _of(batch: CommandBatch, *kinds: Kind) -> list[Command]:
-    return [command for command in batch.commands if command.kind in kinds]
 
 
 def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:

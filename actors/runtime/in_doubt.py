@@ -16,7 +16,7 @@ class InDoubtTracker:
     """
 
     def __init__(self, after_ms: int) -> None:
-        self._after_ms = after_ms
+        self.after_ms = after_ms
         self._backoff = RetryPolicy(
             backoff_ms=after_ms, backoff_ms_max=max(ASK_AGAIN_MS_MAX, after_ms)
         )
@@ -57,13 +57,13 @@ class InDoubtTracker:
     def add_recovered(self, keys: Iterable[Key], now_ms: int) -> None:
         """Add steps found when the database was opened, at random times: services open together."""
         for key in keys:
-            self._asked[key] = (0, now_ms + self._after_ms + self._backoff.delay_ms(1, key[0]))
+            self._asked[key] = (0, now_ms + self.after_ms + self._backoff.delay_ms(1, key[0]))
 
     def refresh(self, key: Key, now_ms: int) -> None:
         """Add a step that was prepared, or put off its time because its prepare came again."""
         self._asked.pop(key, None)
         self._waiting.pop(key, None)
-        self._waiting[key] = now_ms + self._after_ms
+        self._waiting[key] = now_ms + self.after_ms
 
     def remove(self, key: Key) -> None:
         if self._waiting.pop(key, None) is None:
@@ -84,7 +84,7 @@ class InDoubtTracker:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1
             # At least half of the longest delay: with full jitter it could be next to nothing
-            floor_ms = min(self._backoff.backoff_ms_max, self._after_ms << min(times - 1, 20)) // 2
+            floor_ms = min(self._backoff.backoff_ms_max, self.after_ms << min(times - 1, 20)) // 2
             self._asked[key] = (
                 times,
                 now_ms + floor_ms + self._backoff.delay_ms(times, key[0]) // 2,

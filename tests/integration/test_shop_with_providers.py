@@ -11,7 +11,7 @@ from pydantic import SecretStr
 
 from integration.shop import order
 from providers.payment_provider import SECRET_KEY, PaymentProvider, every, serving
-from raytx.actors.runtime.actor import ServiceProcess
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.with_providers import app, make_app

@@ -89,7 +89,7 @@ LOCKS: Final = (
         "wound_again",
         "swap",
         "raytx.actors.runtime.actor:ServiceActor._attend_waiting",
-        "self._spawn(self._wound_again(self._locking))",
+        "self._wounds.repeat()",
         "pass",
     ),
     _bug(
@@ -198,7 +198,7 @@ FLOWS: Final = (
         "services keep asking about sleepers",
         "asleep_answer",
         "trade",
-        "raytx.actors.runtime.actor:ServiceActor._let_sleep",
+        "raytx.actors.runtime.inquirer:Inquirer._let_sleep",
         "self._in_doubt.remove(key)",
         "pass",
     ),

@@ -224,10 +224,12 @@ WAITING: Final = (
         "51",
         (
             Edit(
-                f"{_ACTOR}._inquire",
-                "self._meter.inquiries += len(held)",
-                "self._enqueue([Work(Command(*key, Kind.ROLLBACK, 0, one.epoch, ''), '')\n"
-                "                   for key, one in held.items()])",
+                "raytx.actors.runtime.inquirer:Inquirer._inquire",
+                "self._parts.meter.inquiries += len(held)",
+                "from raytx.orchestrator.wire.messages import Command; "
+                "self._parts.obey([CommandBatch(1, '', '', [\n"
+                "    Command(*key, Kind.ROLLBACK, 0, one.epoch, '') for key, one in held.items()\n"
+                "])])",
             ),
         ),
     ),

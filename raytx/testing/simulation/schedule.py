@@ -12,7 +12,7 @@ from itertools import islice
 from math import inf
 from types import ModuleType
 
-from raytx.actors.runtime import actor, locks, query_server, store, views
+from raytx.actors.runtime import inquirer, locks, query_server, store, views
 from raytx.orchestrator.core import recovery
 from raytx.orchestrator.core.flows import resident_flows, wake_quota
 from raytx.orchestrator.definitions.saga import Saga
@@ -75,8 +75,8 @@ _SMALL_LIMITS = (
     (log_store, "REPLY_BYTES_MAX", 1),
     (log_actor, "REPLY_BYTES_MAX", 1),
     (watermark, "ENDED_EXEMPT_MAX", 0),
-    (actor, "INQUIRIES_MAX", 2),
-    (actor, "RECOVERED_MAX", 1),
+    (inquirer, "INQUIRIES_MAX", 2),
+    (inquirer, "RECOVERED_MAX", 1),
     (locks, "SETBACKS_MIN", 0),
     (store, "STATE_ENTRIES_MAX", 2),
     (store, "PREPARED_ROWS_MAX", 1),

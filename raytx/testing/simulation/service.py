@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
+from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop

@@ -10,9 +10,10 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime import actor as host_module
-from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
+from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.batch import run_batch
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain

@@ -9,8 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.actors.runtime import actor as actor_module
-from raytx.actors.runtime import query_server, views
-from raytx.actors.runtime.actor import ServiceActor, ServiceProcess
+from raytx.actors.runtime import inquirer, query_server, views
+from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
@@ -364,7 +365,7 @@ async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, event
 async def test_open_steps_are_read_in_pages_and_none_is_missed(start, monkeypatch) -> None:
     limits = {"RECOVERED_MAX": 2, "INQUIRIES_MAX": 3, "OVERDUE_MAX": 3}
     for name, value in (limits | {"SWEEP_PAUSE_S": 0, "SWEEP_AGAIN_S": 0.01}).items():
-        monkeypatch.setattr(actor_module, name, value)
+        monkeypatch.setattr(inquirer, name, value)
     rig = await start(Stack())
     await rig.send(*(hold(number, str(number)) for number in range(30)))
     await rig.start(in_doubt_after_ms=100)

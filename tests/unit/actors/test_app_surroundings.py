@@ -12,7 +12,7 @@ import grpc
 import msgspec
 import pytest
 
-from raytx.actors.runtime.actor import ServiceProcess
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator import user_code
 from raytx.orchestrator.definitions.saga import Context as BuilderContext
 from raytx.orchestrator.runtime.app import load_app

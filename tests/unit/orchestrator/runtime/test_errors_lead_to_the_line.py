@@ -17,7 +17,7 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from raytx.actors.runtime.actor import ServiceProcess
+from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.cli.main import cli

@@ -1,0 +1,183 @@
+"""Asks the shards for the decisions of steps that a service has held for too long.
+
+This finds the steps whose commit or rollback was lost. `in_doubt` decides when to ask.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from raytx.actors.runtime.async_calls import AsyncCalls
+from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.in_doubt import InDoubtTracker
+from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.service_parts import ServiceParts
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.messages import CommandBatch, Kind
+
+# Rows per call to the shards
+INQUIRIES_MAX = 256
+# Open steps that are tracked from the start. The others are read in pages, with a pause after each,
+# and tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are overdue.
+RECOVERED_MAX = 1_024
+OVERDUE_MAX = 4_096
+# The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work
+SWEEP_PAUSE_S = 0.5
+SWEEP_AGAIN_S = 60.0
+
+
+class Inquirer:
+    """Sends a service's inquiries, one call at a time.
+
+    Args:
+        calling: contains the steps whose external call is running.
+        now_ms: a monotonic clock.
+        wake: tells an idle actor that it has steps to track again.
+    """
+
+    def __init__(
+        self,
+        parts: ServiceParts,
+        store: Store,
+        runner: BatchRunner,
+        in_doubt: InDoubtTracker,
+        *,
+        calling: AsyncCalls,
+        now_ms: Callable[[], int],
+        wake: Callable[[], None],
+    ) -> None:
+        self._parts, self._store, self._runner, self._in_doubt = parts, store, runner, in_doubt
+        self._calling, self._now_ms, self._wake = calling, now_ms, wake
+        self._compensates = not isinstance(runner, SerializableRunner)
+        self._inquiry: asyncio.Task[None] | None = None
+
+    def sweep_after(self, held: list[Key]) -> None:
+        """Go through the remaining open steps, if `held` may not be all of them."""
+        if len(held) >= RECOVERED_MAX:
+            self._parts.spawn(self._count_open_rows())
+            self._parts.spawn(self._sweep_open_steps(held[-1]))
+
+    def ask_if_due(self) -> None:
+        """Start to ask about the steps that are due, unless an inquiry is still running."""
+        if self._inquiry is None or self._inquiry.done():
+            due = self._due()
+            self._inquiry = self._parts.spawn(self._inquire_all(due)) if due else None
+
+    async def _inquire_all(self, due: list[Key]) -> None:
+        """Ask for the decisions of steps that have been prepared for too long."""
+        while due:
+            # These wait for an external call, not for a decision
+            under_way = [key for key in due if key in self._calling]
+            for key in under_way:
+                self._in_doubt.refresh(key, self._now_ms())
+            if len(under_way) < len(due):
+                await self._inquire([key for key in due if key not in under_way])
+            due = self._due()
+
+    def _due(self) -> list[Key]:
+        due = self._in_doubt.due(self._now_ms(), INQUIRIES_MAX)
+        self._in_doubt.asking(due)
+        return due
+
+    async def _inquire(self, keys: list[Key]) -> None:
+        held = await self._parts.writer.result(partial(self._runner.still_open, keys))
+        for key in set(keys).difference(held):
+            self._in_doubt.remove_unless_refreshed(key)
+        if not held:
+            return
+        self._parts.meter.inquiries += len(held)
+        try:
+            answers = await self._parts.owner.ask(list(held.values()))
+        except IndefiniteError as error:
+            log_event(
+                "owner_unreachable",
+                level="WARNING",
+                service=self._parts.name,
+                code=error.code,
+                message=error.message,
+            )
+            answers = []
+        waiting = {
+            (one.transaction, one.step)
+            for batch in answers
+            for one in batch.commands
+            if one.kind is Kind.PREPARE
+        }
+        waiting.update(self._let_sleep(held, answers))
+        if doubted := self._in_doubt.answered(held, waiting):
+            log_event(
+                "in_doubt",
+                level="WARNING",
+                service=self._parts.name,
+                transaction=doubted[0][0],
+                step=doubted[0][1],
+                rows=len(doubted),
+                message="asked for the decision of steps that have been prepared for too long",
+            )
+        self._parts.obey(answers)
+
+    def _let_sleep(self, held: Iterable[Key], answers: list[CommandBatch]) -> list[Key]:
+        """Stop tracking the holds of sleeping flows, and return them.
+
+        Their steps are in the log, so a shard finishes them unasked. A lock row's step is not.
+        """
+        asleep = {transaction for batch in answers for transaction in batch.asleep}
+        keys = [key for key in held if key[0] in asleep and self._compensates]
+        for key in keys:
+            self._in_doubt.remove(key)
+        if keys:
+            self._parts.writer.run(partial(self._runner.forget, keys), lambda _: None, writes=False)
+        return keys
+
+    async def _count_open_rows(self) -> None:
+        """Count in small jobs, so that batches run between them."""
+        is_done = False
+        while not is_done:
+            is_done = await self._parts.writer.result(
+                partial(self._store.count_open_rows, RECOVERED_MAX)
+            )
+
+    async def _sweep_open_steps(self, after: Key) -> None:
+        """Ask about the open steps that were too many to track from the start."""
+        newest = await self._parts.writer.result(self._store.tables.newest_transaction)
+        await asyncio.sleep(self._in_doubt.after_ms / 1_000)
+        start: Key | None = after
+        while (start := await self._sweep_from(start, newest)) is not None:  # noqa: ASYNC110 - no event reports that shards answer again
+            await asyncio.sleep(SWEEP_AGAIN_S)
+
+    async def _sweep_from(self, after: Key | None, newest: str) -> Key | None:
+        """Make one pass; returns where the next must begin, if some steps were left untracked."""
+        again = None
+        while after is not None:
+            page = await self._parts.writer.result(
+                partial(self._store.open_keys, after, INQUIRIES_MAX)
+            )
+            if not await self._sweep_page([key for key in page if key not in self._in_doubt]):
+                again = again or after
+            after = page[-1] if len(page) == INQUIRIES_MAX and page[-1][0] <= newest else None
+            await asyncio.sleep(SWEEP_PAUSE_S)
+        return again
+
+    async def _sweep_page(self, keys: list[Key]) -> bool:
+        """Ask about steps, and track those that are not asleep; False if there is no room."""
+        self._parts.meter.inquiries += len(keys)
+        held = self._runner.inquiries(keys)
+        answers = await self._parts.owner.ask_holders(list(held.values()))
+        self._parts.obey(answers)
+        for key in self._let_sleep(held, answers):
+            del held[key]
+        if held and self._in_doubt.overdue >= OVERDUE_MAX:
+            return False
+        left = [key for key in held if key not in self._in_doubt]
+        self._in_doubt.add_recovered(left, self._now_ms())
+        self._wake()
+        return True
+
+
+def first_open_steps(store: Store, runner: BatchRunner) -> list[Key]:
+    """Read the open steps that are tracked from the start; runs in the writer's thread."""
+    store.count_open_rows(RECOVERED_MAX)
+    return runner.open_keys(RECOVERED_MAX)

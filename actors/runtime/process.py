@@ -1,0 +1,46 @@
+"""How a service's actor loads its app and opens its database; the simulator replaces this."""
+
+from collections.abc import Mapping
+
+from raytx.actors.runtime.async_calls import CallThread
+from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.quarantine import Quarantine
+from raytx.actors.runtime.service_kinds import operations_of, tables_of
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.runtime.actor import Process
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
+from raytx.orchestrator.storage.engines import place_at
+
+
+class ServiceProcess(Process):
+    """The process of a service, with the app and the database that are there."""
+
+    def load_service(self, spec: ParticipantSpec) -> Participant:
+        """Import the app, and return the service; raises E_CONFIG if it cannot be used."""
+        found = self.load_app(spec.app).by_service.get(spec.name)
+        if found is None:
+            raise config_error(f"app {spec.app!r} has no service {spec.name!r}")
+        found.check_settings()
+        return found
+
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        return operations_of(service)
+
+    def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
+        """Open the service's database as its new owner.
+
+        Raises:
+            StoreError: its disk or its server fails; it can be tried again.
+            DefiniteError: the database is refused.
+        """
+        return Store(tables_of(service, spec))
+
+    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
+        """Find out what the last process was running when it exited; None if none crashed."""
+        marks = place_at(spec.data_dir).path / "marks" / spec.name
+        return Quarantine.open(spec.name, store, spec.run, marks)
+
+    def make_call_thread(self, service: str) -> CallThread:
+        """Make the thread that runs the service's external calls."""
+        return CallThread(f"calls-{service}")

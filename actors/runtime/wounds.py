@@ -1,0 +1,64 @@
+"""Sends the wounds of a serializable service to the shards.
+
+A wound asks a younger transaction to give up its locks, because an older one waits for them.
+"""
+
+from typing import Any
+
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.service_parts import ServiceParts
+from raytx.orchestrator.wire.messages import Inquiry
+
+# The status lists at most this many steps that wait for a lock
+WAITS_SHOWN_MAX = 100
+
+
+class WoundSender:
+    """Sends each new wound once, and repeats the wounds while steps wait for locks."""
+
+    def __init__(self, parts: ServiceParts, runner: SerializableRunner) -> None:
+        self._parts, self._runner = parts, runner
+        self._unsent: list[Inquiry] = []
+        self._is_sending = self._is_repeating = False
+        # The steps that waited when the wounds were last repeated
+        self._waits: list[dict[str, Any]] = []
+
+    def send_new(self) -> None:
+        """Send the wounds of the batch that has just finished."""
+        self._unsent += self._runner.new_wounds()
+        if self._unsent and not self._is_sending:
+            self._is_sending = True
+            self._parts.spawn(self._send_unsent())
+
+    def repeat(self) -> None:
+        """Repeat the wounds and ask about every blocking holder, in case its shard has crashed."""
+        if self._runner.locks.waiting:
+            self._parts.spawn(self._repeat())
+
+    def oldest_waits(self, *, is_batch_running: bool) -> list[dict[str, Any]]:
+        """List the steps that wait for a lock; during a batch, the list may be out of date."""
+        if not self._runner.locks.waiting:
+            return []
+        return self._waits if is_batch_running else self._runner.waits(WAITS_SHOWN_MAX)
+
+    async def _send_unsent(self) -> None:
+        """Make one call at a time; if a shard hangs, `repeat` still reaches the others."""
+        while self._unsent:
+            wounds, self._unsent = self._unsent, []
+            await self._ask_holders(wounds)
+        self._is_sending = False
+
+    async def _repeat(self) -> None:
+        # One queued job is enough while the writer waits for its database
+        if self._is_repeating:
+            return
+        self._is_repeating = True
+        inquiries, self._waits = await self._parts.writer.result(
+            lambda: (self._runner.repeated_wounds(), self._runner.waits(WAITS_SHOWN_MAX))
+        )
+        self._is_repeating = False
+        await self._ask_holders(inquiries)
+
+    async def _ask_holders(self, inquiries: list[Inquiry]) -> None:
+        self._parts.meter.wounds += sum(inquiry.wound for inquiry in inquiries)
+        self._parts.obey(await self._parts.owner.ask_holders(inquiries))
