@@ -177,7 +177,7 @@ def failures_table() -> str:
     """What can fail, what must be the result, and where it is made to happen."""
     rows = [
         (
-            row.number,
+            f"{row.number} `{row.name}`",
             row.happens,
             row.correct,
             ", ".join(
@@ -190,11 +190,7 @@ def failures_table() -> str:
         f"- {row.number}: may go unmarked {row.reason}." for row in ROWS.values() if row.reason
     ]
     return "\n".join(
-        [
-            _table(("row", "what goes wrong", "what must be the result", "made in"), rows),
-            "",
-            *excused,
-        ]
+        [_table(("row", "what goes wrong", "required result", "tested by"), rows), "", *excused]
     )
 
 

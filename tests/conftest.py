@@ -17,7 +17,7 @@ import typer.main
 
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
-from raytx.testing.simulation.failure_catalogue import ROWS, Made, Marks
+from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
 
 
 class MarksWriter:
@@ -83,12 +83,12 @@ def commands_built_once() -> Generator[None]:
 
 @pytest.fixture
 def occurred(request: pytest.FixtureRequest) -> Callable[..., None]:
-    """Marks rows: their situation was made in this test and what must come of it was verified."""
+    """Record, by name, the failures that this test has caused and whose result it has checked."""
 
     def mark(*rows: str) -> None:
         for row in rows:
-            assert Made.TEST in ROWS[row].made, (
-                f"row {row} is not one that tests make: say so in the catalogue"
+            assert Made.TEST in FAILURES[row].made, (
+                f"the catalogue does not list {row} as made by a test: add 'test' to its `made`"
             )
             request.node.user_properties.append(("occurred", row))
 

@@ -36,6 +36,7 @@ from raytx.testing.contract.check import check_app, services_of
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import ContractReport
 from raytx.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.simulator import Explored, OpeningError, Simulator, explore, tell
 from raytx.testing.simulation.workload import Workload, flows_of
@@ -46,24 +47,6 @@ T = TypeVar("T")
 CHUNK = 50
 # Gets a saga's name and a line that says how far its test is
 Progress = Callable[[str, str], None]
-
-# By their letters in docs/contributing/verification.md
-GUARANTEES = {
-    "A": "all or nothing",
-    "C": "the services' audits pass",
-    "D": "one durable decision",
-    "E": "no needless message or wait",
-    "F": "superseded shards get no answer",
-    "H": "nothing stays held",
-    "I": "transactions and snapshots are serializable",
-    "K": "callers get the true outcome",
-    "L": "every transaction ends",
-    "M": "steps follow the ledger's table",
-    "R": "stored data is right",
-    "W": "flows wake when they should, and no event is lost",
-    "X": "each effect happens once",
-    "bug": "no process raises",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,7 +421,7 @@ def _failure(run: Run | TrialResult) -> str:
     """Describe a violation below its trace, or above a short one if the app's code has failed."""
     assert run.violation is not None
     letter, text = run.violation
-    broken = f"guarantee {letter} ({GUARANTEES[letter]}) was broken: {text}"
+    broken = f"guarantee {letter} ({Guarantee(letter).meaning}) was broken: {text}"
     return f"{broken}\n{tell(run.lead_up)}" if run.lead_up else f"{tell(run.trace)}\n{broken}"
 
 

@@ -30,7 +30,7 @@ SAGAS = ("actors.orders:place_order", "actors.orders:return_items", "simulation.
 # So many places are shown for each row.
 SHOWN_MAX = 2
 # Rows that the report of a chaos run counts, by its field.
-COUNTED = {"nodes_lost": "81", "zombie_shards": "12"}
+COUNTED = {"nodes_lost": "node_lost", "zombie_shards": "zombie_shard"}
 
 
 class Occurrences:

@@ -80,7 +80,7 @@ def test_everything_killed_at_once_recovers_without_anyone_calling(shop: Shop, o
         os.kill(pid, signal.SIGKILL)
     assert all(handle.outcome(60).committed for handle in handles)
     assert shop.audit()["committed"] - earlier["committed"] == ORDERS
-    occurred("85")
+    occurred("all_services_killed")
 
 
 def test_a_restarted_shard_finishes_what_nobody_waits_for(shop_of: Callable[..., Shop]) -> None:

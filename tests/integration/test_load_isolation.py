@@ -7,6 +7,7 @@ import pytest
 from integration.shop import running
 from integration.test_load_kinds import raytx
 from raytx.checkers.serial_replay import replay_serially
+from raytx.loadgen.checker.report import Invariant
 from raytx.loadgen.checker.stores import open_stores
 from raytx.loadgen.results.schema import LoadResult
 from raytx.orchestrator.runtime.app import load_app
@@ -21,7 +22,10 @@ def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_
         ended = raytx("load", "--data", data, "--app", path, *load, "--json")
     assert ended.stdout, ended.stderr
     result = LoadResult.model_validate_json(ended.stdout)
-    assert (result.ok, "G" not in result.history["findings"]) == (is_isolated, is_isolated)
+    assert (result.ok, Invariant.ACYCLIC not in result.history["findings"]) == (
+        is_isolated,
+        is_isolated,
+    )
     assert result.history["counts"]["list_transactions"] == 300
     app = load_app(path)
     with open_stores(data, app) as stores:

@@ -104,7 +104,7 @@ def test_a_compensation_that_always_fails_is_resolved_and_settled(
     fixed.touch()
     until(lambda: audited(client).asserted == 0)
     assert [row for row in _rows(client, txn) if row.state != "ROLLED_BACK"] == []
-    occurred("76")
+    occurred("failing_compensation")
 
 
 def test_a_pause_is_durable_and_obeyed_by_every_shard(client: Client) -> None:

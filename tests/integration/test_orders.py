@@ -188,7 +188,7 @@ def test_cancel_that_overtakes_its_submit(shop: Shop, occurred) -> None:
     outcome = shop.client.submit("place_order", order(), key="early").outcome(30)
     assert (outcome.transaction, outcome.status) == (cancelled.transaction, OutcomeKind.ABORTED)
     assert change(before, shop.audit()) == {}
-    occurred("47b")
+    occurred("cancel_before_submit")
 
 
 def test_cancel_after_the_decision_tells_which(shop: Shop) -> None:
@@ -220,7 +220,7 @@ def test_one_key_submitted_fifty_times_at_once_runs_once(shop: Shop, occurred) -
         shop.client.submit("place_order", order("fifty", quantity=9), key="fifty").outcome(30)
     assert caught.value.code == "E_KEY_CONFLICT"
     assert change(before, shop.audit())["units_sold"] == 2
-    occurred("44")
+    occurred("concurrent_submits")
 
 
 def test_the_same_order_under_a_new_key_is_refused_by_its_services(shop: Shop, occurred) -> None:
@@ -228,7 +228,7 @@ def test_the_same_order_under_a_new_key_is_refused_by_its_services(shop: Shop, o
     outcome = shop.client.submit("place_order", order("twice"), key="b").outcome(30)
     assert outcome.status is OutcomeKind.ABORTED
     assert outcome.code.startswith("DUPLICATE")
-    occurred("46")
+    occurred("resubmit_with_new_key")
 
 
 async def test_handles_are_awaitable(shop: Shop) -> None:
@@ -263,7 +263,7 @@ def test_overload_is_refused_with_a_time_to_come_back(slow_shop: Shop, occurred)
     # At most half of the open transactions may wait for one service. Those that came in one message
     # were admitted before any of them waited.
     assert 2 <= committed <= 5
-    occurred("73")
+    occurred("overload")
 
 
 BAD = [
@@ -304,4 +304,4 @@ def test_bad_keys_are_refused_at_the_border(shop: Shop, key: str, occurred) -> N
         shop.client.submit("place_order", order(), key=key)
     assert caught.value.code == "E_INVALID_KEY"
     assert change(before, shop.audit()) == {}
-    occurred("48")
+    occurred("invalid_key")

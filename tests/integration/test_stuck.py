@@ -35,4 +35,4 @@ def test_a_stuck_service_and_a_stuck_shard_are_started_again(
         "shard-0": "event loop",
     }
     assert all("in stick" in line["traceback"] for line in stuck.values())
-    occurred("71")
+    occurred("stuck_process")

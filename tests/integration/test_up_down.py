@@ -236,7 +236,7 @@ def test_a_head_that_loses_a_server_is_started_anew(raytx, record, occurred):
     assert status["healthy"]
     assert status["deployment"]["pid"] == record.owner.pid
     assert gone(record.processes)
-    occurred("82")
+    occurred("head_crash")
 
 
 DRIVER = """
@@ -311,7 +311,7 @@ def test_everything_killed_under_load_and_up_again(raytx, record, tmp_path, occu
     assert not Path(record.temp_dir).exists()
     assert not raytx.json("down")["stopped"]
     assert raytx.json("audit")["committed"] == audit["committed"]
-    occurred("83")
+    occurred("everything_killed")
 
 
 def test_down_under_load_keeps_what_was_acknowledged_and_leaves_nothing(
@@ -340,7 +340,7 @@ def test_down_under_load_keeps_what_was_acknowledged_and_leaves_nothing(
     assert json.loads(shown)["state"] == "COMMITTED"
     assert "tok_canary" not in shown
     assert raytx.json("audit")["ok"]
-    occurred("92")
+    occurred("stop_under_load")
 
 
 def test_foreground_with_an_app_beside_the_user(raytx, tmp_path, monkeypatch):
@@ -372,4 +372,4 @@ def test_a_lost_database_is_refused_and_nothing_stays(tmp_path, occurred):
     assert done.returncode == 2
     assert "error E_STORE_REFUSED: " in done.stderr
     assert raytx.directory.running() is None
-    occurred("69")
+    occurred("disk_lost")

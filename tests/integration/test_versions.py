@@ -71,4 +71,4 @@ def test_two_versions_in_flight_end_by_their_own_definitions(
     }
     assert steps == {1: ["text"], 2: ["text", "cover"]}
     assert audit(data, versions_app.both).ok
-    occurred("87")
+    occurred("deploy_with_open_transactions")

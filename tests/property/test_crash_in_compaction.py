@@ -100,7 +100,7 @@ def test_old_or_new_never_neither(kind: str, power: bool, occurred: Callable[...
     while dies(story, states, deaths, power=power):
         deaths += 1
     assert deaths > 5
-    occurred("63")
+    occurred("crash_during_compaction")
 
 
 def dies(story: Story, states: list[State], point: int, *, power: bool) -> bool:

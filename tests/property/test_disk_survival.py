@@ -83,7 +83,7 @@ def test_a_failed_write_or_sync_and_a_power_loss_soon_after_lose_nothing(
             TEMPLATE.fork(number), story, states, operation, number, applied=applied
         )
     assert failed > 8
-    occurred("57")
+    occurred("failed_sync")
 
 
 def fail_once(

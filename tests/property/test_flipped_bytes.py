@@ -22,7 +22,7 @@ def test_no_damage_is_silent(occurred) -> None:
     for store in ("log killed", "service killed"):
         assert counted[store]["wal cut"]["refused"] > 3
         assert counted[store]["mark flipped"]["harmless"] == counted[store]["mark flipped"].total()
-    occurred("41", "55", "56")
+    occurred("corrupt_message", "torn_file", "corrupt_record")
 
 
 @pytest.mark.slow

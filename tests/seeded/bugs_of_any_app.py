@@ -14,7 +14,7 @@ _SERVICE = "raytx.actors.runtime.actor:ServiceActor"
 
 
 def _bug(name: str, breaks: str, workload: str, where: str, old: str, new: str) -> Bug:  # noqa: PLR0917
-    return Bug(name, breaks, "", (Edit(where, old, new),), workload)
+    return Bug(name, breaks, (Edit(where, old, new),), workload)
 
 
 ANY_APP: Final = (

@@ -26,7 +26,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "prepares are sent before Begun is durable",
         "the first prepares leave while Begun is on its way to the log",
-        "1 10d",
         (
             Edit(
                 f"{_CORE}._submit",
@@ -38,7 +37,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "commits are sent before COMMIT is durable",
         "commits leave while COMMIT is on its way to the log",
-        "5",
         (
             Edit(
                 f"{_PREPARES}._on_yes",
@@ -53,7 +51,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "the outcome is reported before it is durable",
         "the caller gets COMMITTED while COMMIT is on its way to the log",
-        "5",
         (
             Edit(
                 f"{_PREPARES}._on_yes",
@@ -69,7 +66,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "performed before the commit",
         "a step that is never undone is performed when all have voted, before COMMIT is durable",
-        "77",
         (
             Edit(
                 f"{_PREPARES}._on_yes",
@@ -82,13 +78,11 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "decided with a vote missing",
         "COMMIT is decided one vote too early",
-        "4",
         (Edit(f"{_PREPARES}._on_yes", "if not txn.votes_missing:", "if txn.votes_missing <= 1:"),),
     ),
     Bug(
         "a duplicate vote counts twice",
         "a duplicate yes replaces one that is missing",
-        "26",
         (
             Edit(
                 f"{_PROTOCOL}.on_reply",
@@ -100,7 +94,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "an error counts as a yes",
         "a transient error counts as a vote",
-        "38",
         (
             Edit(
                 f"{_PREPARES}.on_vote",
@@ -112,7 +105,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "a reply counts for the newest transaction",
         "replies are not matched by transaction",
-        "39",
         (
             Edit(
                 f"{_CORE}.receive",
@@ -125,7 +117,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "the deadline aborts over a COMMIT in flight",
         "a shard that waits for the log until the deadline aborts in memory",
-        "50",
         (
             Edit(f"{_PROTOCOL}.on_due", "txn.deciding is None and ", ""),
             Edit(
@@ -140,7 +131,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "the shard's own proposal is obeyed",
         "ABORT is proposed over a COMMIT in flight, and obeyed though the log answers COMMIT",
-        "50 65",
         (
             _SECOND_DECISION,
             Edit(
@@ -153,7 +143,6 @@ BEFORE_THE_DECISION: Final = (
     Bug(
         "a cancel is answered before the decision is known",
         "a cancel is answered with ABORTED without waiting for the decision in the log",
-        "47",
         (
             Edit(
                 f"{_RECOVERY}.join",
@@ -173,7 +162,6 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "ended before the last ack",
         "Ended is written while one acknowledgement is missing",
-        "8",
         (
             Edit(
                 f"{_FINISHING}.end_if_done", "if not txn.is_finished or", "if txn.unfinished > 1 or"
@@ -183,7 +171,6 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "ended when parked",
         "a parked step counts as acknowledged",
-        "76",
         (
             Edit(
                 f"{_FINISHING}._park",
@@ -197,7 +184,6 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "a parked step is never retried",
         "a parked step is never tried again",
-        "76",
         (
             Edit(
                 f"{_PROTOCOL}.retry_step",
@@ -213,13 +199,11 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "a recovery rolls back only what it has sent",
         "steps that an earlier process may have sent are not rolled back",
-        "3",
         (Edit(f"{_FINISHING}.finish", " or txn.recovered or", " or"),),
     ),
     Bug(
         "only votes are rolled back",
         "a prepare that was sent and not answered is not rolled back",
-        "26 31",
         (
             Edit(
                 f"{_FINISHING}.finish",
@@ -231,14 +215,12 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "rollbacks in any order",
         "a saga that asks for the reversed order does not get it",
-        "76",
         (Edit(f"{_FINISHING}._rollback_in_order", "not txn.rolls_back_in_reverse", "True"),),
         "trip",
     ),
     Bug(
         "results lost at recovery",
         "the votes in the answers to commits are not kept: a perform is built without them",
-        "7",
         (
             Edit(
                 f"{_FINISHING}.on_reply",
@@ -251,7 +233,6 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "performed without its reads",
         "Perform does not wait for the acks of the steps it reads",
-        "7",
         (
             Edit(
                 "raytx.orchestrator.core.transaction:unknown_results",
@@ -264,7 +245,6 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "an old ack counts",
         "an acknowledgement of an earlier message counts for the current one",
-        "38",
         (
             Edit(f"{_PROTOCOL}.on_reply", "reply.kind is not progress.kind or ", ""),
             Edit(
@@ -277,7 +257,6 @@ AFTER_THE_DECISION: Final = (
     Bug(
         "a fenced transaction is reported as aborted",
         "a fenced shard answers ABORTED instead of having the callers ask again",
-        "12",
         (
             Edit(
                 f"{_CORE}._hand_over",

@@ -16,7 +16,7 @@ _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
 
 
 def _bug(name: str, rule: str, workload: str, where: str, old: str, new: str) -> Bug:  # noqa: PLR0917
-    return Bug(name, f"breaks the rule {rule}", "", (Edit(where, old, new),), workload)
+    return Bug(name, f"breaks the rule {rule}", (Edit(where, old, new),), workload)
 
 
 LOCKS: Final = (

@@ -26,19 +26,15 @@ _ANY_ID = Edit(f"{_BATCH}._begins_now", "return epoch_of(", "return True or epoc
 _NONE_EXEMPT = Edit(f"{_WATERMARK}._exempt_below", "return sorted(", "return [] and sorted(")
 
 LOG: Final = (
-    Bug(
-        "no epoch check at the log", "appends of a fenced shard are stored", "12 13", (_ANY_OWNER,)
-    ),
+    Bug("no epoch check at the log", "appends of a fenced shard are stored", (_ANY_OWNER,)),
     Bug(
         "epoch not raised at takeover",
         "a successor gets the epoch of its predecessor",
-        "12",
         (_SAME_EPOCH,),
     ),
     Bug(
         "the second decision wins",
         "a shard proposes ABORT over a COMMIT in flight, and the log takes the last one",
-        "50 65",
         (
             Edit(
                 "raytx.orchestrator.core.decisions:Decisions.decide_abort",
@@ -51,7 +47,6 @@ LOG: Final = (
     Bug(
         "fingerprint ignored at the log",
         "a submit with the same key and another input gets the outcome of the first",
-        "42-43",
         (
             ANY_INPUT,
             Edit(
@@ -64,7 +59,6 @@ LOG: Final = (
     Bug(
         "the key of an aborted transaction is free again",
         "a key whose transaction was aborted is bound to a new one",
-        "6 42-43",
         (
             Edit(
                 f"{_BATCH}._begun",
@@ -76,19 +70,16 @@ LOG: Final = (
     Bug(
         "a cancel does not bind its key",
         "a submit that was overtaken by its cancel runs",
-        "47b",
         (_CANCEL_UNBOUND,),
     ),
     Bug(
         "an old append is processed",
         "an append that a later one has overtaken is processed",
-        "10d 36-37",
         (_ANY_SEQUENCE,),
     ),
     Bug(
         "Begun of an old epoch",
         "an id may have any epoch, and every process numbers its ids from the start",
-        "10d",
         (
             _ANY_ID,
             Edit(
@@ -101,7 +92,6 @@ LOG: Final = (
     Bug(
         "compaction loses a decision",
         "a decided transaction is forgotten before it has ended",
-        "63 90",
         (
             Edit(
                 "raytx.orchestrator.storage.memory.log_tables:LogContents.expired",
@@ -114,20 +104,17 @@ LOG: Final = (
     Bug(
         "the watermark passes what is open",
         "the watermark rises above transactions that have not ended",
-        "90",
         (Edit(f"{_WATERMARK}.advance", "if holding is not None:", "if False:"), _NONE_EXEMPT),
     ),
     Bug(
         "no transaction is exempt",
         "the list of open transactions below the watermark is not published",
-        "90",
         (_NONE_EXEMPT,),
         "trip",
     ),
     Bug(
         "the log answers before its sync",
         "appends are answered before they are synced",
-        "5 61-62",
         (
             Edit(
                 f"{_TABLES}.commit",
@@ -139,67 +126,53 @@ LOG: Final = (
     Bug(
         "two processes write one log",
         "the log does not check whether a successor has opened its file",
-        "66",
         (Edit(f"{_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name != "log"'),),
     ),
 )
 
 # The same mistakes alone, and a few more: the conformance suite catches them on SQLite
 REAL_LOG: Final = (
-    Bug(
-        "real log: no epoch check",
-        "appends of a fenced shard are stored",
-        "12 13",
-        (_ANY_OWNER,),
-        "log",
-    ),
+    Bug("real log: no epoch check", "appends of a fenced shard are stored", (_ANY_OWNER,), "log"),
     Bug(
         "real log: epoch not raised",
         "a successor gets the epoch of its predecessor",
-        "12",
         (_SAME_EPOCH,),
         "log",
     ),
     Bug(
         "real log: the second decision wins",
         "a later decision replaces the first",
-        "50 65",
         (_LAST_DECISION,),
         "log",
     ),
     Bug(
         "real log: fingerprint ignored",
         "a submit with the same key and another input joins the first",
-        "42-43",
         (ANY_INPUT,),
         "log",
     ),
     Bug(
         "real log: a cancel does not bind its key",
         "the key of a cancel is free again after its batch",
-        "47b",
         (_CANCEL_UNBOUND,),
         "log",
     ),
     Bug(
         "real log: an old append is processed",
         "an append that a later one has overtaken is processed",
-        "10d 36-37",
         (_ANY_SEQUENCE,),
         "log",
     ),
     Bug(
         "real log: sequences in memory only",
         "after a restart the log processes an append again",
-        "10d 65",
         (Edit(f"{_STORE}._append", "self._save_sequences(requests, changes)", "pass"),),
         "log",
     ),
-    Bug("real log: Begun of an old epoch", "an id may be of any epoch", "10d", (_ANY_ID,), "log"),
+    Bug("real log: Begun of an old epoch", "an id may be of any epoch", (_ANY_ID,), "log"),
     Bug(
         "real log: Ended without a decision",
         "a transaction may end undecided",
-        "35",
         (
             Edit(
                 f"{_BATCH}._end",
@@ -212,7 +185,6 @@ REAL_LOG: Final = (
     Bug(
         "real log: a decision is not read back",
         "a restarted log has forgotten what was decided and has not ended",
-        "6 63",
         (
             Edit(
                 f"{_STORE}._load",

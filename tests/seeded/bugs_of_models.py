@@ -17,7 +17,7 @@ _STAGE_DIFFERS = "[*map(_identity, logged)] != [*map(_identity, stored)]"
 
 
 def _bug(name: str, rule: str, workload: str, *edits: Edit) -> Bug:
-    return Bug(name, f"breaks the rule {rule}", "", edits, workload)
+    return Bug(name, f"breaks the rule {rule}", edits, workload)
 
 
 BY_SCHEDULE: Final = (

@@ -19,7 +19,6 @@ OPERATOR: Final = (
     Bug(
         "a step is resolved before the decision",
         "a step of an undecided transaction is resolved as rolled back, and the log takes it",
-        "76",
         (
             Edit(
                 f"{_OPERATOR_ACTIONS}._request_resolution",
@@ -53,7 +52,6 @@ OPERATOR: Final = (
     Bug(
         "resolved against the decision",
         "a resolved step always counts as rolled back, and the log does not compare",
-        "76",
         (
             Edit(f"{_OPERATOR_ACTIONS}._request_resolution", "txn.decided.decision", _ABORT),
             _ANY_DECISION,
@@ -63,21 +61,18 @@ OPERATOR: Final = (
     Bug(
         "a resolution is lost at a recovery",
         "a shard that recovers a transaction ignores what was resolved",
-        "76",
         (Edit(f"{_RECOVERY}._transaction_of", "txn.resolve(txn.steps[resolved.step])", "pass"),),
         "trip",
     ),
     Bug(
         "resolved steps are not recovered",
         "an ended transaction is not recovered, though a ledger does not agree yet",
-        "76",
         (Edit(f"{_STORE}._take", "self._open | self._unsettled", "self._open"),),
         "trip",
     ),
     Bug(
         "resolved steps are not repeated",
         "a resolved step is never sent again, whatever its ledger says",
-        "76",
         (
             Edit(
                 "raytx.orchestrator.core.transaction:Transaction.resolve",
@@ -92,14 +87,12 @@ REAL_LOG_OPERATOR: Final = (
     Bug(
         "real log: resolved against the decision",
         "the log does not compare a resolution with its decision",
-        "76",
         (Edit(f"{_BATCH}._resolve", "transaction.decided.decision is record.decision)", "True)"),),
         "log",
     ),
     Bug(
         "real log: a resolution is not read back",
         "a restarted log has forgotten what was resolved",
-        "76",
         (
             Edit(
                 f"{_STORE}._load",

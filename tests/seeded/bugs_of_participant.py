@@ -18,19 +18,16 @@ LEDGER: Final = (
     Bug(
         "no tombstone",
         "a rollback without a row leaves none: the late prepare is never undone",
-        "31 32",
         (Cell(None, Kind.ROLLBACK, Action.ACK),),
     ),
     Bug(
         "late prepare runs",
         "a prepare that comes after its rollback is run",
-        "32",
         (Cell(RowState.ROLLED_BACK, Kind.PREPARE, Action.RUN_PREPARE),),
     ),
     Bug(
         "tombstone deleted on a duplicate",
         "a late prepare removes the tombstone: the next one is run",
-        "31 32 33",
         (
             Edit(
                 f"{_RUNNER}._handle",
@@ -50,13 +47,11 @@ LEDGER: Final = (
     Bug(
         "duplicate prepare runs again",
         "a repeated prepare is not answered from the row",
-        "28",
         (Cell(RowState.PREPARED, Kind.PREPARE, Action.RUN_PREPARE),),
     ),
     Bug(
         "a new attempt is a new prepare",
         "rows are looked up by attempt",
-        "28 18",
         (
             Edit(
                 "raytx.actors.runtime.batch:BatchRunner._handle",
@@ -70,19 +65,16 @@ LEDGER: Final = (
     Bug(
         "commit acknowledged without effect",
         "a commit of a prepared row is answered and not done",
-        "20-21 29-30",
         (Cell(RowState.PREPARED, Kind.COMMIT, Action.ACK),),
     ),
     Bug(
         "rollback acknowledged without effect",
         "a rollback of a prepared row is answered and not done",
-        "20-21 29-30",
         (Cell(RowState.PREPARED, Kind.ROLLBACK, Action.ACK),),
     ),
     Bug(
         "commit runs again",
         "a repeated commit is done once more",
-        "29-30",
         (
             Cell(RowState.COMMITTED, Kind.COMMIT, Action.RUN_COMMIT),
             Edit(f"{_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""),
@@ -91,7 +83,6 @@ LEDGER: Final = (
     Bug(
         "rollback runs again",
         "a repeated rollback is done once more",
-        "29-30",
         (
             Cell(RowState.ROLLED_BACK, Kind.ROLLBACK, Action.RUN_ROLLBACK),
             Edit(f"{_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""),
@@ -100,13 +91,11 @@ LEDGER: Final = (
     Bug(
         "perform runs again",
         "a repeated perform is done once more",
-        "18 77",
         (Cell(RowState.DONE, Kind.PERFORM, Action.RUN_PERFORM),),
     ),
     Bug(
         "refusals and their rollbacks forgotten",
         "a refusal leaves no row, and a step that refused is not rolled back",
-        "33",
         (
             Edit(
                 f"{_RUNNER}._prepare",
@@ -124,7 +113,6 @@ LEDGER: Final = (
     Bug(
         "NotYet recorded as a refusal",
         "NotYet becomes a durable refusal instead of being tried again",
-        "33",
         (
             Edit(
                 f"{_RUNNER}._prepare",
@@ -138,7 +126,6 @@ LEDGER: Final = (
     Bug(
         "a refusal keeps what it wrote",
         "the write-set of a handler that refused is applied",
-        "23",
         (
             Edit(
                 f"{_RUNNER}._prepare",
@@ -154,13 +141,11 @@ FENCES: Final = (
     Bug(
         "a service does not check epochs",
         "a service answers senders of every epoch",
-        "14",
         (Edit(f"{_FENCE}.admits", "epoch >= self.epochs.get(partition, 0)", "True"),),
     ),
     Bug(
         "a service goes back to a lower epoch",
         "a service remembers the last epoch, not the highest",
-        "14 12",
         (
             Edit(
                 f"{_FENCE}.see",
@@ -172,13 +157,11 @@ FENCES: Final = (
     Bug(
         "epochs are kept in memory only",
         "a restarted service has forgotten which epochs it has seen",
-        "14",
         (Edit(f"{_RUNNER}.run", _TO_STORE, _TO_STORE.replace("epochs)", "{})")),),
     ),
     Bug(
         "two processes write one store",
         "a service does not check whether a successor has opened its store",
-        "66",
         (Edit(f"{_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name == "log"'),),
     ),
 )
@@ -187,7 +170,6 @@ DISKS: Final = (
     Bug(
         "a service replies before its sync",
         "rows are answered before they are synced",
-        "19 61-62",
         (
             Edit(
                 f"{_TABLES}.commit",
@@ -199,14 +181,12 @@ DISKS: Final = (
     Bug(
         "a service opens without a sync",
         "answers use what an earlier process wrote and did not sync",
-        "56b",
         (Edit(f"{_TABLES}.__init__", "journal.commit(", 'self.name == "log" and journal.commit('),),
         "blackout",
     ),
     Bug(
         "state without its rows",
         "the state of a batch is durable, its ledger rows are not",
-        "19",
         (
             Edit(
                 f"{_STORE}.write",
@@ -221,7 +201,6 @@ WAITING: Final = (
     Bug(
         "a service rolls back a prepared step on its own",
         "a step that is in doubt for too long is rolled back instead of asked about",
-        "51",
         (
             Edit(
                 "raytx.actors.runtime.inquirer:Inquirer._inquire",
@@ -236,7 +215,6 @@ WAITING: Final = (
     Bug(
         "an answer is used after the rollback",
         "the row is not read again when the asynchronous part has answered",
-        "50c",
         (
             Edit(
                 f"{_RUNNER}._handle",
@@ -251,7 +229,6 @@ WAITING: Final = (
     Bug(
         "every repeat of a call to the outside prepares",
         "each message that waited for the asynchronous part runs the prepare again",
-        "50b 50c",
         (
             Edit(
                 f"{_RUNNER}._handle",
@@ -269,7 +246,6 @@ SHELL: Final = (
     Bug(
         "a service acknowledges before its commit",
         "commits are acknowledged when they arrive, before anything is durable",
-        "20-21",
         (
             Edit(
                 f"{_ACTOR}._start_batch",
@@ -283,13 +259,11 @@ SHELL: Final = (
     Bug(
         "what arrives during a batch is forgotten",
         "messages that arrive during a batch wait until another message comes",
-        "22",
         (Edit(f"{_ACTOR}._finish_batch", "if self._pending:", "if False:"),),
     ),
     Bug(
         "only one sender gets its replies",
         "the replies of a batch go to the first of its senders",
-        "22",
         (
             Edit(
                 f"{_ACTOR}._deliver",
@@ -301,13 +275,11 @@ SHELL: Final = (
     Bug(
         "a failed commit does not end the process",
         "a service goes on after a commit whose outcome is unknown",
-        "57",
         (Edit(f"{_ACTOR}._failed", "self._exit(error)", "return"),),
     ),
     Bug(
         "a restarted service does not ask",
         "a service that was restarted never asks about what it had prepared before",
-        "51",
         (
             Edit(
                 f"{_ACTOR}._open",
@@ -319,7 +291,6 @@ SHELL: Final = (
     Bug(
         "an idle service does not ask",
         "a service whose last batch has ended asks about nothing before the next one",
-        "51",
         (
             Edit(
                 f"{_ACTOR}._attend_waiting",
@@ -334,7 +305,6 @@ CALLS: Final = (
     Bug(
         "a call to the outside leaves no row",
         "no durable row says that a system outside was called: its rollback undoes nothing",
-        "50c",
         (
             Edit(
                 f"{_RUNNER}._call_first", "if row is None and operation.calls_outside:", "if False:"
@@ -345,14 +315,12 @@ CALLS: Final = (
     Bug(
         "a rollback ignores the call to the outside",
         "a step with a call to the outside is rolled back as if it had never arrived",
-        "50c",
         (Cell(RowState.ASKED, Kind.ROLLBACK, Action.TOMBSTONE),),
         "trip",
     ),
     Bug(
         "a rollback keeps the result of the call to the outside",
         "the result of the call is kept, and not undone",
-        "50c",
         (
             Edit(
                 f"{_RUNNER}._rollback_asked",
@@ -368,14 +336,12 @@ PROVIDERS: Final = (
     Bug(
         "an unknown effect is undone once",
         "an authorization that arrives after its void is held for ever",
-        "50c",
         (Edit(f"{_CALLS}._undo_unknown", "if is_final:", "if True:"),),
         "purchase",
     ),
     Bug(
         "a refusal is final though an earlier call may have authorized",
         "the row says that nothing is held, so that nothing is undone",
-        "50c",
         (Edit("raytx.actors.runtime.batch:_vote_outside", "if not work.is_only:", "if False:"),),
         "purchase",
     ),
@@ -385,21 +351,18 @@ RETENTION: Final = (
     Bug(
         "exempt rows are purged",
         "rows of transactions that are open below the watermark are purged",
-        "90",
         (Edit(f"{_STORE}.retain", "joined.exempt", "()"),),
         "trip",
     ),
     Bug(
         "exempt rows count as expired",
         "a prepare of an exempt transaction is refused as expired, its commit acknowledged",
-        "90",
         (Edit("raytx.actors.runtime.ledger:decide", " and command.transaction not in exempt", ""),),
         "trip",
     ),
     Bug(
         "a late duplicate after retention runs",
         "a missing row means a new step, however old the transaction is",
-        "90",
         (
             Edit(
                 "raytx.actors.runtime.ledger:decide",
@@ -411,7 +374,6 @@ RETENTION: Final = (
     Bug(
         "the watermark is the sender's clock",
         "a service purges everything older than the newest transaction that it has seen",
-        "90",
         (
             Edit(
                 f"{_STORE}.retain",

@@ -24,7 +24,6 @@ RECOVERY: Final = (
     Bug(
         "a recovered transaction gets a new id",
         "a transaction that is undecided at a restart begins again under an id of the new epoch",
-        "2 9",
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
@@ -44,7 +43,6 @@ RECOVERY: Final = (
     Bug(
         "decided transactions are not recovered",
         "recovery looks for undecided transactions only",
-        "7",
         (
             Edit(
                 "raytx.orchestrator.transaction_log.store:LogStore._take",
@@ -56,7 +54,6 @@ RECOVERY: Final = (
     Bug(
         "performs lost at a restart",
         "a recovery with a stored COMMIT counts the performs as done",
-        "7 9",
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
@@ -70,7 +67,6 @@ RECOVERY: Final = (
     Bug(
         "undecided is aborted in memory",
         "recovery aborts an undecided transaction without a record in the log",
-        "9 4",
         (
             Edit(
                 f"{_RECOVERY}._resume",
@@ -86,7 +82,6 @@ RECOVERY: Final = (
     Bug(
         "the deadline begins again",
         "every recovery allows the whole duration again",
-        "2 52",
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
@@ -98,7 +93,6 @@ RECOVERY: Final = (
     Bug(
         "the deadline before the decision",
         "after a restart the deadline counts more than the stored decision",
-        "2 7",
         (
             Edit(
                 f"{_RECOVERY}._resume",
@@ -110,7 +104,6 @@ RECOVERY: Final = (
     Bug(
         "other input after a restart",
         "a recovered transaction builds its requests from a default, not from the stored input",
-        "87",
         (
             Edit(
                 f"{_RECOVERY}._load_input",
@@ -122,7 +115,6 @@ RECOVERY: Final = (
     Bug(
         "ids without the epoch",
         "ids carry the number of the shard instead of the epoch of the partition",
-        "11 10d",
         (Edit(f"{_CORE}._new_id", "self._open.epochs[partition]", "1"),),
     ),
 )
@@ -131,13 +123,11 @@ DOUBT: Final = (
     Bug(
         "undecided counts as rolled back",
         "a participant that asks about an undecided transaction gets a rollback",
-        "16 51",
         (Edit(_ANSWER_OPEN, _IS_ORPHAN, "if True:"),),
     ),
     Bug(
         "a participant in doubt learns a decision that is not durable",
         "a participant that asks gets the decision that is on its way to the log",
-        "51 5",
         (
             Edit(
                 _ANSWER_OPEN,
@@ -150,7 +140,6 @@ DOUBT: Final = (
     Bug(
         "unknown counts as rolled back",
         "a shard that does not have a transaction (yet) answers with a rollback",
-        "10b 10c 15 16",
         (
             _PRESUMED_ABORT,
             Edit(f"{_SHARD}.inquire", 'if self._state != "serving":', "if False:"),
@@ -167,7 +156,6 @@ ANSWERS: Final = (
     Bug(
         "a cancel reports ABORTED for a committed transaction",
         "a cancel by a key that is bound already is answered with ABORTED",
-        "47 47b",
         (
             Edit(
                 f"{_CORE}._on_key_cancelled",
@@ -179,7 +167,6 @@ ANSWERS: Final = (
     Bug(
         "a key conflict is reported as success",
         "a submit with the same key and another input gets the outcome of the first",
-        "42-43",
         (
             Edit(
                 f"{_CORE}._on_begun",
@@ -191,13 +178,11 @@ ANSWERS: Final = (
     Bug(
         "a submit joins a transaction with another input",
         "a submit's input is not compared with that of the transaction that it joins",
-        "42-43 44",
         (Edit(f"{_CORE}._join", "elif self._recovery.fits(subscriber, txn.begun):", "elif True:"),),
     ),
     Bug(
         "outcome without results",
         "after a recovery, COMMITTED is reported before the results are known",
-        "6",
         (
             Edit(
                 "raytx.orchestrator.core.finishing:Finishing.report_outcome",
@@ -214,7 +199,6 @@ APPENDS: Final = (
     Bug(
         "a repeated append has more records",
         "a retry includes the records that wait, which also stay in the queue",
-        "65",
         (
             Edit(
                 _DURABLE,
@@ -228,7 +212,6 @@ APPENDS: Final = (
     Bug(
         "any attempt's answer counts",
         "a retry keeps its sequence number, and the answer that it was dropped counts",
-        "65 36-37",
         (
             Edit(
                 _DURABLE,
@@ -243,7 +226,6 @@ APPENDS: Final = (
     Bug(
         "an unanswered append counts as stored",
         "an append whose call fails counts as stored",
-        "65 5",
         (
             Edit(
                 _DURABLE,

@@ -84,7 +84,6 @@ class Bug:
     Args:
         name: what the product does wrong, in a few words.
         breaks: the same with its consequence.
-        rows: of the catalogue of failures that it concerns.
         changes: several if the product has a second defence against the first.
         workload: what has to catch it: random schedules of "order", "trip" or "purchase" (with a
             provider outside), the scenario "blackout", or the conformance suite of the "log".
@@ -92,7 +91,6 @@ class Bug:
 
     name: str
     breaks: str
-    rows: str
     changes: tuple[Edit | Cell, ...]
     workload: str = "order"
 

@@ -26,7 +26,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "a second decision is proposed",
             "ABORT by deadline or cancel over a COMMIT in flight",
-            "50",
             (
                 Edit(
                     "raytx.orchestrator.core.decisions:Decisions.decide_abort",
@@ -44,7 +43,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "the shard obeys its own proposal",
             "the shard obeys what it proposed instead of what the log has stored",
-            "65",
             (
                 Edit(
                     f"{_CORE}._on_decided",
@@ -62,7 +60,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "a running transaction is recovered",
             "a transaction that is open here is recovered a second time",
-            "11",
             (
                 Edit(
                     f"{_RECOVERY}.answer",
@@ -80,7 +77,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "two ids for one key",
             "a submit does not join the one whose Begun is on its way",
-            "44",
             (
                 Edit(
                     f"{_CORE}._submit",
@@ -98,7 +94,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "only the first caller gets the outcome",
             "of all callers that wait for one transaction, one gets the outcome",
-            "44",
             (
                 Edit(
                     "raytx.orchestrator.core.finishing:Finishing.report_outcome",
@@ -113,7 +108,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "appends overtake each other",
             "a second append leaves while the outcome of the first is unknown",
-            "65",
             (
                 Edit(f"{_APPENDER}.add", "if self._running is None:", "if True:"),
                 Edit(f"{_APPENDER}._start", "if self._running is None and", "if"),
@@ -129,7 +123,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "an answer of an earlier attempt counts",
             "transient answers are not matched by attempt",
-            "38",
             (
                 Edit(
                     "raytx.orchestrator.core.prepares:Prepares.on_vote",
@@ -144,7 +137,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "a refusal leaves no row",
             "a repeated prepare asks the handler again",
-            "33",
             (
                 Edit(
                     "raytx.actors.runtime.batch:BatchRunner._prepare",
@@ -163,7 +155,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "a committed row is rolled back",
             "the ledger undoes what is committed if a rollback comes",
-            "35",
             (
                 Cell(RowState.COMMITTED, Kind.ROLLBACK, Action.RUN_ROLLBACK),
                 Edit(
@@ -182,7 +173,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "another request is answered from the row",
             "the ledger does not compare fingerprints",
-            "42-43",
             (
                 Edit(
                     "raytx.actors.runtime.ledger:decide",
@@ -201,7 +191,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "prepared rows are purged",
             "the purge removes prepared rows too",
-            "90",
             (
                 Edit(
                     "raytx.orchestrator.storage.memory.service_tables:MemoryServiceTables.purge",
@@ -220,7 +209,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "the log accepts another input for a key",
             "the log does not compare fingerprints",
-            "42-43",
             (ANY_INPUT,),
         ),
         "the shard compares again before it answers; see 'fingerprint ignored at the log'",
@@ -229,7 +217,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "the log opens without a sync",
             "answers use what an earlier process wrote and did not sync",
-            "56b",
             (
                 Edit(
                     "raytx.orchestrator.storage.memory.tables:MemoryTables.__init__",
@@ -248,7 +235,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "a superseded log answers reads",
             "a replaced process answers from memory, not from the file",
-            "66 15",
             (
                 Edit(
                     "raytx.testing.simulation.log:SimulatedLog.read_log",
@@ -266,7 +252,6 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
         Bug(
             "a participant in doubt asks only once",
             "a participant asks only once about a prepared step",
-            "51",
             (
                 Edit(
                     "raytx.actors.runtime.in_doubt:InDoubtTracker.due",

@@ -88,7 +88,7 @@ def test_a_second_edit_of_one_function_adds_to_the_first() -> None:
             "return Action.ACK",
         ),
     )
-    with Bug("both", "", "", edits).applied():
+    with Bug("both", "", edits).applied():
         assert (
             decide(
                 None, Command("0" * 32, "pay", Kind.PREPARE, 1, 1, "pay"), watermark_ms=0, exempt=()
@@ -121,5 +121,5 @@ def test_a_cell_that_changes_nothing_is_an_error() -> None:
 
 
 def test_an_unchanged_product_is_not_caught() -> None:
-    assert hunt(Bug("none", "", "", ()), range(20)).by == ""
+    assert hunt(Bug("none", "", ()), range(20)).by == ""
     blackout().expect("COMMITTED")

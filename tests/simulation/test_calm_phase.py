@@ -26,6 +26,7 @@ from raytx.orchestrator.wire.records import AppendRequest, Decided, Decision, Ep
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
+from raytx.testing.simulation.guarantees import Guarantee
 
 Sent = tuple[str, bytes]
 
@@ -153,7 +154,7 @@ def test_a_late_timer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         Shard, "_tick", lambda shard: shard._process.loop.call_later(0.02, tick, shard)
     )
     assert simulator.run(1, Options(transient=0.5)).violation == (
-        "E",
+        Guarantee.EFFICIENT,
         "a timer of shard-0/1 is 20 ms late",
     )
 

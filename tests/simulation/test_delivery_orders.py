@@ -156,4 +156,4 @@ def test_opposite_orders_end_without_waiting_for_each_other(names, later_ms, occ
     for service in "ab":
         states = [row.state for row in cluster.stores.read_service(service).states()]
         assert states.count("COMMITTED") == committed
-    occurred("79")
+    occurred("opposite_order")

@@ -243,7 +243,7 @@ def test_many_orders_want_one_sku(occurred) -> None:
     assert sum(t.code == "OUT_OF_STOCK" for t in hot) > ORDERS // 5, "then it was no contention"
     assert sum(t.code == "INSUFFICIENT_FUNDS" for t in hot) > 0, "nothing was ever given back"
     assert slowest(hot) <= slowest(t for t in shop.orders.values() if not t.hot) + TURN_MS
-    occurred("78")
+    occurred("hot_key")
 
 
 class Locking(Inventory):

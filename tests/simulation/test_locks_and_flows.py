@@ -21,6 +21,7 @@ from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.testing import Options, Simulator, Workload, explore, tell
 from raytx.testing.simulation import invariants, schedule
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.step_checks import StepChecks
 from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Signal, sample_bodies
@@ -88,7 +89,7 @@ def test_each_checker_alone_finds_reads_without_locks(silenced: str, monkeypatch
     with Edit(where, "else dict(self.reads)", "else {}").applied():
         runs = (simulator.run(0, Options(transactions=4, first_example=n)) for n in range(20))
         letter, text = next(run.violation for run in runs if run.violation)
-    assert letter == "I"
+    assert letter == Guarantee.SERIALIZABLE
     assert ("a serial run" in text) is (silenced == "anomalies")
 
 

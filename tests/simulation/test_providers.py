@@ -13,6 +13,7 @@ from raytx.actors.runtime.async_calls import AsyncCalls, OutsideCalls
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
+from raytx.testing.simulation.guarantees import Guarantee
 from simulation.checkout import app
 
 SEEDS = 80
@@ -60,7 +61,7 @@ def test_a_mistake_leaves_something_at_a_provider(owner: type, name: str, wrong:
         _, found = explored()
     assert found.violation is not None
     letter, text = found.violation.violation
-    assert letter == "H"
+    assert letter == Guarantee.NO_ORPHAN
     assert text.startswith(("the provider of cards has", "cards sent its last void"))
 
 

@@ -13,6 +13,7 @@ from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, OutcomeStatu
 from raytx.orchestrator.wire.records import RECORD_SCHEMA, TakeRequest, encode
 from raytx.testing import given
 from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.failure_catalogue import ROWS
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall
 from raytx.testing.simulation.schedule import BOOT_MS, settle
@@ -40,7 +41,7 @@ def submit(cluster: SimulatedCluster, key: str) -> None:
 
 
 def marked(cluster: SimulatedCluster) -> set[str]:
-    return set(cluster.coverage.marks.counts)
+    return {ROWS[number].name for number in cluster.coverage.marks.counts}
 
 
 def only_transaction(cluster: SimulatedCluster) -> str:
@@ -70,10 +71,10 @@ def test_processes_that_were_stopped_for_long_continue_beside_their_successors(
         cluster.thaw(process)
     settle(cluster)
     # The old shard was refused and ended, and so were log and services
-    assert {"12", "66"} <= marked(cluster)
+    assert {"zombie_shard", "superseded_store"} <= marked(cluster)
     (told,) = cluster.answers
     assert told.outcome.status is OutcomeStatus.ABORTED
-    occurred("53")
+    occurred("long_pause")
     # A zombie that has nothing to do ends with the next thing that it is asked for
     for number in range(5):
         submit(cluster, f"k{number}")
@@ -91,8 +92,8 @@ def test_power_fails_after_a_decision_was_written_and_found_but_not_synced_by_it
         .crash("log", "before the write", nth=4, power=True)
         .expect("COMMITTED", tell="DONE")
     )
-    assert "56b" in marked(ended._cluster)
-    occurred("56b")
+    assert "power_loss_after_reopening" in marked(ended._cluster)
+    occurred("power_loss_after_reopening")
 
 
 def test_the_wrong_shard_has_its_caller_ask_again(occurred: Occurred) -> None:
@@ -104,11 +105,11 @@ def test_the_wrong_shard_has_its_caller_ask_again(occurred: Occurred) -> None:
     submit(cluster, key)
     cluster.run_until(cluster.now_ms + 50)
     assert not cluster.answers
-    assert "15" in marked(cluster)
+    assert "wrong_shard" in marked(cluster)
     client.loop.run(client.connection.move, 2, 100)
     settle(cluster)
     assert [told.outcome.status for told in cluster.answers] == [OutcomeStatus.COMMITTED]
-    occurred("15")
+    occurred("wrong_shard")
 
 
 def test_taking_partitions_again_returns_nothing_that_the_shard_has_begun(
@@ -124,11 +125,11 @@ def test_taking_partitions_again_returns_nothing_that_the_shard_has_begun(
     )
     shard.loop.run(shard.loop.create_task, shard.call("log", "take", take))
     settle(cluster)
-    assert "11" in marked(cluster)
+    assert "partitions_retaken" in marked(cluster)
     assert log.owner(partition_of_key("k")).epoch == epoch_of(transaction)
     assert log.contents.transactions[transaction].recoveries == 0
     assert [told.outcome.status for told in cluster.answers] == [OutcomeStatus.COMMITTED]
-    occurred("11")
+    occurred("partitions_retaken")
 
 
 def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) -> None:
@@ -147,10 +148,10 @@ def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) 
         cluster.run_until(cluster.now_ms + 2)
     assert msgspec.msgpack.decode(call.answer.result(), type=CommandBatch).commands == []
     settle(cluster)
-    assert {"10c", "12"} <= marked(cluster)
+    assert {"inquiry_above_epoch", "zombie_shard"} <= marked(cluster)
     assert not zombie.alive
     assert [told.outcome.status for told in cluster.answers] == [OutcomeStatus.COMMITTED]
-    occurred("10c", "12")
+    occurred("inquiry_above_epoch", "zombie_shard")
 
 
 def test_many_trips_want_the_same_seats(occurred: Occurred) -> None:
@@ -164,7 +165,7 @@ def test_many_trips_want_the_same_seats(occurred: Occurred) -> None:
     assert [outcome.status for outcome in told].count(OutcomeStatus.COMMITTED) == PLACES // 2
     assert {outcome.code for outcome in told if outcome.status is OutcomeStatus.ABORTED} == {"FULL"}
     assert ended.totals("flights") == {"taken": PLACES}
-    occurred("78")
+    occurred("hot_key")
 
 
 def test_without_faults_no_row_of_the_catalogue_is_counted() -> None:
@@ -175,13 +176,18 @@ def test_without_faults_no_row_of_the_catalogue_is_counted() -> None:
 @pytest.mark.parametrize(
     ("role", "when", "what", "rows"),
     [
-        ("log", "between write and sync", "", {"65"}),
-        ("shard-0", "before sending", "outcomes", {"6", "8"}),
-        ("shard-0", "before sending", "append", {"1"}),
-        ("shard-0", "before sending", "commands", {"2"}),
-        ("flights", "before the write", "", {"17"}),
-        ("flights", "between write and sync", "", {"19"}),
-        ("flights", "after the sync", "", {"18", "24"}),
+        ("log", "between write and sync", "", {"log_crash_with_open_appends"}),
+        (
+            "shard-0",
+            "before sending",
+            "outcomes",
+            {"shard_crash_before_outcome", "shard_crash_before_ended"},
+        ),
+        ("shard-0", "before sending", "append", {"shard_crash_before_begun"}),
+        ("shard-0", "before sending", "commands", {"shard_crash_after_begun"}),
+        ("flights", "before the write", "", {"service_crash_before_commit"}),
+        ("flights", "between write and sync", "", {"service_crash_before_row"}),
+        ("flights", "after the sync", "", {"service_crash_before_reply", "service_rebuilt"}),
     ],
 )
 def test_a_crash_counts_for_its_rows_of_the_catalogue(
@@ -195,17 +201,30 @@ def test_a_crash_counts_for_its_rows_of_the_catalogue(
         ._cluster
     )
     assert rows <= marked(cluster)
-    deaths = {"1", "2", "3", "4", "5", "6", "7", "8", "17", "18", "19", "65"}
+    deaths = {
+        "shard_crash_before_begun",
+        "shard_crash_after_begun",
+        "shard_crash_during_prepares",
+        "shard_crash_before_decision",
+        "log_crash_before_sync",
+        "shard_crash_before_outcome",
+        "shard_crash_while_finishing",
+        "shard_crash_before_ended",
+        "service_crash_before_commit",
+        "service_crash_before_reply",
+        "service_crash_before_row",
+        "log_crash_with_open_appends",
+    }
     assert marked(cluster) & deaths == rows & deaths
 
 
 @pytest.mark.parametrize(
     ("fault", "method", "rows"),
     [
-        ("lose", "commands", {"26"}),
-        ("lose", "replies", {"27"}),
-        ("late", "commands", {"37"}),
-        ("double", "commands", {"28"}),
+        ("lose", "commands", {"request_lost"}),
+        ("lose", "replies", {"reply_lost"}),
+        ("late", "commands", {"very_late_message"}),
+        ("double", "commands", {"repeated_prepare"}),
     ],
 )
 def test_a_message_fault_counts_for_its_rows_of_the_catalogue(
@@ -215,4 +234,6 @@ def test_a_message_fault_counts_for_its_rows_of_the_catalogue(
         given(app).submitted("book_trip", TRIP).message(fault, method).expect("COMMITTED")._cluster
     )
     assert rows <= marked(cluster)
-    assert marked(cluster) & {"26", "27", "37"} == rows - {"28"}
+    assert marked(cluster) & {"request_lost", "reply_lost", "very_late_message"} == rows - {
+        "repeated_prepare"
+    }

@@ -27,7 +27,7 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.wire.records import Act, encode
-from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Ports, SimulatedProcess
 from raytx.testing.simulation.workload import NO_ARGUMENTS, Answer, Signal, Submit, TimedSnapshot
 
@@ -65,7 +65,7 @@ class SimulatedClient(SimulatedProcess):
 
     def dying(self, _when: str) -> None:
         if self.waiting:
-            self.cluster.coverage.fire(Failure.CALLER_DIES)
+            self.cluster.coverage.fire("caller_crash")
 
     def submit(self, saga: str, key: str, payload: bytes, deadline_ms: int) -> None:
         self._begin(lambda number: SubmitRequest(number, key, saga, payload, deadline_ms))
@@ -132,14 +132,14 @@ class SimulatedClient(SimulatedProcess):
             found = await self.connection.snapshot(asked, SNAPSHOT_TIMEOUT_S)
         except IndefiniteError as error:
             # Faults last a few seconds, so there was time for many undisturbed attempts
-            cluster.violation("L", f"a snapshot fails after the last fault: {error}")
+            cluster.violation(Guarantee.LIVE, f"a snapshot fails after the last fault: {error}")
         except DefiniteError as error:
             # A query may raise for made-up arguments; anything else is the snapshot's fault
             if not any(
                 f"query_{one.name}: " in error.message and one.request != NO_ARGUMENTS
                 for one in queries
             ):
-                cluster.violation("bug", f"a snapshot fails: {error}")
+                cluster.violation(Guarantee.NO_BUG, f"a snapshot fails: {error}")
             return
         answers = [
             QueryAnswer(service, name, decode_plain(request), None, answer.code)
@@ -158,7 +158,9 @@ class SimulatedClient(SimulatedProcess):
             transaction = await handle.accepted()
             begun = cluster.stores.read_log().transactions.get(transaction)
             if begun is None and transaction not in cluster.decisions:
-                cluster.violation("K", f"{transaction} is reported as accepted, but is not durable")
+                cluster.violation(
+                    Guarantee.KEPT, f"{transaction} is reported as accepted, but is not durable"
+                )
             await handle.waiting()
             await handle.applied()
             cluster.check_applied(transaction)
@@ -197,7 +199,7 @@ class SimulatedClient(SimulatedProcess):
     def _check_unknown(self, known: str) -> None:
         if known and known in self.cluster.stores.read_log().transactions:
             self.cluster.violation(
-                "K", f"{known} is in the log, but its key is reported as unknown"
+                Guarantee.KEPT, f"{known} is in the log, but its key is reported as unknown"
             )
 
     def _settled(self, make: Callable[[int], Request], handle: Handle, known: str) -> None:

@@ -12,6 +12,7 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.records import Decided, Parked
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.client import SimulatedClient
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.log import SimulatedLog
 from raytx.testing.simulation.process import Network, SimulatedProcess
 from raytx.testing.simulation.service import SimulatedService
@@ -100,7 +101,7 @@ class SimulatedCluster(Network):
 
         They come first if something did not end, which they are likely to have caused.
         """
-        if error.guarantee == "L":
+        if error.guarantee == Guarantee.LIVE:
             return error.guarantee, self.explained(error.text)
         return error.guarantee, "\n".join([error.text, *self.app_errors()])
 
@@ -109,7 +110,7 @@ class SimulatedCluster(Network):
         if not self.app_errors():
             return []
         # After its error, a transaction that never ends adds only retries and polls to the trace
-        end = max(self.mistakes.values(), default=None) if guarantee == "L" else None
+        end = max(self.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
         return self.trace[:end][-LEAD_UP_EVENTS:]
 
     def start_all(self) -> None:

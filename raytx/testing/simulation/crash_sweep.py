@@ -27,6 +27,7 @@ from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import short
 from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.failure_catalogue import Marks
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.scripted_cluster import (
     EVERY_ROLE,
     MESSAGE_FAULTS,
@@ -297,7 +298,7 @@ class _Follower:
             return
         self.reached += [Reached(s.name, s.service, s.operation) for s in decided.flow.locking]
         if decided.code == ErrorCode.FLOW_FAILED:
-            self._cluster.violation("bug", decided.message)
+            self._cluster.violation(Guarantee.NO_BUG, decided.message)
 
     def _stored(self, key: str, record: Milestone) -> None:
         cluster = self._cluster

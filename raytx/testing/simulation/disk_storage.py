@@ -19,7 +19,6 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServ
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
 from raytx.testing.disk.device import Operation
 from raytx.testing.disk.simulated_disk import SimulatedDisk
-from raytx.testing.simulation.failure_coverage import Failure
 from raytx.testing.simulation.storage import InitialState, SqlStores, Stores
 from raytx.testing.simulation.world import Crashed, World
 
@@ -91,7 +90,7 @@ class DiskStores(SqlStores):
         if operation in {"sync", "write"} and self._has_disk_error(points_per_commit=4):
             self.disks[name].fail(operation, errno.EIO)
             if operation == "sync":
-                self._world.coverage.fire(Failure.FAILED_SYNC)
+                self._world.coverage.fire("failed_sync")
 
 
 def _path(name: str) -> Path:

@@ -1,8 +1,8 @@
 """The catalogue of failures: each failure, the required result, and how often it occurred.
 
-The rows are in failure_catalogue.toml, from which tests/chaos/README.md is generated. Numbers are
-stable; a gap is a row that was merged into another. A failure is counted by code that has observed
-it, never because an option was on.
+The rows are in failure_catalogue.toml, from which tests/chaos/README.md is generated. Code refers
+to a failure by name, and reports by its stable number. A failure is counted by code that has
+observed it, never because an option was on.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ class Made(Enum):
 class Failure:
     """One failure."""
 
+    name: str
     number: str
     happens: str
     correct: str
@@ -46,19 +47,18 @@ class Failure:
     reason: str = ""
 
 
-def _read_rows() -> dict[str, Failure]:
+def _read_failures() -> dict[str, Failure]:
     tables = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    return {
-        number: msgspec.convert({"number": number, **table}, Failure)
-        for number, table in tables.items()
-    }
+    return {name: msgspec.convert({"name": name, **row}, Failure) for name, row in tables.items()}
 
 
-ROWS: Final = _read_rows()
+FAILURES: Final = _read_failures()
+# The same by number
+ROWS: Final = {failure.number: failure for failure in FAILURES.values()}
 
 
 class Marks:
-    """`counts` has the rows of the catalogue that occurred in one run, and how often."""
+    """How often each failure occurred in a run; `counts` is keyed by the failure's number."""
 
     def __init__(self, counts: Mapping[str, int] | None = None) -> None:
         self.counts: dict[str, int] = {}
@@ -68,10 +68,11 @@ class Marks:
         return f"Marks({self.counts})"
 
     def fire(self, row: str, times: int = 1) -> None:
-        """Count a row; raises `KeyError` if the catalogue does not have it."""
-        if row not in ROWS:
+        """Count a failure by its name or number; raises `KeyError` if there is no such failure."""
+        failure = FAILURES.get(row) or ROWS.get(row)
+        if failure is None:
             raise KeyError(f"the catalogue of failures has no row {row!r}")
-        self.counts[str(row)] = self.counts.get(row, 0) + times
+        self.counts[failure.number] = self.counts.get(failure.number, 0) + times
 
     def add(self, counts: Mapping[str, int]) -> None:
         for row, times in counts.items():

@@ -7,7 +7,6 @@ and makes no random choice, so that a schedule is the same with and without it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from enum import StrEnum
 
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import Transaction
@@ -38,28 +37,10 @@ from raytx.testing.simulation.workload import Answer
 NESTED = 3
 SLOW_MS = 1_000
 JUMP_MS = 3_600_000
-_DURING = {Kind.COMMIT: "20", Kind.ROLLBACK: "21"}
+_DURING = {Kind.COMMIT: "service_crash_in_commit", Kind.ROLLBACK: "service_crash_in_rollback"}
 _REPLIES = frozenset({"replies", "answer", "outcomes", "nothing"})
 # Codes of refusals that are not stored in a row.
 _UNSTORED = frozenset({ErrorCode.LATE_PREPARE, ErrorCode.EXPIRED, ErrorCode.FINGERPRINT})
-
-
-class Failure(StrEnum):
-    """The rows of the catalogue that the observers of a cluster recognize on their own."""
-
-    INQUIRY_ABOVE_EPOCH = "10c"
-    ZOMBIE_SHARD = "12"
-    WRONG_SHARD = "15"
-    SERVICE_REBUILT = "24"
-    TOMBSTONE = "31"
-    ONE_WAY_CUT = "40"
-    CALLER_DIES = "45"
-    CANCEL_WHILE_DECIDING = "47"
-    ROLLBACK_DURING_EXTERNAL_CALL = "50c"
-    INQUIRY = "51"
-    FAILED_SYNC = "57"
-    SLOW_LOG = "60"
-    SUPERSEDED_STORE = "66"
 
 
 class FailureCoverage:
@@ -88,27 +69,27 @@ class FailureCoverage:
         self._unsynced_decision: tuple[int, int] | None = None
 
     def superseded(self, role: str) -> None:
-        self.fire(Failure.ZOMBIE_SHARD if role.startswith("shard-") else Failure.SUPERSEDED_STORE)
+        self.fire("zombie_shard" if role.startswith("shard-") else "superseded_store")
 
     def power_failed(self, journal: Journal, lost: int) -> None:
         if lost:
-            self.fire("61")
+            self.fire("power_loss")
         if journal.name == "log" and self._unsynced_decision is not None:
             index, owner = self._unsynced_decision
             if journal.owner > owner and index < journal.synced:
-                self.fire("56b")
+                self.fire("power_loss_after_reopening")
             self._unsynced_decision = None
 
     def everything_dies(self) -> None:
         if self._open():
-            self.fire("83")
+            self.fire("everything_killed")
 
     def log_dying(self, journal: Journal | None, when: str, *, appending: bool) -> None:
         if journal is not None and when == Point.SYNC and _decides(journal.entries[-1]):
-            self.fire("5")
+            self.fire("log_crash_before_sync")
             self._unsynced_decision = (len(journal.entries) - 1, journal.owner)
         if appending:
-            self.fire("65")
+            self.fire("log_crash_with_open_appends")
 
     def shard_dying(
         self,
@@ -128,47 +109,53 @@ class FailureCoverage:
             recovering = any(txn.recovered for txn in held)
         nested = self._nested[role] = self._nested.get(role, 0) + 1 if recovering else 0
         if nested == NESTED:
-            self.fire("9")
+            self.fire("shard_crash_during_recovery")
         answered = {answer.outcome.transaction for answer in self._answers}
         for txn in held or ():
             begun = log is not None and txn.id in log.transactions
             decided = txn.id in self._decisions
             if decided and txn.id not in answered:
-                self.fire("6")
+                self.fire("shard_crash_before_outcome")
             for row in _died_with(txn, begun=begun, sent=txn.id in self._sent, decided=decided):
                 self.fire(row)
         for record in unlogged:
             entry = log.transactions.get(record.transaction) if log else None
             if isinstance(record, Ended) and entry is not None and not entry.ended_ms:
-                self.fire("8")
+                self.fire("shard_crash_before_ended")
                 if record.transaction not in answered:
-                    self.fire("6")
+                    self.fire("shard_crash_before_outcome")
 
     def service_dying(self, commands: Collection[Command], when: str) -> None:
         if not commands or when not in (Point.WRITE, Point.SYNC, Point.SYNCED):
             return
-        self.fire({Point.WRITE: "17", Point.SYNC: "19", Point.SYNCED: "18"}[Point(when)])
+        self.fire(
+            {
+                Point.WRITE: "service_crash_before_commit",
+                Point.SYNC: "service_crash_before_row",
+                Point.SYNCED: "service_crash_before_reply",
+            }[Point(when)]
+        )
         for kind in {command.kind for command in commands} & _DURING.keys():
             self.fire(_DURING[kind])
         if len(commands) > 1:
-            self.fire("22")
+            self.fire("service_crash_in_batch")
 
     def lost(self, method: str) -> None:
-        self.fire("27" if method in _REPLIES else "26")
+        self.fire("reply_lost" if method in _REPLIES else "request_lost")
 
     def arrived(self, source: str, target: str, order: int, *, late: bool) -> None:
         if late:
-            self.fire("37")
+            self.fire("very_late_message")
         pair = (source, target)
         if order < self._newest.get(pair, 0):
-            self.fire("36")
+            self.fire("reordered_message")
         else:
             self._newest[pair] = order
 
     def caller_answered(self, answer: Answer) -> None:
         outcome = answer.outcome
         if outcome.code == ErrorCode.KEY_CONFLICT:
-            self.fire("43")
+            self.fire("key_conflict")
         if outcome.status not in (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED) or answer.cancel:
             return
         if any(
@@ -177,41 +164,41 @@ class FailureCoverage:
             and before.outcome.transaction == outcome.transaction
             for before in self._answers
         ):
-            self.fire("42")
+            self.fire("resubmit")
         log = self._log() if outcome.code == ErrorCode.CANCELLED else None
         entry = log.transactions.get(outcome.transaction) if log is not None else None
         if entry is not None and not entry.begun.saga:
-            self.fire("47b")
+            self.fire("cancel_before_submit")
 
     def appended(self, request: AppendRequest, reply: AppendReply, *, from_zombie: bool) -> None:
         # A dropped append has no results.
         for item, result in zip(request.records, reply.results, strict=False):
             if result.status is AppendStatus.FENCED:
                 if from_zombie:
-                    self.fire(Failure.ZOMBIE_SHARD)
+                    self.fire("zombie_shard")
                 if isinstance(item.record, Begun):
-                    self.fire("10d")
+                    self.fire("begun_of_old_epoch")
                 elif isinstance(item.record, Decided):
-                    self.fire("13")
+                    self.fire("zombie_decision")
 
     def taking(self, request: TakeRequest, log: LogContents, owner: Callable[[int], Owner]) -> None:
         for txn, entry in log.transactions.items():
             if not entry.ended_ms and partition_of(txn) in request.partitions:
                 _, epoch, incarnation = owner(partition_of(txn))
                 if incarnation == request.incarnation and epoch_of(txn) == epoch:
-                    self.fire("11")
+                    self.fire("partitions_retaken")
 
     def clock_jumped(self, by_ms: int) -> None:
         if abs(by_ms) >= JUMP_MS and self._open():
-            self.fire("52")
+            self.fire("clock_jump")
 
     def asked_early(self, keys: Iterable[str]) -> None:
-        self.fire("16")
+        self.fire("request_during_recovery")
         log = self._log()
         for key in keys:
             entry = log.by_key(key) if log is not None else None
             if entry is not None and not entry.ended_ms:
-                self.fire("10")
+                self.fire("resubmit_during_recovery")
 
     def commanded(self, commands: Iterable[Command]) -> None:
         self._sent.update([command.transaction for command in commands])
@@ -230,7 +217,7 @@ class FailureCoverage:
                 and decided.decision is Decision.COMMIT
                 and (txn is not None and (txn.cancelled or txn.deadline_ms <= now_ms))
             ):
-                self.fire("50")
+                self.fire("abort_after_logged_commit")
 
     def answered(self, txn: Transaction, reply: Reply) -> None:
         progress = txn.steps.get(reply.step)
@@ -239,9 +226,9 @@ class FailureCoverage:
         if reply.attempt < progress.attempt and (reply.kind is Kind.PREPARE) is (
             progress.phase is Phase.SENT
         ):
-            self.fire("38")
+            self.fire("stale_reply")
         if reply.kind is Kind.PERFORM and reply.status in (Status.ERROR, Status.NO):
-            self.fire("77")
+            self.fire("failing_step_after_commit")
 
     def settled(self, commands: Iterable[Command]) -> None:
         """Note commands that answer a service's question; the service does not acknowledge them."""
@@ -253,14 +240,14 @@ class FailureCoverage:
         kind, status = reply.kind, reply.status
         if status is Status.FENCED:
             if to_zombie:
-                self.fire(Failure.ZOMBIE_SHARD)
+                self.fire("zombie_shard")
             if kind is Kind.COMMIT or kind is Kind.ROLLBACK:
-                self.fire("14")
+                self.fire("zombie_command")
         elif status is Status.NO and reply.code in _UNSTORED:
             if reply.code == ErrorCode.LATE_PREPARE:
-                self.fire("32")
+                self.fire("prepare_after_rollback")
             elif reply.code == ErrorCode.EXPIRED:
-                self.fire("90")
+                self.fire("message_after_purge")
         elif status in (Status.YES, Status.NO, Status.ACK) and kind is not Kind.PERFORM:
             self._durable(service, reply)
 
@@ -277,11 +264,11 @@ class FailureCoverage:
 
     def _repeated(self, reply: Reply, held: set[str]) -> None:
         if reply.kind is Kind.PREPARE:
-            self.fire("28" if reply.status is Status.YES else "33")
+            self.fire("repeated_prepare" if reply.status is Status.YES else "repeated_refusal")
             return
-        self.fire("29" if reply.kind is Kind.COMMIT else "30")
+        self.fire("repeated_commit" if reply.kind is Kind.COMMIT else "repeated_rollback")
         if any(other > reply.transaction for other in held):
-            self.fire("39")
+            self.fire("late_command_during_hold")
 
     def _open(self) -> bool:
         log = self._log()
@@ -292,17 +279,17 @@ def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> I
     """Yield the rows of the catalogue that a shard's crash is for one open transaction."""
     phases = {progress.phase for progress in txn.steps.values() if not progress.step.after_commit}
     if not begun:
-        yield "1"
+        yield "shard_crash_before_begun"
     elif txn.state is TransactionState.PREPARING and not decided:
         if txn.deciding is None:
-            yield "3" if sent else "2"
+            yield "shard_crash_during_prepares" if sent else "shard_crash_after_begun"
         elif txn.deciding.decision is Decision.COMMIT:
-            yield "4"
+            yield "shard_crash_before_decision"
     if (
         txn.state in (TransactionState.COMMITTING, TransactionState.ABORTING)
         and {Phase.DONE, Phase.FINISHING} <= phases
     ):
-        yield "7"
+        yield "shard_crash_while_finishing"
 
 
 def _decides(turn: Turn) -> bool:

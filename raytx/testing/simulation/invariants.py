@@ -16,7 +16,7 @@ from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.isolation import anomalies, differences_from_serial_run
 from raytx.testing.simulation.outside import row_of
 from raytx.testing.simulation.waits import wrong_events
@@ -33,7 +33,7 @@ _NEXT = {
     ("ASKED", "ROLLED_BACK"),
 }
 # The guarantee's letter, and what is wrong.
-Finding = tuple[str, str]
+Finding = tuple[Guarantee, str]
 # By service, every state of every step in the order of writing.
 Histories = Mapping[str, list[StepState]]
 
@@ -42,7 +42,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     log = cluster.stores.read_log()
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
-        yield from (("R", text) for text in cluster.stores.damages())
+        yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
         # Only journals show earlier states, and the rows that were purged
         services = cluster.app.by_service if cluster.stores.log_journal else ()
         histories = {name: list(cluster.stores.history_of(name)) for name in services}
@@ -52,23 +52,29 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
             yield from _purged(cluster, log, histories)
         for name, reader in readers.items():
             if name in cluster.worked:
-                yield from (("C", f"{name}: {text}") for text in reader.audit().violations)
+                yield from (
+                    (Guarantee.CONSERVED, f"{name}: {text}") for text in reader.audit().violations
+                )
         yield from _answers(cluster, log)
         yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
         yield from _needless_aborts(cluster)
         if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation_and_waits(cluster, log, readers)
-        yield from (("H", text) for text in cluster.outside.left(readers, log.watermark_ms))
-        yield from (("H", text) for text in cluster.outside.wrong_holds(cluster.decisions))
-        yield from (("H", text) for text in cluster.outside.early_voids())
+        yield from (
+            (Guarantee.NO_ORPHAN, text) for text in cluster.outside.left(readers, log.watermark_ms)
+        )
+        yield from (
+            (Guarantee.NO_ORPHAN, text) for text in cluster.outside.wrong_holds(cluster.decisions)
+        )
+        yield from ((Guarantee.NO_ORPHAN, text) for text in cluster.outside.early_voids())
     finally:
         for reader in readers.values():
             reader.close()
 
 
 def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Finding]:
-    """M, X: every step follows the ledger's table, and takes each transition once."""
+    """Every step follows the ledger's table, and takes each transition once."""
     for name, history in histories.items():
         now: dict[tuple[str, str], str] = {}
         first = _FIRST_LOCKING if name in cluster.app.serializable else _FIRST
@@ -79,9 +85,12 @@ def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Fi
                 before = None
             legal = row.state in first if before is None else (before, row.state) in _NEXT
             if not legal:
-                yield "M", f"{name}: {row.transaction} {row.step} went from {before} to {row.state}"
+                yield (
+                    Guarantee.LEGAL,
+                    f"{name}: {row.transaction} {row.step} went from {before} to {row.state}",
+                )
             if before is None and row.state == "ROLLED_BACK":
-                cluster.coverage.fire(Failure.TOMBSTONE)
+                cluster.coverage.fire("rollback_before_prepare")
             now[key] = row.state
 
 
@@ -96,7 +105,7 @@ def _may_be_purged(cluster: SimulatedCluster, row: StepState, state: str) -> boo
 def _atomicity(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """A, D, H: rows and decisions agree, and no hold or lock remains."""
+    """Rows and decisions agree, and no hold or lock remains."""
     oldest = oldest_id(log.watermark_ms)
     rows: dict[str, list[Found]] = {}
     for name, reader in readers.items():
@@ -105,9 +114,12 @@ def _atomicity(
     for txn, stored in log.transactions.items():
         yield from _judge(cluster, stored, rows.pop(txn, []), purged=txn < oldest)
         if stored.state not in (TransactionState.COMMITTED, TransactionState.ABORTED):
-            yield "L", f"{txn} is {stored.state.name} at rest"
+            yield Guarantee.LIVE, f"{txn} is {stored.state.name} at rest"
     for txn, unknown in rows.items():
-        yield from (("H", one.text) for one in judge_unknown(txn, unknown, purged=txn < oldest))
+        yield from (
+            (Guarantee.NO_ORPHAN, one.text)
+            for one in judge_unknown(txn, unknown, purged=txn < oldest)
+        )
 
 
 def _judge(
@@ -123,11 +135,11 @@ def _judge(
         resolved={one.step for one in stored.resolved},
         execution=stored.decided.execution if stored.decided else 0,
     )
-    yield from (("A", f"{one.transaction}: {one.text}") for one in verdict.violations)
+    yield from ((Guarantee.ATOMIC, f"{one.transaction}: {one.text}") for one in verdict.violations)
 
 
 def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -> Iterator[Finding]:
-    """A, H: old transactions had ended as decided, by the last state of each purged row."""
+    """Old transactions had ended as decided, by the last state of each purged row."""
     oldest = oldest_id(log.watermark_ms)
     last: dict[str, dict[tuple[str, str], Found]] = {
         txn: {} for txn in cluster.ended if txn < oldest
@@ -139,7 +151,7 @@ def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -
     for txn, found in last.items():
         stored = log.transactions.get(txn) or cluster.ended.get(txn)
         if stored is None:
-            yield "A", f"{txn} was forgotten before its end"
+            yield Guarantee.ATOMIC, f"{txn} was forgotten before its end"
         else:
             yield from _judge(cluster, stored, list(found.values()), purged=False)
 
@@ -147,9 +159,9 @@ def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -
 def _isolation_and_waits(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """I, W: transactions and snapshots are strictly serializable, and no event is lost."""
+    """Transactions and snapshots are strictly serializable, and no event is lost."""
     records = cluster.stores.read_records()
-    yield from (("W", text) for text in wrong_events(records, cluster.signals))
+    yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, cluster.signals))
     # A replay needs the whole history, and a database no longer has what was purged
     if len(records) == log.meta["last_record"]:
         states = {
@@ -159,20 +171,20 @@ def _isolation_and_waits(
             differences_from_serial_run(cluster, records, readers, states),
             anomalies(cluster, records, states, log.transactions),
         )
-        yield from (("I", text) for text in found)
+        yield from ((Guarantee.SERIALIZABLE, text) for text in found)
 
 
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
-    """L: codes that only a mistake of the protocol gives to an open transaction."""
+    """Codes that only a mistake of the protocol gives to an open transaction."""
     for txn, decided in cluster.decisions.items():
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
             decided.code == ErrorCode.REPLAY and not cluster.options.bad_release
         ):
-            yield "L", f"{txn} was aborted with {decided.code}: {decided.message}"
+            yield Guarantee.LIVE, f"{txn} was aborted with {decided.code}: {decided.message}"
 
 
 def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
-    """K: all callers with the same key got the same answer, and it is true."""
+    """All callers with the same key got the same answer, and it is true."""
     first_answers: dict[str, Answer] = {}
     for answer in cluster.answers:
         outcome = answer.outcome
@@ -184,11 +196,11 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
         # After the retention period a key begins a new transaction, while the outcome of the old
         # one may still be on its way.
         if first != then and first in log.transactions and then in log.transactions:
-            yield "K", f"{answer.key} got the outcome of {first}, then of {then}"
+            yield Guarantee.KEPT, f"{answer.key} got the outcome of {first}, then of {then}"
 
 
 def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
-    """K: a key does not commit if every submit with it got a definite error."""
+    """A key does not commit if every submit with it got a definite error."""
     rejected = Counter(
         answer.key
         for answer in cluster.answers
@@ -198,13 +210,16 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
         stored = log.by_key(key)
         submits = sum(one.key == key for one in cluster.submits)
         if times == submits and stored and stored.state is TransactionState.COMMITTED:
-            yield "K", f"{key} got a definite error, but {stored.begun.transaction} committed"
+            yield (
+                Guarantee.KEPT,
+                f"{key} got a definite error, but {stored.begun.transaction} committed",
+            )
 
 
 def _contents(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """K, R: answers fit requests and stored votes, and recovery repeated the same requests."""
+    """Answers fit requests and stored votes, and recovery repeated the same requests."""
     oldest = oldest_id(log.watermark_ms)
     committed: set[str] = set()
     for answer in cluster.answers:
@@ -213,7 +228,10 @@ def _contents(
         if outcome.status is OutcomeStatus.REJECTED or entry is None:
             continue
         if not answer.cancel and entry.begun.fingerprint and entry.begun.input != answer.input:
-            yield "K", f"{answer.key} got the outcome of {outcome.transaction}, with another input"
+            yield (
+                Guarantee.KEPT,
+                f"{answer.key} got the outcome of {outcome.transaction}, with another input",
+            )
         if outcome.status is OutcomeStatus.COMMITTED and outcome.transaction >= oldest:
             yield from _results(cluster, entry, answer, readers)
             committed.add(outcome.transaction)
@@ -234,7 +252,7 @@ def _results(
     ].prepares
     if entry.flow and entry.decided and entry.decided.flow:
         if answer.outcome.value != entry.decided.flow.value:
-            yield "K", f"{answer.key} got another value than its flow has returned"
+            yield Guarantee.KEPT, f"{answer.key} got another value than its flow has returned"
         logged = chain(*(stage.steps for stage in entry.flow.stages), entry.decided.flow.locking)
         steps = [step for step in logged if step.name in (entry.decided.commits or ())]
     for step in steps:
@@ -244,7 +262,7 @@ def _results(
         stored = row_of(readers[step.service], entry.begun.transaction, step.name)
         if stored is None or results.get(step.name) != to_plain(stored.result):
             got = f"{answer.key} got {results.get(step.name)!r} from step {step.name!r}"
-            yield "K", f"{got}, but the ledger has {stored}"
+            yield Guarantee.KEPT, f"{got}, but the ledger has {stored}"
 
 
 def _requests(
@@ -267,4 +285,4 @@ def _requests(
         asked = decode_plain(saga.by_name[name].build(Context(begun.transaction, data, results)))
         if row.request != asked:
             ran = f"{begun.transaction} {name} ran with {row.request!r}"
-            yield "R", f"{ran}, but its request builder makes {asked!r}"
+            yield Guarantee.INTACT, f"{ran}, but its request builder makes {asked!r}"

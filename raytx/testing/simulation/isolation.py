@@ -1,4 +1,4 @@
-"""Guarantee I: serial replay in the log's order, and the black-box check of list appends."""
+"""`SERIALIZABLE`: serial replay in the log's order, and the black-box check of list appends."""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ from raytx.orchestrator.wire.records import (
     TakeRequest,
 )
 from raytx.testing.simulation.calm_phase import APPEND, APPENDED
-from raytx.testing.simulation.failure_coverage import SLOW_MS, Failure
+from raytx.testing.simulation.failure_coverage import SLOW_MS
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
 
 _NO_OWNER = Owner(-1, 0, "")
@@ -73,7 +74,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def commit_ms(self) -> int:
         delay_ms = super().commit_ms()
         if delay_ms >= SLOW_MS:
-            self.cluster.coverage.fire(Failure.SLOW_LOG)
+            self.cluster.coverage.fire("slow_log")
         return delay_ms
 
     def wrote(self) -> None:
@@ -125,7 +126,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         for superseded, result in zip(self._superseded[call], reply.results, strict=False):
             if superseded and result.status is not AppendStatus.FENCED:
                 self.cluster.violation(
-                    "F", f"the log accepts a record of {call.caller} with a superseded epoch"
+                    Guarantee.FENCED,
+                    f"the log accepts a record of {call.caller} with a superseded epoch",
                 )
 
     def _purge(self, store: LogStore) -> None:

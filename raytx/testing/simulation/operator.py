@@ -17,6 +17,7 @@ from raytx.orchestrator.wire.records import (
     Resolved,
 )
 from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.guarantees import Guarantee
 
 WHO, WHY = "operator", "because"
 # Longer than any message can be delayed.
@@ -57,7 +58,7 @@ class SimulatedOperator:
                 resolve = partial(self._ask, ActKind.RESOLVE, *step)
                 cluster.after(cluster.rng.between("resolved", 1, 800), None, resolve)
         elif record not in self._stored_parked:
-            cluster.violation("R", f"{' '.join(step)} is parked after it was resolved")
+            cluster.violation(Guarantee.INTACT, f"{' '.join(step)} is parked after it was resolved")
 
     def resume_all(self) -> None:
         """End all pauses, once no more faults happen."""
@@ -75,9 +76,9 @@ class SimulatedOperator:
         resolved = f"{record.transaction} {record.step} is resolved as {record.decision.name}"
         if decided is None or decided.decision is not record.decision:
             found = decided.decision.name if decided else "missing"
-            cluster.violation("D", f"{resolved}, but the decision is {found}")
+            cluster.violation(Guarantee.DECIDED, f"{resolved}, but the decision is {found}")
         if (record.transaction, record.step) not in cluster.parked:
-            cluster.violation("D", f"{resolved}, but was never parked")
+            cluster.violation(Guarantee.DECIDED, f"{resolved}, but was never parked")
         if record.awaited:
             self._resolved.add((record.transaction, record.step))
 

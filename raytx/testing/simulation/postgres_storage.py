@@ -60,7 +60,6 @@ from raytx.testing.scratch_database import (
     drop_scratch,
     scratch_database,
 )
-from raytx.testing.simulation.failure_coverage import Failure
 from raytx.testing.simulation.storage import InitialState, SqlStores, Stores
 from raytx.testing.simulation.world import World
 
@@ -161,7 +160,7 @@ class PostgresStores(SqlStores):
         """Let the process crash, or its write transaction fail, before or after a commit."""
         self._world.point(point.value, name)
         if self._has_disk_error(points_per_commit=2):
-            self._world.coverage.fire(Failure.FAILED_SYNC)
+            self._world.coverage.fire("failed_sync")
             raise StoreError("a failed commit")
 
     def _read(self, name: str) -> StoreSnapshot:

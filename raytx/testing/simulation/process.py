@@ -32,8 +32,8 @@ from raytx.orchestrator.transaction_log.store import StaleMemoryError
 from raytx.orchestrator.wire.records import AppendResult, Record
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.testing.simulation.event_loop import SimulatedLoop
-from raytx.testing.simulation.failure_coverage import Failure
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.workload import released, with_few_attempts
@@ -175,11 +175,13 @@ class Network(World):
         except ViolationError:
             raise
         except InvariantViolation as error:
-            self.violation("M", f"{process}: {error}")
+            self.violation(Guarantee.LEGAL, f"{process}: {error}")
         # The product must not raise anything here, so everything is a bug.
         except Exception as error:  # noqa: BLE001
             where = "".join(traceback.format_exception(error)[-3:])
-            self.violation("bug", f"{process} raised {type(error).__name__}: {error}\n{where}")
+            self.violation(
+                Guarantee.NO_BUG, f"{process} raised {type(error).__name__}: {error}\n{where}"
+            )
         finally:
             self._running = before
 
@@ -261,7 +263,7 @@ class Network(World):
         if self.cuts and (message.source.role, target) in self.cuts:
             self.note("cut", f"{message.method} to {target}")
             if (target, message.source.role) not in self.cuts:
-                self.coverage.fire(Failure.ONE_WAY_CUT)
+                self.coverage.fire("one_way_cut")
             self._break(message)
             return
         if options.lose and rng.hits("lose", options.lose):
@@ -353,7 +355,9 @@ class Network(World):
                 step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
             }
         if wrong:
-            self.violation("K", f"{transaction} is reported as applied, but ledgers have {wrong}")
+            self.violation(
+                Guarantee.KEPT, f"{transaction} is reported as applied, but ledgers have {wrong}"
+            )
 
     def is_zombie(self, name: str) -> bool:
         process = self.processes.get(name)

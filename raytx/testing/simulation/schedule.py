@@ -35,6 +35,7 @@ from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.invariants import findings
 from raytx.testing.simulation.operator import LATER_MS, SimulatedOperator
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
@@ -211,7 +212,8 @@ def settle(cluster: SimulatedCluster) -> None:
             end_ms, asleep_ms = end_ms + asleep_ms, 0
         if cluster.now_ms - cluster.idle_ms >= end_ms:
             cluster.violation(
-                "L", f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}"
+                Guarantee.LIVE,
+                f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}",
             )
         cluster.run_until(cluster.now_ms + SLICE_MS)
     for guarantee, text in findings(cluster):
@@ -262,9 +264,11 @@ def _check_asleep(cluster: SimulatedCluster) -> None:
         assert flow is not None
         assert flow.wait is not None
         if stored.decided or flow.event(flow.wait.event, flow.wait.item):
-            cluster.violation("W", f"{txn} has its event or was cancelled, but is not due")
+            cluster.violation(
+                Guarantee.WOKEN, f"{txn} has its event or was cancelled, but is not due"
+            )
         if cluster.options.linger_ms > cluster.options.late_ms and txn in in_memory:
-            cluster.violation("W", f"{txn} sleeps, but its shard still holds it")
+            cluster.violation(Guarantee.WOKEN, f"{txn} sleeps, but its shard still holds it")
 
 
 def _skip(cluster: SimulatedCluster) -> None:
@@ -300,7 +304,7 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
     cluster.note("calm", f"{options.calm} transactions")
     cluster.calm = CalmPhase(
         lambda: cluster.now_ms,
-        partial(cluster.violation, "E"),
+        partial(cluster.violation, Guarantee.EFFICIENT),
         locks=bool(cluster.app.serializable),
     )
     # The first key has been used before

@@ -29,7 +29,7 @@ from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
-from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.step_checks import StepChecks
@@ -110,7 +110,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         if method == "owner":
             # Every inquiry begins with this call
-            self.cluster.coverage.fire(Failure.INQUIRY)
+            self.cluster.coverage.fire("step_in_doubt")
             self._held = {
                 key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
             }
@@ -133,11 +133,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.step_checks = StepChecks(self.cluster, runner, self._not_isolated)
         runner._handle = partial(self.step_checks.handle, runner._handle)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
-            self.cluster.coverage.fire(Failure.SERVICE_REBUILT)
+            self.cluster.coverage.fire("service_rebuilt")
 
     def _not_isolated(self, text: str) -> None:
         # Not from here: the runner would take a violation for the handler's error
-        self.loop.call_soon(self.cluster.violation, "I", f"{self.role} {text}")
+        self.loop.call_soon(self.cluster.violation, Guarantee.SERIALIZABLE, f"{self.role} {text}")
 
     def dying(self, when: str) -> None:
         batch = self.actor._batch if self.actor else ()  # noqa: SLF001
@@ -151,7 +151,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         for command in batch.commands:
             key = (command.transaction, command.step)
             if command.kind is Kind.ROLLBACK and key in self._external_calls.values():
-                self.cluster.coverage.fire(Failure.ROLLBACK_DURING_EXTERNAL_CALL)
+                self.cluster.coverage.fire("rollback_during_external_call")
             if command.request:
                 self.cluster.requests.setdefault(command.request)
             if command.resolved:
@@ -173,7 +173,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 self._asked_asleep[key] += 1
                 if self._asked_asleep[key] > INQUIRIES_ASLEEP_MAX:
                     text = f"{self.role} keeps asking about {inquiry.transaction}, which sleeps"
-                    self.cluster.violation("E", text)
+                    self.cluster.violation(Guarantee.EFFICIENT, text)
 
     def _check_decided(self, command: Command) -> None:
         if command.kind is Kind.PREPARE:
@@ -184,7 +184,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if decided and (decided.commits is not None or decided.execution):
                 found += f" of {decided.commits or 'all steps'}, execution {decided.execution}"
             self.cluster.violation(
-                "A",
+                Guarantee.ATOMIC,
                 f"{self.role} got {command.kind.name} of {command.transaction} {command.step}"
                 f"{f' (execution {command.execution})' if command.execution else ''}, "
                 f"but the durable decision is {found}",
@@ -228,7 +228,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             since_ms = _REPORTED
         batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
         if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
-            self.cluster.violation("L", f"{self.role} did not answer {name} until it came again")
+            self.cluster.violation(
+                Guarantee.LIVE, f"{self.role} did not answer {name} until it came again"
+            )
         sender.unanswered[*key, command.kind] = _Unanswered(command, since_ms)
         if command.kind in _FINISHERS:
             held_ms = self._silent_ms(self._held.pop(key, now_ms))
@@ -243,7 +245,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 and self.actor._runner.still_open([key])  # noqa: SLF001
             ):
                 self.cluster.violation(
-                    "L", f"{self.role} held {key} for {held_ms} ms and did not ask until {name}"
+                    Guarantee.LIVE,
+                    f"{self.role} held {key} for {held_ms} ms and did not ask until {name}",
                 )
 
     def _silent_ms(self, since_ms: float) -> float:
@@ -274,10 +277,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 and not cluster.faulty
                 and (cycle := cluster.deadlocks.waits(reply, self.now_ms))
             ):
-                cluster.violation("L", f"a deadlock is not resolved: {' -> '.join(cycle)}")
+                cluster.violation(
+                    Guarantee.LIVE, f"a deadlock is not resolved: {' -> '.join(cycle)}"
+                )
             if reply.status is Status.VIOLATION:
                 what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
-                cluster.violation("M", f"{self.role}: {what}: {reply.message}")
+                cluster.violation(Guarantee.LEGAL, f"{self.role}: {what}: {reply.message}")
             if reply.status is Status.ERROR:
                 self._note_error(reply)
         put(peer, replies)
@@ -319,7 +324,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if cluster.calm is not None:
             self.loop.call_soon(cluster.calm.calls_provider, key)
         if wrong := cluster.outside.called(self.role, command):
-            self.loop.call_soon(cluster.violation, "X", wrong)
+            self.loop.call_soon(cluster.violation, Guarantee.EXACTLY_ONCE, wrong)
         self.loop.blocks_connections = True
         try:
             yield
@@ -335,7 +340,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         highest, last = self.cluster.last_replies.get((self.role, partition), (0, ""))
         if epoch < highest or (epoch == highest and last != shard.name):
             self.cluster.violation(
-                "F",
+                Guarantee.FENCED,
                 f"{self.role} answers {shard.name} with epoch {epoch} of partition {partition} "
                 f"after {last} with epoch {highest}",
             )
@@ -438,11 +443,13 @@ class _Request:
         ran = [kind.name for kind, _ in service.handled]
         if error is None and ran != [self._command.kind.name]:
             what = f"{self._command.kind.name} of {self._command.transaction} {self._command.step}"
-            service.cluster.violation("X", f"{service.role} ran the handlers {ran} for {what}")
+            service.cluster.violation(
+                Guarantee.EXACTLY_ONCE, f"{service.role} ran the handlers {ran} for {what}"
+            )
         if error is None and not isinstance(returned, Refused | NotYet):
             wrong = service.cluster.outside.did(service.role, *self._handled[0])
             if wrong:
-                service.cluster.violation("X", wrong)
+                service.cluster.violation(Guarantee.EXACTLY_ONCE, wrong)
         if self._is_answered:
             service.after(0, partial(service.loop.run, self._settle, returned, error))
 

@@ -27,7 +27,7 @@ from raytx.testing.simulation.calm_phase import (
     REPLIES,
     REQUESTS,
 )
-from raytx.testing.simulation.failure_coverage import Failure
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
 
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)
@@ -105,17 +105,17 @@ class SimulatedShard(SimulatedProcess):
                 coverage.asked_early(keys)
                 return
             if any(partition_of_key(key) not in self.core.epochs for key in keys):
-                coverage.fire(Failure.WRONG_SHARD)
+                coverage.fire("wrong_shard")
             for cancel in batch.cancels:
                 txn = self.core._open.by_key.get(cancel.key)
                 if txn is not None and txn.deciding is not None:
-                    coverage.fire(Failure.CANCEL_WHILE_DECIDING)
+                    coverage.fire("cancel_while_deciding")
         elif request.method == "inquire" and not self.serving:
             coverage.asked_early(())
         elif request.method == "inquire":
             for inquiry in INQUIRIES.decode(request.body):
                 if inquiry.epoch > self.core.epochs.get(partition_of(inquiry.transaction), 0):
-                    coverage.fire(Failure.INQUIRY_ABOVE_EPOCH)
+                    coverage.fire("inquiry_above_epoch")
 
     def answering(self, request: NetworkMessage, answer: bytes) -> str:
         if request.call.method != "exchange":
@@ -139,7 +139,7 @@ class SimulatedShard(SimulatedProcess):
         """Check that the coordinator was woken when it had asked to be; it would catch up later."""
         late_ms = self.now_ms - max(self._due_ms, self.continued_ms)
         if late_ms > 1:
-            self.cluster.violation("E", f"a timer of {self} is {late_ms} ms late")
+            self.cluster.violation(Guarantee.EFFICIENT, f"a timer of {self} is {late_ms} ms late")
         due_ms = self.core.next_due_ms
         self._due_ms = (
             inf if due_ms is None else max(due_ms - self.actor._clock_base_ms, self.now_ms)
@@ -155,7 +155,7 @@ class SimulatedShard(SimulatedProcess):
         alarm = judge(inquiry, now_ms)
         if alarm and began_ms_of(inquiry.transaction) >= self.core.watermark_ms:
             self.cluster.violation(
-                "D", f"a service holds {inquiry.transaction}, which is not in the log"
+                Guarantee.DECIDED, f"a service holds {inquiry.transaction}, which is not in the log"
             )
         return alarm
 
@@ -169,5 +169,6 @@ class SimulatedShard(SimulatedProcess):
                 and record.transaction in self._overdue
             ):
                 self.cluster.violation(
-                    "L", f"{record.transaction} was undecided after its deadline, and is committed"
+                    Guarantee.LIVE,
+                    f"{record.transaction} was undecided after its deadline, and is committed",
                 )

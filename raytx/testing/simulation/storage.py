@@ -34,7 +34,6 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
-from raytx.testing.simulation.failure_coverage import Failure
 from raytx.testing.simulation.world import World
 
 
@@ -213,7 +212,7 @@ class JournalStores(Stores):
                 journal.synced = len(journal.entries)
             else:
                 del journal.entries[-1]
-            world.coverage.fire(Failure.FAILED_SYNC)
+            world.coverage.fire("failed_sync")
             raise StoreError(errno.EIO, "input/output error")
 
 

@@ -104,7 +104,7 @@ class EventSender:
 def wrong_events(
     records: Sequence[StoredRecord], answers: Iterable[tuple[Signal, str]]
 ) -> Iterator[str]:
-    """Guarantee W: check the log, and the codes that the senders of events got ("": accepted)."""
+    """`WOKEN`: check the log, and the codes that the senders of events got ("": accepted)."""
     flows: dict[str, _Waits] = {}
     for stored in records:
         record = stored.record

@@ -19,6 +19,7 @@ from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
 from raytx.testing.simulation.failure_coverage import FailureCoverage
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.outside import Outside
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
@@ -109,7 +110,7 @@ class World(ABC):
         known = self.decisions.setdefault(transaction, decided)
         if known.decision is not decided.decision:
             self.violation(
-                "D",
+                Guarantee.DECIDED,
                 f"{transaction} was decided {known.decision.name}, then {decided.decision.name}",
             )
 
@@ -119,7 +120,7 @@ class World(ABC):
         committed = outcome.status is OutcomeStatus.COMMITTED
         if decided is None or (decided.decision is Decision.COMMIT) is not committed:
             self.violation(
-                "K",
+                Guarantee.KEPT,
                 f"a caller gets {outcome.status.name} of {outcome.transaction}, but the durable "
                 f"decision is {decided.decision.name if decided else 'missing'}",
             )
@@ -135,7 +136,7 @@ class World(ABC):
         if len(self.mistakes) < MISTAKES_MAX:
             self.mistakes.setdefault(text, len(self.trace))
 
-    def violation(self, guarantee: str, text: str) -> NoReturn:
+    def violation(self, guarantee: Guarantee, text: str) -> NoReturn:
         """End the run by raising `ViolationError`."""
         self.note("VIOLATION", f"{guarantee}: {text}")
         raise ViolationError(guarantee, text)

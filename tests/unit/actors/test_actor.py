@@ -390,7 +390,7 @@ async def test_a_rollback_waits_for_it_and_undoes_what_it_came_to(rig_of, occurr
     assert [reply.code for reply in await waiting] == ["E_LATE_PREPARE"]
     (row,) = stored_rows(rig, txn(1))
     assert (row.state, row.result, purse.asked) == ("ROLLED_BACK", {"left": 10}, 1)
-    occurred("50c")
+    occurred("rollback_during_external_call")
 
 
 @pytest.mark.parametrize("amount", [13, 14])
@@ -466,7 +466,7 @@ async def test_others_do_not_wait_for_a_slow_one(rig_of, occurred):
     assert [r.transaction for call in done for r in call.result()] == [txn(2)]
     purse.gate.set()
     await asyncio.wait([slow, quick], timeout=5, return_when=asyncio.FIRST_COMPLETED)
-    occurred("71")
+    occurred("stuck_process")
 
 
 async def test_a_payload_that_is_no_batch_is_refused(rig_of, occurred):
@@ -474,7 +474,7 @@ async def test_a_payload_that_is_no_batch_is_refused(rig_of, occurred):
     for payload in (b"\xc1", b"", encode(CommandBatch(99, "s", "a", []))):
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
             await rig.host.exchange(payload)
-    occurred("41")
+    occurred("corrupt_message")
 
 
 async def test_simulated_faults_are_applied(rig_of):
@@ -491,7 +491,7 @@ async def test_an_old_prepare_is_never_run(rig_of, occurred):
     assert exempt.status is Status.YES
     told_later = await rig.one(message(P, 4), sender="shard-1", watermark_ms=6_000, exempt=[txn(4)])
     assert told_later.status is Status.YES
-    occurred("90")
+    occurred("message_after_purge")
 
 
 async def test_the_sequence_is_reported_again_once_it_changed(rig_of, monkeypatch):

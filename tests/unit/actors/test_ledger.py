@@ -184,4 +184,4 @@ def test_finishing_goes_first_but_a_step_keeps_its_order(occurred):
     ]
     ordered = finish_first(map(Carried, arrived, "abcd"))
     assert [item.name for item in ordered] == ["c", "a", "b", "d"]
-    occurred("74")
+    occurred("new_work_competes")

@@ -342,7 +342,7 @@ def test_a_poisonous_item_is_alone(rig, occurred):
     assert rig.state()["held"] == 20
     assert rig.state()["tried"] == 2
     assert (txn(2), "pay") not in rig.rows()
-    occurred("23")
+    occurred("handler_error_in_batch")
 
 
 def test_commit_and_rollback_cross_is_a_violation_without_effect(rig, occurred):
@@ -353,7 +353,7 @@ def test_commit_and_rollback_cross_is_a_violation_without_effect(rig, occurred):
         Status.VIOLATION
     ] * 3
     assert dict(rig.state()) == before
-    occurred("34", "35")
+    occurred("commit_without_prepare", "contradicting_command")
 
 
 def test_perform_once(rig):
@@ -416,7 +416,7 @@ def test_reopened_it_is_the_same(rig, occurred):
     assert rig.store.open_keys() == [(txn(2), "pay")]
     assert rig.run(message(C, 2))[0].status is Status.ACK
     assert rig.state()["balance"] == 80
-    occurred("24")
+    occurred("service_rebuilt")
 
 
 def test_a_result_of_the_wrong_type_is_an_error(tmp_path):
@@ -460,4 +460,4 @@ def test_an_operation_that_was_removed_keeps_what_it_holds(rig, occurred):
     assert [row.state for row in rig.rows().values()] == ["PREPARED"]
     rig.runner = BatchRunner("vault", rig.service.bound, rig.store)
     assert rig.run(message(C))[0].status is Status.ACK
-    occurred("88")
+    occurred("operation_removed")

@@ -13,7 +13,7 @@ import pytest
 
 from chaos import catalogue as command
 from chaos.catalogue import Occurrences
-from raytx.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Made, Marks
+from raytx.testing.simulation.failure_catalogue import FAILURES, REASONS_MAX, ROWS, Made, Marks
 
 TESTS = Path(__file__).resolve().parents[2]
 
@@ -38,19 +38,8 @@ def everything() -> Marks:
     return Marks(dict.fromkeys(ROWS, 1))
 
 
-def test_the_catalogue_has_every_row() -> None:
-    assert len(ROWS) == 98
-    numbers = {int(number) for number in ROWS if number.isdecimal()}
-    assert set(range(1, 96)) - numbers == {68, 84, 89, 93}
-    assert {number for number in ROWS if not number.isdecimal()} == {
-        "10b",
-        "10c",
-        "10d",
-        "47b",
-        "50b",
-        "50c",
-        "56b",
-    }
+def test_no_two_failures_have_the_same_number() -> None:
+    assert len(ROWS) == len(FAILURES)
 
 
 def test_every_row_of_the_catalogue_is_tested_somewhere() -> None:
@@ -62,12 +51,12 @@ def test_every_row_of_the_catalogue_is_tested_somewhere() -> None:
 
 
 def test_tests_cover_the_rows_that_the_catalogue_assigns_to_them() -> None:
-    assert rows_of_tests() == {row.number for row in ROWS.values() if Made.TEST in row.made}
+    assert rows_of_tests() == {row.name for row in ROWS.values() if Made.TEST in row.made}
 
 
 def test_marks_add_up_and_know_their_rows(tmp_path: Path) -> None:
     marks = Marks({"1": 2})
-    marks.fire("1")
+    marks.fire("shard_crash_before_begun")
     marks.add({"10b": 4})
     assert marks.counts == {"1": 3, "10b": 4}
     with pytest.raises(KeyError, match="no row '68'"):
@@ -140,12 +129,12 @@ def test_rows_of_chaos_runs_are_left_out_only_on_request(
 def test_a_test_marks_what_it_made_once_it_has_passed(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text((TESTS / "conftest.py").read_text())
     (tmp_path / "test_some.py").write_text("""
-def test_passes(occurred): occurred("25", "41")
+def test_passes(occurred): occurred("database_lost_or_older", "corrupt_message")
 def test_fails(occurred):
-    occurred("69")
+    occurred("disk_lost")
     assert False
-def test_unknown(occurred): occurred("68")
-def test_not_its_own(occurred): occurred("40")
+def test_unknown(occurred): occurred("no_such_failure")
+def test_not_its_own(occurred): occurred("one_way_cut")
 """)
     marks = tmp_path / "marks.jsonl"
     options = [

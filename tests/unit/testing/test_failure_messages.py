@@ -13,6 +13,7 @@ from raytx.cli import testing as prove
 from raytx.testing import Options, Simulator, Workload, given, run_all, sweep
 from raytx.testing.simulation import crash_sweep, simulator
 from raytx.testing.simulation.event_loop import SimulatedLoop
+from raytx.testing.simulation.guarantees import Guarantee
 from unit.testing import parcels
 from unit.testing.parcels import Parcel, Register, app_of, approval
 
@@ -67,7 +68,7 @@ def test_the_sweep_leads_with_the_error_of_a_parked_flow(monkeypatch) -> None:
 def test_a_random_schedule_leads_with_the_error_of_a_parked_flow() -> None:
     app = app_of(forgets_an_await_after_a_wait, Register(), events=[approval])
     letter, text = Simulator(Workload(app, "send")).run(0, Options(signal=1.0)).violation
-    assert letter == "L"
+    assert letter == Guarantee.LIVE
     assert text.startswith("E_FLOW_FAILED: this call was never awaited")
     assert "so it is parked instead of aborted\nnot at rest" in text
 

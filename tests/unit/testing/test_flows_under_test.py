@@ -19,6 +19,7 @@ from raytx.testing.contract.events import bodies_of
 from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation import crash_sweep
 from raytx.testing.simulation.client import SimulatedClient
+from raytx.testing.simulation.guarantees import Guarantee
 from unit.testing import parcels
 from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of, approval
 
@@ -294,7 +295,7 @@ def test_the_sweep_refuses_locking_steps_and_adds_a_rival() -> None:
 @pytest.mark.parametrize(
     ("swept", "letter", "text"),
     [
-        (parcels.leaking, "C", "post: a booking is left"),
+        (parcels.leaking, Guarantee.CONSERVED, "post: a booking is left"),
         (app_of(parcels.forgets_an_await, Register()), "bug", "never awaited"),
     ],
 )
@@ -315,5 +316,8 @@ def test_the_sweep_rolls_back_a_fallback_that_is_the_last_step() -> None:
 
     sweeps = sweeps_of(app_of(run, Carrier("courier"), Carrier("post", leaks=True)))
     assert {str(one.base.trial): one.base.violation for one in sweeps if one.base.violation} == {
-        "step book is refused, cancelled at step book.2": ("C", "post: a booking is left")
+        "step book is refused, cancelled at step book.2": (
+            Guarantee.CONSERVED,
+            "post: a booking is left",
+        )
     }

@@ -69,4 +69,4 @@ def test_the_synchronous_part_decides_on_the_state_of_now(occurred: Callable[...
         RowState.PREPARED,
         RowState.REFUSED,
     ]
-    occurred("50b")
+    occurred("race_for_last_unit")

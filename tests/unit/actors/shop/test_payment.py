@@ -121,7 +121,7 @@ def test_one_payment_an_order(bench):
 def test_money_is_whole_minor_units(bench, amount, occurred):
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT: amount_minor"):
         bench.prepare("t1", "authorize", authorize("o1", amount))
-    occurred("49")
+    occurred("invalid_saga_or_amount")
 
 
 @pytest.mark.parametrize("currency", ["gbp", "GB", "GBPX", "", 826])

@@ -72,169 +72,193 @@ def bought_by_nobody_known(run):
 
 ANSWERS = {
     "COMMITTED, aborted": (
-        "K",
+        Invariant.KEPT,
         "the log says ABORTED",
         lambda run: run.lie("k-3", Answer.COMMITTED),
     ),
     "ABORTED, committed": (
-        "K",
+        Invariant.KEPT,
         "the log says COMMITTED",
         lambda run: run.lie("k-0", Answer.ABORTED),
     ),
     "COMMITTED, unknown": (
-        "K",
+        Invariant.KEPT,
         "does not know the key",
         lambda run: run.ask("lost", Answer.COMMITTED, UNKNOWN_ID),
     ),
     "ABORTED, unknown": (
-        "K",
+        Invariant.KEPT,
         "does not know the key",
         lambda run: run.ask("lost", Answer.ABORTED, UNKNOWN_ID),
     ),
     "COMMITTED, decision lost": (
-        "K",
+        Invariant.KEPT,
         "the log says PREPARING",
         lambda run: run.log.forget(run.id_of["k-0"]),
     ),
     "another transaction": (
-        "K",
+        Invariant.KEPT,
         "has bound the key to",
         lambda run: setattr(run.operation("k-0"), "transaction", UNKNOWN_ID),
     ),
-    "refused, begun": ("K", "nothing may have begun", lambda run: run.lie("k-3", Answer.REJECTED)),
+    "refused, begun": (
+        Invariant.KEPT,
+        "nothing may have begun",
+        lambda run: run.lie("k-3", Answer.REJECTED),
+    ),
     "a conflict that is not": (
-        "K",
+        Invariant.KEPT,
         "is bound already",
         lambda run: run.ask("free", Answer.REJECTED, code="E_KEY_CONFLICT"),
     ),
     "another amount": (
-        "K",
+        Invariant.KEPT,
         "amount that was logged",
         lambda run: run.operation("k-0").asked.update(amount_minor=299),
     ),
     "two outcomes": (
-        "D",
+        Invariant.DECIDED,
         "received COMMITTED, another ABORTED",
         lambda run: run.ask("k-0", Answer.ABORTED, run.id_of["k-0"]),
     ),
     "two transactions": (
-        "X",
+        Invariant.EXACTLY_ONCE,
         "received transaction",
         lambda run: run.ask("k-0", Answer.COMMITTED, UNKNOWN_ID),
     ),
 }
 LOG = {
-    "a rival decision": ("D", "decides ABORT, but COMMIT was decided before", rival_decision),
+    "a rival decision": (
+        Invariant.DECIDED,
+        "decides ABORT, but COMMIT was decided before",
+        rival_decision,
+    ),
     "ended before its decision": (
-        "M",
+        Invariant.LEGAL,
         "ends before a decision",
         lambda run: run.log.drop(Decided, run.id_of["k-3"]),
     ),
-    "never begun": ("M", "never began", lambda run: run.log.drop(Begun, run.id_of["k-3"])),
-    "begun twice": ("M", "began already", lambda run: run.log.stored.append(run.log.stored[0])),
+    "never begun": (
+        Invariant.LEGAL,
+        "never began",
+        lambda run: run.log.drop(Begun, run.id_of["k-3"]),
+    ),
+    "begun twice": (
+        Invariant.LEGAL,
+        "began already",
+        lambda run: run.log.stored.append(run.log.stored[0]),
+    ),
     "decided after its end": (
-        "M",
+        Invariant.LEGAL,
         "has ended already",
         lambda run: run.log.append(Decided(run.id_of["k-0"], Decision.COMMIT, 0)),
     ),
     "resolved against its decision": (
-        "M",
+        Invariant.LEGAL,
         "says ABORT, but its transaction is COMMITTING",
         lambda run: resolved(run, "k-0", "reserve", Decision.ABORT),
     ),
     "resolved after its end": (
-        "M",
+        Invariant.LEGAL,
         "has ended already",
         lambda run: run.log.append(
             Resolved(run.id_of["k-0"], "reserve", Decision.COMMIT, "ann", "by hand", 0)
         ),
     ),
     "acknowledged after its end": (
-        "M",
+        Invariant.LEGAL,
         "has ended already",
         lambda run: run.log.append(Parked(run.id_of["k-0"], "reserve", "", "", 0)),
     ),
     "ended twice": (
-        "M",
+        Invariant.LEGAL,
         "has ended already",
         lambda run: run.log.append(Ended(run.id_of["k-0"], 0)),
     ),
-    "a key bound twice": ("X", "is bound to", lambda run: run.begin_again("k-0", 1, rename=False)),
-    "an epoch that falls": ("F", "after one in epoch 7", falling_epoch),
-    "an epoch never given out": ("F", "never assigned", lambda run: run.begin_again("k-0", 9)),
-    "a partition of another key": ("F", "its key of", other_partition),
+    "a key bound twice": (
+        Invariant.EXACTLY_ONCE,
+        "is bound to",
+        lambda run: run.begin_again("k-0", 1, rename=False),
+    ),
+    "an epoch that falls": (Invariant.FENCED, "after one in epoch 7", falling_epoch),
+    "an epoch never given out": (
+        Invariant.FENCED,
+        "never assigned",
+        lambda run: run.begin_again("k-0", 9),
+    ),
+    "a partition of another key": (Invariant.FENCED, "its key of", other_partition),
     "a service that heard more": (
-        "F",
+        Invariant.FENCED,
         "it has seen epoch 9",
         lambda run: run.ledger("payment").heard.update({3: 9}),
     ),
 }
 ROWS = {
     "torn": (
-        "A",
+        Invariant.ATOMIC,
         "is ROLLED_BACK: the log says COMMITTED",
         lambda run: run.spoil_row("payment", "k-0", "authorize", state="ROLLED_BACK"),
     ),
     "an effect of nothing decided": (
-        "A",
+        Invariant.ATOMIC,
         "is COMMITTED: the log says PREPARING",
         lambda run: run.log.forget(run.id_of["k-0"]),
     ),
     "an effect of an abort": (
-        "K",
+        Invariant.KEPT,
         "is COMMITTED: the log says ABORTED",
         lambda run: run.spoil_row("inventory", "k-4", "reserve", state="COMMITTED"),
     ),
     "an effect before its decision": (
-        "M",
+        Invariant.LEGAL,
         "1 ms before the decision",
         lambda run: run.spoil_row(
             "inventory", "k-0", "reserve", finished_ms=run.record_ms(Decided, "k-0") - 1
         ),
     ),
     "a hold before its begin": (
-        "M",
+        Invariant.LEGAL,
         "1 ms before its transaction began",
         lambda run: run.spoil_row(
             "inventory", "k-0", "reserve", prepared_ms=run.record_ms(Begun, "k-0") - 1
         ),
     ),
     "finished, yet not": (
-        "M",
+        Invariant.LEGAL,
         "finished at 0 ms",
         lambda run: run.spoil_row("inventory", "k-0", "reserve", finished_ms=0),
     ),
     "a row that stands twice": (
-        "X",
+        Invariant.EXACTLY_ONCE,
         "is there twice",
         lambda run: run.ledger("inventory").all_rows.insert(1, run.ledger("inventory").all_rows[0]),
     ),
     "a row of nobody's": (
-        "K",
+        Invariant.KEPT,
         "has no such transaction",
         lambda run: run.spoil_row("inventory", "k-0", "reserve", transaction=UNKNOWN_ID),
     ),
     "held for ever": (
-        "H",
+        Invariant.NO_ORPHAN,
         "has ended COMMITTED",
         lambda run: run.spoil_row("inventory", "k-0", "reserve", state="PREPARED", finished_ms=0),
     ),
     "less than nothing then": (
-        "O",
+        Invariant.NOT_OVERSOLD,
         "available at",
         lambda run: run.spoil_row(
             "inventory", "k-4", "reserve", request={"order_id": "o-4", "lines": [["85123A", 50]]}
         ),
     ),
     "refused though there was enough": (
-        "O",
+        Invariant.NOT_OVERSOLD,
         "because 9 were available",
         lambda run: run.spoil_row(
             "inventory", "k-3", "reserve", message="85123A is short by 41 (ordered 50, available 9)"
         ),
     ),
     "refused though there was money": (
-        "O",
+        Invariant.NOT_OVERSOLD,
         "because 299 were available",
         lambda run: run.spoil_row(
             "payment", "k-4", "authorize", message="account c-2 is short by 1 GBP minor units"
@@ -242,173 +266,185 @@ ROWS = {
     ),
 }
 STOCK = {
-    "out of nothing": ("C", "the balance is 6, must be 5", lambda run: run.add_units(on_hand=1)),
+    "out of nothing": (
+        Invariant.CONSERVED,
+        "the balance is 6, must be 5",
+        lambda run: run.add_units(on_hand=1),
+    ),
     "sold beyond the decisions": (
-        "C",
+        Invariant.CONSERVED,
         "units sold is 7, must be 6",
         lambda run: run.add_units(on_hand=-1, sold=1),
     ),
     "received beyond them": (
-        "C",
+        Invariant.CONSERVED,
         "units received is 11, must be 10",
         lambda run: run.add_units(on_hand=1, received=1),
     ),
     "returned beyond them": (
-        "C",
+        Invariant.CONSERVED,
         "units returned is 2, must be 1",
         lambda run: run.add_units(on_hand=1, returned=1),
     ),
     "a SKU lost": (
-        "C",
+        Invariant.CONSERVED,
         "inventory does not know it",
         lambda run: run.values("inventory").pop("sku/85123A"),
     ),
-    "less than nothing": ("O", "5 on hand, 50 held", lambda run: run.add_units(reserved=50)),
-    "held for nobody": ("H", "1 held, but", lambda run: run.add_units(reserved=1)),
+    "less than nothing": (
+        Invariant.NOT_OVERSOLD,
+        "5 on hand, 50 held",
+        lambda run: run.add_units(reserved=50),
+    ),
+    "held for nobody": (Invariant.NO_ORPHAN, "1 held, but", lambda run: run.add_units(reserved=1)),
     "an order still reserved": (
-        "H",
+        Invariant.NO_ORPHAN,
         "its stock is held",
         lambda run: run.values("inventory").update({"order/o-0": "RESERVED"}),
     ),
     "an order without goods": (
-        "A",
+        Invariant.ATOMIC,
         "inventory has no record",
         lambda run: run.values("inventory").pop("order/o-0"),
     ),
     "goods of an abort": (
-        "K",
+        Invariant.KEPT,
         "its stock is sold",
         lambda run: copied(run, "inventory", "order/o-0", "order/o-3"),
     ),
     "sold twice to one": (
-        "X",
+        Invariant.EXACTLY_ONCE,
         "units sold is 4",
         lambda run: run.values("inventory")["order/o-0"]["sold"].update({"85123A": 4}),
     ),
     "given back twice": (
-        "X",
+        Invariant.EXACTLY_ONCE,
         "units returned is 2",
         lambda run: run.values("inventory")["order/o-1"]["claimed"].update({"85123A": 2}),
     ),
     "a parcel of an abort": (
-        "K",
+        Invariant.KEPT,
         "a parcel was shipped",
         lambda run: copied(run, "shipping", "shipment/o-0", "shipment/o-3"),
     ),
     "no parcel": (
-        "A",
+        Invariant.ATOMIC,
         "nothing was shipped",
         lambda run: run.values("shipping").pop("shipment/o-0"),
     ),
     "a parcel kept back": (
-        "H",
+        Invariant.NO_ORPHAN,
         "its shipment is held",
         lambda run: run.values("shipping")["shipment/o-0"].update(phase="CREATED"),
     ),
     "sent twice": (
-        "X",
+        Invariant.EXACTLY_ONCE,
         "units shipped is 4",
         lambda run: run.values("shipping")["shipment/o-0"].update(units=4),
     ),
     "no message": (
-        "A",
+        Invariant.ATOMIC,
         "got no message",
         lambda run: run.values("notification").pop("outbox/o-0/email"),
     ),
     "a message of an abort": (
-        "K",
+        Invariant.KEPT,
         "got a message by email",
         lambda run: run.values("notification").update({"outbox/o-3/email": []}),
     ),
     "an SMS to nobody": (
-        "X",
+        Invariant.EXACTLY_ONCE,
         "an SMS was sent",
         lambda run: run.values("notification").update({"outbox/o-0/sms": []}),
     ),
 }
 MONEY = {
     "out of nothing": (
-        "C",
+        Invariant.CONSERVED,
         "the balance is 99251, must be 99250",
         lambda run: run.add_money(balance=1),
     ),
     "captured beyond the decisions": (
-        "C",
+        Invariant.CONSERVED,
         "captured is 905, must be 900",
         lambda run: run.add_money(balance=-5, captured=5),
     ),
     "deposited beyond them": (
-        "C",
+        Invariant.CONSERVED,
         "deposited is 100005, must be 100000",
         lambda run: run.add_money(balance=5, deposited=5),
     ),
     "refunded beyond them": (
-        "C",
+        Invariant.CONSERVED,
         "refunded is 155, must be 150",
         lambda run: run.add_money(balance=5, refunded=5),
     ),
-    "in floats": ("C", "is a float", lambda run: run.add_money(balance=0.0)),
+    "in floats": (Invariant.CONSERVED, "is a float", lambda run: run.add_money(balance=0.0)),
     "an account lost": (
-        "C",
+        Invariant.CONSERVED,
         "payment does not know it",
         lambda run: run.values("payment").pop("account/c-1"),
     ),
-    "less than nothing": ("O", "999999 held", lambda run: run.add_money(held=999_999)),
-    "held for nobody": ("H", "1 held, but", lambda run: run.add_money(held=1)),
+    "less than nothing": (
+        Invariant.NOT_OVERSOLD,
+        "999999 held",
+        lambda run: run.add_money(held=999_999),
+    ),
+    "held for nobody": (Invariant.NO_ORPHAN, "1 held, but", lambda run: run.add_money(held=1)),
     "a payment still held": (
-        "H",
+        Invariant.NO_ORPHAN,
         "its money is held",
         lambda run: run.values("payment")["payment/o-0"].update(phase="HELD"),
     ),
     "a wrong capture": (
-        "P",
+        Invariant.PAID,
         "captured is 301",
         lambda run: run.values("payment")["payment/o-0"].update(amount_minor=301),
     ),
     "a capture of an abort": (
-        "P",
+        Invariant.PAID,
         "are captured, but no order",
         lambda run: copied(run, "payment", "payment/o-0", "payment/o-3"),
     ),
     "a refund nobody decided": (
-        "P",
+        Invariant.PAID,
         "captured less refunded",
         lambda run: run.values("payment")["payment/o-0"].update(claimed_minor=10),
     ),
     "another one's": (
-        "P",
+        Invariant.PAID,
         "c-2 has paid for c-1",
         lambda run: run.values("payment")["payment/o-0"].update(account="c-2"),
     ),
     "an order without payment": (
-        "A",
+        Invariant.ATOMIC,
         "payment has no record",
         lambda run: run.values("payment").pop("payment/o-0"),
     ),
 }
 REPLAY = {
     "another value": (
-        "R",
+        Invariant.REPLAYED,
         "its ledger gives {",
         lambda run: run.values("shipping")["shipment/o-0"].update(tracking="T0"),
     ),
     "a value too many": (
-        "R",
+        Invariant.REPLAYED,
         "its ledger gives no value",
         lambda run: copied(run, "shipping", "shipment/o-0", "shipment/o-9"),
     ),
     "a value too few": (
-        "R",
+        Invariant.REPLAYED,
         "does not have it",
         lambda run: run.values("shipping").pop("shipment/o-0"),
     ),
     "a row that nothing lets in": (
-        "R",
+        Invariant.REPLAYED,
         "cannot have begun step 'authorize'",
         bought_by_nobody_known,
     ),
     "available stock": (
-        "R",
+        Invariant.REPLAYED,
         "available in the state is 4, must be 5",
         lambda run: run.add_units(reserved=1),
     ),
@@ -473,20 +509,32 @@ def test_what_was_told_of_a_key_is_held_against_an_earlier_run_that_had_bound_it
 
 BEHIND = {
     "answers": (
-        "K",
+        Invariant.KEPT,
         "received ABORTED, but the log says COMMITTED",
         lambda run: run.lie("k-2", Answer.ABORTED),
     ),
-    "lost": ("K", "the log says PREPARING", lambda run: run.log.forget(run.id_of["k-2"])),
-    "duplicated": ("X", "is bound to", lambda run: run.begin_again("k-2", 1, rename=False)),
-    "never begun": ("M", "never began", lambda run: run.log.drop(Begun, run.id_of["k-2"])),
+    "lost": (
+        Invariant.KEPT,
+        "the log says PREPARING",
+        lambda run: run.log.forget(run.id_of["k-2"]),
+    ),
+    "duplicated": (
+        Invariant.EXACTLY_ONCE,
+        "is bound to",
+        lambda run: run.begin_again("k-2", 1, rename=False),
+    ),
+    "never begun": (
+        Invariant.LEGAL,
+        "never began",
+        lambda run: run.log.drop(Begun, run.id_of["k-2"]),
+    ),
     "torn": (
-        "A",
+        Invariant.ATOMIC,
         "is ROLLED_BACK: the log says COMMITTED",
         lambda run: run.spoil_row("payment", "k-2", "authorize", state="ROLLED_BACK"),
     ),
     "another amount": (
-        "K",
+        Invariant.KEPT,
         "amount that was logged",
         lambda run: run.operation("k-2").asked.update(amount_minor=299),
     ),
@@ -511,7 +559,14 @@ def test_what_an_operator_resolved_may_be_acknowledged_after_the_end(run):
 
 def test_each_invariant_has_a_bad_run():
     # In test_check, test_thresholds, test_isolation and test_serializability
-    elsewhere = {"L", "N", "B", "I", "G", "S"}
+    elsewhere = {
+        Invariant.LIVE,
+        Invariant.ENOUGH,
+        Invariant.BOUNDED,
+        Invariant.ISOLATED,
+        Invariant.ACYCLIC,
+        Invariant.SERIAL,
+    }
     assert {letter for letter, _, _ in BAD.values()} | elsewhere == {
         invariant.value for invariant in Invariant
     }

@@ -12,7 +12,7 @@ import pytest
 from raytx.actors.shop import app
 from raytx.loadgen.checker.balances import SERVICES, Expected
 from raytx.loadgen.checker.check import Limits, add_audit, check
-from raytx.loadgen.checker.report import CheckReport
+from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Stores, read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.loadgen.workloads.workload import Answer
@@ -77,7 +77,7 @@ def test_what_does_not_end_in_time_is_not_live(run):
     run.history.notes.append(Note(0, run.log.stored[0].at_ms - 1, what="healed"))
     took_ms = run.check().counts["longest_to_end_ms"]
     assert run.check(settle_ms=took_ms).findings == {}
-    assert broken(run.check(settle_ms=took_ms - 1)) == {"L"}
+    assert broken(run.check(settle_ms=took_ms - 1)) == {Invariant.LIVE}
     # The last one counts
     run.history.notes.append(Note(0, run.log.stored[-1].at_ms, what="healed"))
     assert run.check(settle_ms=0).findings == {}
@@ -85,7 +85,7 @@ def test_what_does_not_end_in_time_is_not_live(run):
 
 def test_what_does_not_end_at_all_is_not_live(run):
     run.log.drop(Ended, run.id_of["k-0"])
-    assert broken(run.check(settle_ms=1_000_000)) == {"L"}
+    assert broken(run.check(settle_ms=1_000_000)) == {Invariant.LIVE}
     # Nothing was asked
     assert run.check().findings == {}
     assert run.check().counts["open"] == 1
@@ -120,7 +120,7 @@ def test_what_went_on_while_the_stores_were_opened_is_not_judged_by_its_state(ru
     run.values("inventory")["order/o-2"] = "RESERVED"
     run.add_units(on_hand=2, reserved=2, sold=-2)
     assert row.state == "COMMITTED"
-    assert "H" in {invariant.value for invariant in run.check().findings}
+    assert Invariant.NO_ORPHAN in {invariant.value for invariant in run.check().findings}
     settled = run.log.stored[run.log.of(Ended, run.id_of["k-2"])].sequence - 1
     run.stores = dataclasses.replace(run.stores, settled_sequence=settled)
     assert run.check().findings == {}
@@ -196,8 +196,8 @@ def test_the_audit_counts_too():
     report = CheckReport()
     add_audit(audited, report)
     assert {invariant.value: found.count for invariant, found in report.findings.items()} == {
-        "A": 12,
-        "H": 1,
+        Invariant.ATOMIC: 12,
+        Invariant.NO_ORPHAN: 1,
     }
     assert str(report.worst) == "A t: audit, atomicity: torn"
 

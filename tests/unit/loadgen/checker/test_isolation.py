@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raytx.actors.shop import app
 from raytx.loadgen.checker.check import Limits, check_stores
-from raytx.loadgen.checker.report import CheckReport
+from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.clients.history import History, Read
 from raytx.loadgen.clients.snapshot_reader import (
     ABSENT,
@@ -204,8 +204,10 @@ def unknown_order(reads):
 def test_what_nobody_may_see_is_found(reads, judged, spoil, message):
     spoil(reads)
     report = judged(reads)
-    assert "I" in broken(report)
-    found = next(one for invariant, one in report.findings.items() if invariant.value == "I")
+    assert Invariant.ISOLATED in broken(report)
+    found = next(
+        one for invariant, one in report.findings.items() if invariant.value == Invariant.ISOLATED
+    )
     assert message in found.first.text or message in found.worst.text
 
 
@@ -240,8 +242,10 @@ def impossible_value(reads):
 def test_what_no_order_explains_is_found(reads, judged, spoil, message):
     spoil(reads)
     report = judged(reads)
-    assert "G" in broken(report)
-    found = next(one for invariant, one in report.findings.items() if invariant.value == "G")
+    assert Invariant.ACYCLIC in broken(report)
+    found = next(
+        one for invariant, one in report.findings.items() if invariant.value == Invariant.ACYCLIC
+    )
     assert message in found.first.text or message in found.worst.text
 
 
@@ -256,13 +260,13 @@ def test_transitions_of_one_millisecond_have_no_order(made, reads):
         ]
     report = CheckReport()
     check_stores(History(reads=reads), stores, app, Limits(clock_ms=1 << 60), report)
-    assert "G" not in broken(report)
+    assert Invariant.ACYCLIC not in broken(report)
     assert report.counts["reads_within_a_millisecond"] > 0
     impossible_value(reads)
     first(reads, "inventory", is_held).books["85123A"]["received"] = 11
     report = CheckReport()
     check_stores(History(reads=reads), stores, app, Limits(clock_ms=1 << 60), report)
-    assert "G" in broken(report)
+    assert Invariant.ACYCLIC in broken(report)
 
 
 def test_purged_ledgers_have_no_versions(made, reads):

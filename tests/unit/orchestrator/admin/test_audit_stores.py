@@ -201,7 +201,7 @@ def test_a_service_restored_from_an_older_copy(shop: Shop, tmp_path: Path, occur
         1,
         "step 'authorize' at payment has no row, but the transaction is COMMITTED",
     )
-    occurred("94")
+    occurred("mismatched_restore")
 
 
 def test_a_missing_database_is_refused_unless_it_was_never_created(shop: Shop) -> None:

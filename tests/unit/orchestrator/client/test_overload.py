@@ -60,7 +60,7 @@ def test_a_client_holds_no_more_than_it_may(occurred) -> None:
     connection.close()
     assert refused == FLOOD - OPEN_MAX
     assert grown < GROWTH_BYTES_MAX
-    occurred("73")
+    occurred("overload")
 
 
 def test_a_shard_takes_as_many_as_it_may_and_refuses_the_rest_without_a_record_or_command(
@@ -86,4 +86,4 @@ def test_a_shard_takes_as_many_as_it_may_and_refuses_the_rest_without_a_record_o
         assert core.open_count <= OPEN_MAX
     assert core.open_count + refused == FLOOD
     assert logged == core.open_count
-    occurred("73")
+    occurred("overload")

@@ -208,7 +208,7 @@ def test_suspects_are_tried_one_at_a_time_and_harmless_ones_go_on(occurred) -> N
         (stored(1).begun.transaction, ""),
         (stored(2).begun.transaction, "E_SUSPECT"),
     ]
-    occurred("75")
+    occurred("poison_transaction")
 
 
 def test_a_suspect_is_not_resumed_before_its_mark_is_durable() -> None:
@@ -229,7 +229,7 @@ def test_a_suspect_whose_shard_crashed_during_its_trial_stays_quarantined(occurr
     effects = again.take_partitions({5: 2}, [stored(1, recoveries=1, parked=[sticky])], 1_000)
     assert not effects.commands
     assert effects.records[0].decision is Decision.ABORT
-    occurred("75")
+    occurred("poison_transaction")
 
 
 def test_a_repeat_of_an_accepted_submit_is_never_refused() -> None:
@@ -357,7 +357,7 @@ def test_a_saga_that_is_not_deployed_is_parked_not_dropped(occurred) -> None:
     )
     assert effects.records[0].code == "E_UNKNOWN_SAGA"
     assert core.open_count == 1
-    occurred("87")
+    occurred("deploy_with_open_transactions")
 
 
 def test_cancel_of_an_unknown_id_is_looked_up_and_writes_nothing() -> None:
@@ -434,7 +434,7 @@ def test_a_rollback_that_keeps_failing_is_parked_and_repeated(occurred) -> None:
         [Reply(decided.transaction, "a", Kind.ROLLBACK, 99, Status.ACK)], now_ms
     ).records
     assert [type(record).__name__ for record in ended] == ["Parked", "Ended"]
-    occurred("76")
+    occurred("failing_compensation")
 
 
 def test_a_transaction_keeps_the_saga_version_that_it_began_with(occurred) -> None:
@@ -464,4 +464,4 @@ def test_a_transaction_keeps_the_saga_version_that_it_began_with(occurred) -> No
     assert [(record.transaction, record.code) for record in parked.records] == [
         (later.begun.transaction, "E_UNKNOWN_SAGA")
     ]
-    occurred("87")
+    occurred("deploy_with_open_transactions")

@@ -177,4 +177,4 @@ def test_the_harmful_transaction_is_quarantined_and_the_others_commit(
     assert {deployment.told[n].status.name for n in range(1, 6)} == {"COMMITTED"}
     assert (deployment.told[0].status.name, deployment.told[0].code) == (status, code)
     assert deployment.log.open_count == (loops_in == "tell")
-    occurred("71", "75")
+    occurred("stuck_process", "poison_transaction")

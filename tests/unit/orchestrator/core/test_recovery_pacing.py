@@ -131,7 +131,7 @@ def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end
     assert committed == {one.begun.transaction for one in (*resumed, *committing)}
     codes = {world.decided[one.begun.transaction].code for one in late}
     assert codes == {"E_TIMEOUT"}
-    occurred("54")
+    occurred("many_timers_due")
 
 
 def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:

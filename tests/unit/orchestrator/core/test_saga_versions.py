@@ -98,7 +98,7 @@ def test_each_version_ends_by_its_own_definition(tmp_path: Path, occurred: Any) 
         "two": {"text": {"what": "red text"}, "cover": {"what": "red cover"}},
     }
     assert audit(tmp_path, versions_app.both).ok
-    occurred("87")
+    occurred("deploy_with_open_transactions")
 
 
 def test_transactions_of_a_version_go_on_once_it_is_deployed_again(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def test_a_failing_service_gets_few_repeats_and_throughput_recovers_at_once(
     # ... and the old ones soon after
     assert world.core.open_count == 0
     assert healthy == 2 * first_attempts
-    occurred("72")
+    occurred("retry_storm")
 
 
 def test_a_budget_lets_isolated_failures_be_repeated_at_once() -> None:
@@ -126,7 +126,7 @@ def test_transactions_that_do_not_need_a_stopped_service_go_on(occurred) -> None
     world.ill = set()
     world.run(5, "order", "count")
     assert world.committed("order", 26) >= 0.95 * offered
-    occurred("70")
+    occurred("slow_service")
 
 
 def test_a_refusal_because_of_a_service_names_it() -> None:

@@ -55,7 +55,7 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
         "CRITICAL",
         unknown_id,
     )
-    occurred("10b")
+    occurred("inquiry_about_unknown_id")
 
 
 def test_the_inquiries_that_are_remembered_are_bounded_and_the_newest_stay() -> None:

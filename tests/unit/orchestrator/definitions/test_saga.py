@@ -62,7 +62,7 @@ def test_definition_errors(make, says: str, occurred) -> None:
         make()
     assert caught.value.code == "E_SAGA_DEFINITION"
     assert says in caught.value.message
-    occurred("49")
+    occurred("invalid_saga_or_amount")
 
 
 def test_layers_and_ancestors() -> None:

@@ -77,7 +77,7 @@ def test_one_deployment_at_a_time(directory, occurred):
     assert f"process {os.getpid()}" in message
     lock.release()
     directory.lock().release()
-    occurred("86")
+    occurred("competing_deployments")
 
 
 def test_the_lock_of_a_killed_process_is_free(directory):

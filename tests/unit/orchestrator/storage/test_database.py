@@ -94,7 +94,7 @@ def test_a_lost_database_is_never_created_again(path: Path, occurred) -> None:
     path.unlink()
     with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*it had 1 commits"):
         create_database(path, SCHEMA, "shop")
-    occurred("25", "69")
+    occurred("database_lost_or_older", "disk_lost")
 
 
 def test_a_lost_database_with_its_write_ahead_log_is_never_created_again(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_a_successor_fences_the_first_owner(path: Path, occurred) -> None:
     first.connection.close()
     second.close()
     assert items(path) == ["pen"]
-    occurred("66")
+    occurred("superseded_store")
 
 
 def test_this_process_does_not_own_a_database_twice(path: Path) -> None:
@@ -249,7 +249,7 @@ def test_an_older_copy_is_refused(path: Path, tmp_path: Path, occurred) -> None:
     database.close()
     copy_of(tmp_path / "old.sqlite", path)
     assert "an older copy: it ends at commit 2, its mark at 3" in refusal(path)
-    occurred("25")
+    occurred("database_lost_or_older")
 
 
 def test_a_database_without_its_mark_is_refused(path: Path) -> None:

@@ -82,7 +82,7 @@ def test_the_error_has_the_reason_and_the_remedy(
     assert os.strerror(error) in reported
     assert remedy in reported
     assert contents(path) == before
-    occurred("59")
+    occurred("file_access_error")
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EIO])
@@ -99,7 +99,7 @@ def test_without_a_file_descriptor_nothing_is_opened(path: Path, occurred) -> No
     assert 2 < int(needed) < 8
     assert contents(path).keys() == before.keys()
     OwnedDatabase(path, "shop", "run").close()
-    occurred("59")
+    occurred("file_access_error")
 
 
 def test_a_directory_that_cannot_be_written_is_reported(path: Path) -> None:

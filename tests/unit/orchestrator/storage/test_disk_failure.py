@@ -209,7 +209,7 @@ def test_a_directory_that_was_not_synced_is_noticed_though_sqlite_does_not(
     disk.power_loss()
     opened(disk).close()
     assert items(PATH, disk.files) == ["pen"]
-    occurred("62")
+    occurred("file_name_lost")
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def test_new_transactions_are_refused_and_open_ones_end(occurred) -> None:
         assert statuses(shard.append(begun(shard.id(), f"new {txn}"))) == ["FULL"]
         assert statuses(shard.append(CancelledKey(shard.id(), f"new {txn}", NOW))) == ["FULL"]
     assert disk.crashes["disk_full"] >= 1
-    occurred("58")
+    occurred("full_disk")
 
 
 def test_a_group_is_split_where_the_disk_fills_in_its_middle(occurred) -> None:
@@ -67,7 +67,7 @@ def test_a_group_is_split_where_the_disk_fills_in_its_middle(occurred) -> None:
     results = statuses(shard.append(decided(txns[0], COMMIT), *new, decided(txns[1], COMMIT)))
     assert results == ["STORED", *["FULL"] * 100, "STORED"]
     assert shard.store.open_count == len(txns)
-    occurred("67")
+    occurred("partial_group_commit")
 
 
 def test_a_key_that_is_bound_is_answered_as_ever() -> None:
@@ -87,7 +87,7 @@ def test_work_resumes_and_the_space_is_reserved_again(occurred) -> None:
     reserved = disk.find(f"{LOG}.ballast")
     assert reserved is not None
     assert reserved.size == RESERVED
-    occurred("58")
+    occurred("full_disk")
 
 
 def test_work_resumes_only_when_all_space_can_be_reserved() -> None:

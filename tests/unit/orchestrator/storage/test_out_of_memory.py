@@ -79,4 +79,4 @@ def test_what_was_acknowledged_before_memory_ran_out_is_there(
     reader.close()
     # The last commit may not have been acknowledged.
     assert found in (list(range(len(acknowledged))), list(range(len(acknowledged) + 1)))
-    occurred("80")
+    occurred("out_of_memory")

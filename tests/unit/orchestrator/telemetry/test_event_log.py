@@ -145,7 +145,7 @@ def test_secrets_in_texts(text, occurred):
     assert "822463" not in redacted
     assert REDACTED in redacted
     assert event_log.redact(redacted) == redacted
-    occurred("95")
+    occurred("leaked_secret")
 
 
 def test_secrets_by_key_at_any_depth(occurred):
@@ -157,7 +157,7 @@ def test_secrets_by_key_at_any_depth(occurred):
         "n": 5,
         "ok": True,
     }
-    occurred("95")
+    occurred("leaked_secret")
 
 
 def test_a_card_number_as_a_number():

@@ -284,7 +284,7 @@ async def test_a_service_whose_handler_never_returns_ends(
     assert "in prepare_hold" in stack
     await asking
     await host.close()
-    occurred("71")
+    occurred("stuck_process")
 
 
 async def test_a_service_whose_calls_to_the_outside_are_blocked_for_ever_ends(
@@ -342,7 +342,7 @@ async def test_a_log_whose_disk_never_answers_ends(
     log._purging.cancel()
     log._writer.close()
     log._readers.shutdown()
-    occurred("71")
+    occurred("stuck_process")
 
 
 class Log:
@@ -383,7 +383,7 @@ async def test_a_shard_whose_request_builder_never_returns_ends(
     await asking
     assert log.appended[:2] == ["Begun", "Decided"]
     shard._watchdog.close()
-    occurred("71")
+    occurred("stuck_process")
 
 
 # Processes of their own.

@@ -214,7 +214,7 @@ async def test_after_an_error_of_unknown_outcome_no_caller_is_answered(
     assert failures == [error]
     assert not future.done()
     writer.close()
-    occurred("67")
+    occurred("partial_group_commit")
 
 
 async def test_a_small_append_runs_on_the_loop_where_jobs_are_quick(

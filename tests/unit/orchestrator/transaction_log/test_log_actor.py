@@ -188,7 +188,7 @@ async def test_a_malformed_append_harms_nobody_else(
     with pytest.raises(msgspec.DecodeError):
         await log.append(b"\xc1")
     assert len((await begin(log)).results) == 1
-    occurred("41")
+    occurred("corrupt_message")
 
 
 async def test_a_refused_database_is_reported_and_other_calls_fail(tmp_path: Path) -> None:

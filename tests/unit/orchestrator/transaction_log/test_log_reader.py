@@ -390,7 +390,7 @@ def test_verify_finds_a_flipped_byte_anywhere_in_a_record(path: Path, occurred) 
         assert "record 2 is damaged: its checksum does not fit" in reader.verify()
         reader.close()
     connection.close()
-    occurred("56")
+    occurred("corrupt_record")
 
 
 def test_verify_stops_after_many_problems(path: Path) -> None:

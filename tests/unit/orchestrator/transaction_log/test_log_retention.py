@@ -139,7 +139,7 @@ def test_purging_forgets_what_ended_before_the_watermark(log: Log, occurred) -> 
     connection.close()
     log.reopen()
     assert log.store.last_record == 51
-    occurred("91")
+    occurred("log_growth")
 
 
 @pytest.fixture
@@ -188,7 +188,7 @@ def test_a_parked_transaction_keeps_its_own_records_and_no_others(
     log.reopen()
     assert log.take().open == live
     assert [found.begun.key for found in log.take("second").open] == ["parked", "young"]
-    occurred("64")
+    occurred("read_after_compaction")
 
 
 def test_records_that_were_kept_go_with_their_transaction(compacted: tuple[Log, str]) -> None:

@@ -269,7 +269,7 @@ def test_a_cancel_binds_an_unknown_key_to_an_aborted_transaction(log: Log, occur
     assert submit.status is AppendStatus.BOUND
     assert submit.stored is not None
     assert (submit.stored.begun.transaction, submit.stored.state) == (txn, TransactionState.ABORTED)
-    occurred("47b")
+    occurred("cancel_before_submit")
 
 
 def test_a_cancel_of_a_known_key_returns_its_transaction(log: Log) -> None:
@@ -368,7 +368,7 @@ def test_a_services_database_may_not_fall_behind_what_it_reported(log: Log, occu
         "payment", "u1", 6
     )
     assert "another one" in log.store.register_store("payment", "u2", 8)
-    occurred("25")
+    occurred("database_lost_or_older")
 
 
 def test_memory_is_read_again_after_a_failed_transaction(log: Log) -> None:

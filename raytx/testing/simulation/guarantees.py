@@ -1,0 +1,30 @@
+"""The guarantees that the simulator checks; tests/README.md explains each of them."""
+
+from enum import StrEnum
+from typing import Self
+
+
+class Guarantee(StrEnum):
+    """A guarantee. Its value is the letter that reports show."""
+
+    meaning: str
+
+    ATOMIC = "A", "all or nothing"
+    CONSERVED = "C", "the services' audits pass"
+    DECIDED = "D", "one durable decision"
+    EFFICIENT = "E", "no needless message or wait"
+    FENCED = "F", "superseded shards get no answer"
+    NO_ORPHAN = "H", "nothing stays held"
+    SERIALIZABLE = "I", "transactions and snapshots are serializable"
+    KEPT = "K", "callers get the true outcome"
+    LIVE = "L", "every transaction ends"
+    LEGAL = "M", "steps follow the ledger's table"
+    INTACT = "R", "stored data is right"
+    WOKEN = "W", "flows wake when they should, and no event is lost"
+    EXACTLY_ONCE = "X", "each effect happens once"
+    NO_BUG = "bug", "no process raises"
+
+    def __new__(cls, letter: str, meaning: str = "") -> Self:
+        guarantee = str.__new__(cls, letter)
+        guarantee._value_, guarantee.meaning = letter, meaning
+        return guarantee
