@@ -1,4 +1,4 @@
-# Imported under the first release's name: share the modules of the package in raytx
+# If this package is imported under its name from the first release, reuse the modules in raytx.
 if __name__ == "actors":
     from raytx.old_names import alias
 

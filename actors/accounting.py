@@ -1,4 +1,4 @@
-"""Money accounts and audit checks, as the services of both example apps use them."""
+"""Accounts and audit checks that the services of both example apps share."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -10,7 +10,7 @@ from raytx.actors.service import Refused, State
 from raytx.orchestrator.runtime.participant import LedgerRow
 
 VIOLATIONS_MAX = 100
-# States of ledger rows
+# The states of ledger rows.
 PREPARED, COMMITTED, DONE = "PREPARED", "COMMITTED", "DONE"
 
 # Amounts by account or SKU
@@ -18,7 +18,7 @@ Sums = defaultdict[str, int]
 
 
 class DepositLine(Protocol):
-    """Money from outside for one account; `blocked` is changed only if it is not None."""
+    """A deposit into one account; `blocked` is changed only if it is not None."""
 
     account: str
     amount_minor: int
@@ -29,22 +29,23 @@ class DepositLine(Protocol):
 class StoredAccounts:
     """Accounts that cannot be overdrawn, each stored as a dictionary under `account/<id>`.
 
-    All have `balance_minor`, `held_minor` (the part of the balance that is on hold) and `blocked`.
-    The services have different names for the other fields, which stored data keeps.
+    Every account has `balance_minor`, `held_minor` (the part of the balance that is on hold) and
+    `blocked`. Each service names the other fields differently, and stored data depends on those
+    names.
     """
 
-    # Whether a deposit has committed; before that, an account cannot be used
+    # The field that says whether a deposit has committed. Until then, the account cannot be used.
     opened: str
-    # Totals of the money that was captured and deposited
+    # The fields that hold the total amounts captured and deposited.
     captured: str
     deposited: str
-    # The number of deposits that are prepared and undecided
+    # The field that counts the deposits that are prepared but undecided.
     open_deposits: str
 
     def hold(
         self, state: State, name: str, amount_minor: int, currency: str = ""
     ) -> Refused | None:
-        """Reserve money, or return why the account cannot pay; `currency` is "" if it has none."""
+        """Reserve money, or return why the account cannot pay; `currency` may be ""."""
         key = f"account/{name}"
         account: Any = state.get(key)
         refusal = self.check_usable(account, name, currency)
@@ -70,14 +71,14 @@ class StoredAccounts:
         state[key] = account
 
     def release(self, state: State, name: str, amount_minor: int) -> None:
-        """End a hold: the account can spend the money again."""
+        """Release a hold, so that the account can spend the money again."""
         key = f"account/{name}"
         account = state[key]
         account["held_minor"] -= amount_minor
         state[key] = account
 
     def check_usable(self, account: Any, name: str, currency: str = "") -> Refused | None:
-        """Return why an account can neither pay nor be paid, None if it can."""
+        """Return the reason why an account cannot pay or be paid, or None if it is usable."""
         if account is None or not account[self.opened]:
             return Refused(RefusalCode.UNKNOWN_ACCOUNT, f"account {name} was never opened")
         if account["blocked"]:
@@ -87,13 +88,13 @@ class StoredAccounts:
         return None
 
     def prepare_deposit(self, state: State, accounts: Mapping[str, Any]) -> None:
-        """Write the accounts of a deposit, new ones empty, so that its commit cannot fail."""
+        """Create a deposit's missing accounts with no money, so that its commit cannot fail."""
         for name, account in accounts.items():
             account[self.open_deposits] += 1
             state[f"account/{name}"] = account
 
     def commit_deposit(self, state: State, lines: Iterable[DepositLine]) -> None:
-        """Put the money into the accounts, which can be used from now on."""
+        """Credit the accounts and mark them as usable."""
         accounts: dict[str, Any] = {}
         for line in lines:
             key = f"account/{line.account}"
@@ -108,7 +109,7 @@ class StoredAccounts:
             state[key] = account
 
     def rollback_deposit(self, state: State, lines: Iterable[DepositLine]) -> None:
-        """Delete the accounts that this deposit made, unless another deposit needs them."""
+        """Delete the accounts that this deposit created, unless another deposit needs them."""
         for name in dict.fromkeys(line.account for line in lines):
             account = state[f"account/{name}"]
             account[self.open_deposits] -= 1
@@ -127,8 +128,8 @@ def refuse_currency(name: str, have: str, asked: str) -> Refused:
 class AuditChecks:
     """Compares the totals of one service, and collects violations.
 
-    If old ledger rows were `purged`, the remaining ones may account for less than the state, but
-    never for more.
+    If old ledger rows were `purged`, the remaining rows may add up to less than the state, but
+    never to more.
     """
 
     def __init__(self, *, purged: bool) -> None:
@@ -146,18 +147,18 @@ class AuditChecks:
             self.add(f"{where}: {what}: {left} is not {right}")
 
     def within(self, where: str, what: str, value: int, most: int) -> None:
-        """Check that a value is from 0 to `most`."""
+        """Check that a value is between 0 and `most`, inclusive."""
         if not 0 <= value <= most:
             self.add(f"{where}: {what}: {value} is not within 0 and {most}")
 
     def matches_rows(self, where: str, what: str, state: int, rows: int) -> None:
-        """Check that the finished ledger rows add up to what the state says."""
+        """Check that the finished ledger rows add up to the total in the state."""
         if rows > state or (rows < state and not self._purged):
             self.add(f"{where}: {what}: the state says {state}, the ledger's rows add up to {rows}")
 
     @property
     def violations(self) -> list[str]:
-        """The first violations, and a last line that counts the others."""
+        """The first violations, followed by a line that counts the rest."""
         rest = self._count - len(self._texts)
         return [*self._texts, f"and {rest} more violations"] if rest else list(self._texts)
 
@@ -165,8 +166,8 @@ class AuditChecks:
 class LedgerSums:
     """Totals of a service's ledger rows, by operation.
 
-    They are computed from requests, so that an audit notices a wrong result. `amounts` has, for
-    each operation, a function that lists a row's amounts by account or SKU.
+    The totals are computed from the requests, so that an audit notices a wrong result. `amounts`
+    maps each operation to a function that lists a row's amounts by account or SKU.
     """
 
     def __init__(
@@ -196,7 +197,7 @@ def moved_money(row: LedgerRow) -> Iterable[tuple[str, int]]:
 
 
 def deposited_money(row: LedgerRow) -> Iterable[tuple[str, int]]:
-    """The money of a committed deposit by account; of a prepared one, 1 for each account."""
+    """Return a deposit's amounts by account if it is committed, or 1 per account if prepared."""
     lines = row.request["lines"]
     if row.state == PREPARED:
         return [(account, 1) for account in {line["account"] for line in lines}]

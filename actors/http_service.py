@@ -1,4 +1,4 @@
-"""`HttpService`: a service that runs elsewhere, in any language, and gets its messages over HTTP.
+"""`HttpService`: a remote service, written in any language, that raytx calls over HTTP.
 
 docs/how-to/http-service.md describes the requests and the answers.
 """
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     import httpx2
 
 
-# Of a request and of its result
+# The models of a request and of its result.
 _Models = tuple[type[BaseModel], type[BaseModel]]
 
 
@@ -46,17 +46,18 @@ class JsonObject(RootModel[dict[str, Any]]):
 
 
 class HttpService(Service):
-    """A service that runs elsewhere, in any language; each message is a POST to its URL.
+    """A remote service, written in any language; each message is a POST to its URL.
 
     Args:
         name: the service's name.
-        url: http or https. A user and password in it are sent as Basic authentication.
+        url: an http or https URL. If it contains a user and password, they are sent as Basic
+            authentication.
         operations: the operations that it prepares, commits and rolls back. Give a list of names to
             exchange plain JSON objects, or map each name to its (request, result) models.
         after_commit: the operations that it performs after the commit, in the same form.
-        secret: signs the requests: `whsec_` followed by at least 24 random bytes in base64. The
-            default is the environment variable RAYTX_NAME_SECRET, with the service's name in
-            capitals. Without either, requests are not signed.
+        secret: the key that signs the requests: `whsec_` followed by at least 24 random bytes in
+            base64. The default is the environment variable RAYTX_NAME_SECRET, where NAME is the
+            service's name in capitals. If neither is set, requests are not signed.
         call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. The
             request must take effect within this time or never.
         transport: an httpx2 transport, such as a fake for tests or one with a client certificate.
@@ -101,7 +102,8 @@ class HttpService(Service):
             )
         if not prepared and not performed:
             raise _argument_error(name, "operations", "must name at least one")
-        # Not an attribute of its own: what a service keeps outside its state is a mistake elsewhere
+        # Only the bound operations refer to the participant. Storing it in an attribute would look
+        # like a service that keeps data outside its state.
         self._bound = {
             **self._bound,
             **{
@@ -113,7 +115,7 @@ class HttpService(Service):
 
 
 class _Participant:
-    """Sends a service's messages and reads the answers; `variable` names the secret in errors."""
+    """Sends a service's messages and parses the answers; errors call the secret `variable`."""
 
     def __init__(self, *, signer: Signer | None, variable: str, connections: Connections) -> None:
         self._signer, self._variable, self._connections = signer, variable, connections
@@ -125,7 +127,7 @@ class _Participant:
         try:
             body = _encode(message, call, request=request)
         except ValueError as error:
-            # It has never been sent, and cannot be
+            # The request cannot be encoded, so it was never sent and it is safe to refuse it.
             return Refused(ErrorCode.INVALID_INPUT, f"{message}: not possible as JSON: {error}")
         answer = await self._post(message, call, body)
         if answer.status == HTTPStatus.ACCEPTED:
@@ -137,7 +139,8 @@ class _Participant:
         try:
             read = read_model(result, {} if content is None else content)
             if message.endswith(".prepare"):
-                # Commit and rollback have to send it back
+                # Check that the result can be encoded, because commit and rollback must send it
+                # back.
                 _encode(message, call, result=read)
         except ValidationError as error:
             raise self._error(message, f"its result is wrong: {describe(error)}") from None
@@ -165,7 +168,8 @@ class _Participant:
         try:
             body = _encode(message, call, request=request, result=result)
         except ValueError as error:
-            # An earlier version of the model may have been sent, so something may be held
+            # The prepare may have been sent with an earlier version of the model, so the service
+            # may still hold something.
             problem = f"not possible as JSON: {error}; fix the model, or resolve the step"
             raise self._error(message, problem) from None
         answer = await self._post(message, call, body)
@@ -174,7 +178,7 @@ class _Participant:
         return self._verdict(message, call, answer)
 
     def _verdict(self, message: str, call: Call, answer: HttpAnswer) -> dict[str, Any] | Refused:
-        """Return the content of a yes, or the refusal."""
+        """Return the body of a successful answer, or the service's refusal."""
         if answer.status not in (HTTPStatus.OK, HTTPStatus.CONFLICT):
             raise self._error(message, self._describe(answer.status), answer)
         found = self._read(message, call, answer)
@@ -189,7 +193,7 @@ class _Participant:
         raise self._error(message, "answered 409 without a code, a word of at most 64 characters")
 
     def _read(self, message: str, call: Call, answer: HttpAnswer) -> dict[str, Any]:
-        """Read an answer, which has to name the step that it is for."""
+        """Parse an answer, and check that it carries the key of this step."""
         try:
             found = answer.json_object()
         except ValueError as error:
@@ -211,7 +215,7 @@ class _Participant:
         return await self._connections.send(headers, body, name=message)
 
     def _describe(self, status: int) -> str:
-        """Say what is wrong with an answer that is no yes, no or not yet."""
+        """Describe an unexpected HTTP status."""
         answered = f"answered {status} {responses.get(status, '')}".rstrip()
         if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST:
             return f"{answered}: redirects are not followed, so give the service the URL itself"
@@ -246,7 +250,7 @@ def _declared(
 
 
 def _models(service: str, declared: Iterable[str] | Mapping[str, _Models]) -> dict[str, _Models]:
-    """Check what a service declares; without models, requests and results are JSON objects."""
+    """Validate the declared operations; those without models exchange plain JSON objects."""
     if isinstance(declared, str):
         raise _argument_error(
             service, "operations", f"must be a list of names: write [{declared!r}]"
@@ -282,10 +286,10 @@ def _signer(service: str, secret: str) -> Signer | None:
 
 
 def _encode(message: str, call: Call, **models: BaseModel | None) -> bytes:
-    """Encode a message: the same bytes at every attempt.
+    """Encode a message, producing the same bytes on every attempt.
 
     Raises:
-        ValueError: it cannot be JSON.
+        ValueError: the message cannot be represented as JSON.
     """
     content = {name: _to_json(model) for name, model in models.items()}
     return json.dumps(
@@ -300,7 +304,7 @@ def _to_json(model: BaseModel | None) -> Any:
     if model is None:
         return None
     if "ser_json_inf_nan" not in model.model_config:
-        # By default pydantic would write null
+        # Reject NaN and infinity, which pydantic would silently write as null.
         for path, part in parts_of(model.model_dump()):
             if isinstance(part, float) and not math.isfinite(part):
                 raise ValueError(f"{field_name(path)}: {part} is not a JSON number")

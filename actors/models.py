@@ -8,13 +8,13 @@ from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
 LINES_MAX = 10_000
-# Units on one order line
+# The maximum number of units on one order line.
 QUANTITY_MAX = 10_000_000
-# Units on one line of goods received
+# The maximum number of units on one line of a goods receipt.
 STOCK_QUANTITY_MAX = 1_000_000_000
-# Sums over any number of orders stay within the 64 bits that msgpack has for an integer
+# This limit keeps sums over many orders within msgpack's 64-bit integers.
 AMOUNT_MINOR_MAX = 10**13
-# Decimal places of all currencies that do not have two, by ISO 4217
+# The decimal places of every ISO 4217 currency that does not have two.
 _DECIMALS: Final = {
     **dict.fromkeys(
         "BIF CLP DJF GNF ISK JPY KMF KRW PYG RWF UGX UYI VND VUV XAF XOF XPF".split(),  # noqa: SIM905 - 26 lines otherwise
@@ -26,17 +26,17 @@ _DECIMALS: Final = {
 
 
 def omit_default(default: Any) -> Any:
-    """Declare a field that earlier versions did not have: its default is not encoded.
+    """Declare a field that was added later, and is not encoded while it has its default.
 
-    So an input without it is stored as earlier versions stored it, and a key that was used before
-    still names the same transaction.
+    An input without the field is thus stored exactly as earlier versions stored it, so a key that
+    was used before the upgrade still identifies the same transaction.
     """
     return Field(default=default, exclude_if=lambda value: value == default)
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorMessage:
-    """Annotation that says what a field must be, where pydantic would show a regular expression."""
+    """An annotation that replaces pydantic's regular expression with a readable error message."""
 
     text: str
 
@@ -49,8 +49,8 @@ class ErrorMessage:
         )
 
 
-# Visible characters of any script with single spaces between them: "#1001", "KDP-601/MS2D",
-# "INV 7", "ann@example.org"
+# An identifier consists of visible characters of any script, separated by single spaces. Examples:
+# "#1001", "KDP-601/MS2D", "INV 7", "ann@example.org".
 Identifier = Annotated[
     str,
     Field(strict=True, max_length=255, pattern=r"^[^\s\p{C}]+( [^\s\p{C}]+)*$"),
@@ -62,8 +62,8 @@ Sku = Identifier
 Quantity = Annotated[int, Field(strict=True, gt=0, le=QUANTITY_MAX)]
 StockQuantity = Annotated[int, Field(strict=True, ge=0, le=STOCK_QUANTITY_MAX)]
 AmountMinor = Annotated[int, Field(strict=True, ge=0, le=AMOUNT_MINOR_MAX)]
-# Of one unit: a fraction of a minor unit for goods that are sold by the hundred, negative for a
-# voucher
+# The price of one unit. It may be a fraction of a minor unit, for goods sold by the hundred, and it
+# is negative for a voucher.
 UnitPrice = Annotated[
     Annotated[int, Field(strict=True, ge=-AMOUNT_MINOR_MAX, le=AMOUNT_MINOR_MAX)]
     | Annotated[
@@ -82,20 +82,21 @@ Email = Annotated[
     Field(strict=True, max_length=254, pattern=r"^[^@\s]+@[^@\s]+$"),
     ErrorMessage("must be an e-mail address of at most 254 characters, such as ann@example.org"),
 ]
-# "(555) 010-4477", "+44 (0)20 7946 0958", "020 7946 0958 ext. 12"; "" means that there is none
+# Examples: "(555) 010-4477", "+44 (0)20 7946 0958", "020 7946 0958 ext. 12". An empty string means
+# that the customer has no phone number.
 Phone = Annotated[
     str,
     Field(strict=True, pattern=r"^$|^[+(]?[0-9][0-9 ()./-]{2,31}( ?(ext|x|#)\.? ?[0-9]{1,6})?$"),
     ErrorMessage("must be a phone number, such as +44 20 7946 0958, or left out"),
 ]
-# SKU and units of one order line, as services exchange it
+# The SKU and quantity of one order line, in the form that services exchange.
 Units = tuple[Sku, Quantity]
-# SKU and units over all lines of an order
+# A SKU and its total quantity over all lines of an order.
 Allocated = tuple[Sku, Annotated[int, Field(strict=True, gt=0, le=LINES_MAX * QUANTITY_MAX)]]
 
 
 class Message(BaseModel):
-    """Base of inputs and requests: an unknown field is an error, so that nothing is lost."""
+    """Base of inputs and requests. Unknown fields are rejected, so no data is silently lost."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -103,14 +104,14 @@ class Message(BaseModel):
 class Result(BaseModel):
     """Base of results: unknown fields are ignored, since stored votes outlive a deployment.
 
-    So a field that a later version adds does not stop an earlier one from reading a vote.
+    An earlier version can therefore still read a vote to which a later version has added a field.
     """
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
 
 class Address(Message):
-    """Where an order goes; shipping decides which countries it serves, and refuses an empty one."""
+    """A delivery address. The shipping service refuses an empty or unserved country."""
 
     name: ShortText
     street: ShortText
@@ -122,13 +123,13 @@ class Address(Message):
 
 
 class OrderLookup(Message):
-    """Names the order that a query asks about."""
+    """Identifies the order that a query asks about."""
 
     order_id: Identifier
 
 
 class RefusalCode(StrEnum):
-    """Codes with which the example services refuse; an aborted outcome carries one of them."""
+    """The refusal codes of the example services, as they appear in aborted outcomes."""
 
     OUT_OF_STOCK = "OUT_OF_STOCK"
     UNKNOWN_SKU = "UNKNOWN_SKU"
@@ -151,7 +152,7 @@ class RefusalCode(StrEnum):
     SIMULATED_DECLINE = "SIMULATED_DECLINE"
 
 
-# For docs/reference/example-shop.md
+# The descriptions from which docs/reference/example-shop.md lists the codes.
 REFUSALS: dict[RefusalCode, str] = {
     RefusalCode.OUT_OF_STOCK: (
         "a SKU has fewer units available than ordered; the message names it and what is missing"
@@ -190,7 +191,7 @@ REFUSALS: dict[RefusalCode, str] = {
 
 
 def amount_text(amount_minor: int, currency: str) -> str:
-    """Write an amount with its currency: 15.30 GBP, 1530 JPY, 1.530 KWD."""
+    """Format an amount with its currency, such as 15.30 GBP, 1530 JPY or 1.530 KWD."""
     decimals = _DECIMALS.get(currency, 2)
     if not decimals:
         return f"{amount_minor} {currency}"

@@ -78,14 +78,15 @@ class Service:
     # The timeout of an external call (`ask_x` or an `async def` handler), in ms. It also bounds how
     # long an abandoned request may still be in flight to a provider.
     call_ms_max: int = CALL_MS_MAX
-    # See `Participant`
+    # These attributes are documented in `Participant`.
     has_own_tables = False
     is_serializable = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         operation_names(cls)
-        # A dataclass gets its `__init__` after this method has run
+        # Wrap `__post_init__` too, because a dataclass gets its `__init__` only after this method
+        # has run.
         for method in ("__init__", "__post_init__"):
             if method in vars(cls):
                 setattr(cls, method, with_app_loop(vars(cls)[method]))
@@ -121,9 +122,9 @@ class Service:
     def check_settings(self) -> None:
         """Check that the service has the settings it needs, such as environment variables.
 
-        It is called when a deployment starts, before anything is created, and in the service's
-        process. Commands that only read the data work without the setting. A subclass may override
-        this.
+        raytx calls this method when a deployment starts, before anything is created, and again in
+        the service's process. Commands that only read the data work without the settings. A
+        subclass may override it.
 
         Raises:
             DefiniteError: E_CONFIG if a setting is missing, saying what to set.
@@ -140,18 +141,19 @@ class Service:
 
         Args:
             state: all keys and values of one snapshot.
-            rows: the ledger of the same snapshot, once, in id order; there may be millions.
-            purged: whether rows older than the retention period are gone, so that the rows that are
-                left may account for less than the state, never for more. Prepared rows are never
-                purged.
+            rows: the ledger rows of the same snapshot, in id order. They can be iterated only once,
+                and there may be millions.
+            purged: whether rows older than the retention period have been deleted. If so, the
+                remaining rows may add up to less than the state, but never to more. Prepared rows
+                are never purged.
 
         Returns:
-            Totals by name, and violations for a person to read; none of either by default.
+            Totals by name, and human-readable violations. By default both are empty.
         """
         return ServiceAudit({}, [])
 
     def operations(self) -> Mapping[str, bool]:
-        """Operation names; True for one that prepares, False for one that performs."""
+        """Map each operation's name to True if it prepares, or to False if it performs."""
         return {name: operation.prepares for name, operation in self.bound.items()}
 
     def external_operations(self) -> set[str]:
@@ -167,19 +169,19 @@ class Service:
         return ServiceActor
 
     def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
-        """Read a snapshot of the service's store; the reader closes it."""
+        """Return a reader for a snapshot of the service's store. The reader closes the snapshot."""
         return StoreReader(snapshot, self.audit)
 
     def local(self, journal: Journal, watch: Watch | None = None) -> LocalParticipant:
-        """Run the service on a journal, in this process, without actor, thread or network."""
+        """Run the service in this process on a journal, without an actor, thread or network."""
         return LocalService(self, journal, watch)
 
     def local_reader(self, journal: Journal) -> LedgerReader:
-        """Read what a journal contains."""
+        """Return a reader for the contents of a journal."""
         return JournalReader(self.audit, journal)
 
     def local_history(self, journal: Journal) -> Iterator[StepState]:
-        """Every state that any step ever had in a journal, in the order of writing."""
+        """Yield every state that any step has had in a journal, in the order written."""
         return row_history(journal)
 
 
@@ -196,8 +198,8 @@ class SerializableService(Service):
     transaction's earlier steps. One step may use 10,000 keys and 4 MiB. Iteration, `len` and
     `state.scan` also keep other transactions from creating or deleting keys.
 
-    `query_x(state, request)` reads the committed state and takes no locks. `audit` is that of a
-    `Service`.
+    `query_x(state, request)` reads the committed state and takes no locks. `audit` works as it does
+    for a `Service`.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION if a method or annotation is wrong, or the class has a

@@ -11,7 +11,8 @@ from raytx.actors.service import Service
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
-# With more subtransactions in one transaction, PostgreSQL slows down the reads of all sessions
+# If one transaction has more subtransactions than this, PostgreSQL slows down reads in all
+# sessions.
 SUBTRANSACTIONS_MAX: Final = 64
 TIMEOUT_MS_MAX: Final = 3_600_000
 
@@ -19,27 +20,30 @@ TIMEOUT_MS_MAX: Final = 3_600_000
 class SqlService(Service):
     """Base class of a service on the app's own tables, in the database of the deployment.
 
-    It has the methods of a `Service`, with a psycopg connection instead of the state. A
-    handler runs in a savepoint of the transaction that writes its ledger row, so that its writes
-    take effect exactly once. They are undone if it raises, or returns `Refused` or `NotYet`. It may
-    be called again then, and after a lost connection. It must not commit or roll back.
+    It has the same methods as a `Service`, but they receive a psycopg connection instead of the
+    state. A handler runs in a savepoint of the transaction that writes its ledger row, so its
+    writes take effect exactly once. They are undone if it raises, or returns `Refused` or `NotYet`.
+    In those cases, and after a lost connection, the handler may be called again. It must not commit
+    or roll back.
 
-    Queries and the audit get a connection that only reads.
+    Queries and the audit get a read-only connection.
 
     Attributes:
         lock_timeout_ms: how long a statement may wait for a lock before its step is retried.
         statement_timeout_ms: how long a statement may run before its step is retried.
-        batch_max: how many steps share a transaction, and hold their locks until its end.
+        batch_max: how many steps share one database transaction. They hold their locks until it
+            ends.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.
     """
 
     has_own_tables = True
-    # Below PostgreSQL's `deadlock_timeout`, so that the step gives way and not the other program
+    # This is below PostgreSQL's `deadlock_timeout`, so that in a deadlock the step fails rather
+    # than the other program.
     lock_timeout_ms: int = 500
     statement_timeout_ms: int = 5_000
-    # Leaves each handler one savepoint of its own
+    # This leaves room for each handler to create one savepoint of its own.
     batch_max: int = SUBTRANSACTIONS_MAX // 2
 
     def __init__(self) -> None:
@@ -61,11 +65,11 @@ class SqlService(Service):
         *,
         purged: bool = False,  # noqa: ARG002 - for subclasses
     ) -> ServiceAudit:
-        """See `Service.audit`; `db` shows the app's tables in the snapshot of `rows`."""
+        """See `Service.audit`; `db` shows the app's tables in the same snapshot as `rows`."""
         return ServiceAudit({}, [])
 
     def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
-        """Read a snapshot of the service's ledger; a copy in a directory lacks the app's tables."""
+        """Read a snapshot of the ledger. A copy in a data directory lacks the app's tables."""
         from raytx.orchestrator.storage.postgres.app_transaction import call_on_snapshot
         from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 

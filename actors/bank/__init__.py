@@ -1,6 +1,6 @@
 """The bank app, `raytx.actors.bank:app`: transfers between the accounts of two banks.
 
-The smaller of the example apps: one service class, deployed as two banks.
+This is the smaller of the example apps. It has one service class, deployed as two banks.
 """
 
 from typing import Any, Self
@@ -13,14 +13,14 @@ from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
 NORTH, SOUTH = "north_bank", "south_bank"
-# Ordinary accounts of each bank in the examples
+# The number of ordinary accounts that each bank has in the examples.
 ACCOUNTS = 4
 POOR, BLOCKED = "account-poor", "account-blocked"
 POOR_MINOR, RICH_MINOR = 1_000, 10**11
 
 
 class Transfer(Message):
-    """Money from an account of one bank to an account of the other, in minor units."""
+    """A transfer from an account at one bank to an account at the other, in minor units."""
 
     transfer_id: Identifier
     payer: Identifier
@@ -29,7 +29,7 @@ class Transfer(Message):
 
 
 class OpenAccounts(Message):
-    """Opening deposits for accounts of both banks, as tests and the load generator need them."""
+    """Opening deposits for accounts at both banks, used by tests and the load generator."""
 
     north: list[OpeningLine] = Field(default_factory=list, max_length=LINES_MAX)
     south: list[OpeningLine] = Field(default_factory=list, max_length=LINES_MAX)
@@ -56,8 +56,8 @@ def _transfer_id(transfer: Transfer) -> str:
 def sample_transfer(number: int) -> dict[str, Any]:
     """Make an example transfer.
 
-    Of sixteen in a row, one is not covered, one goes to a blocked account, and one to an account
-    that does not exist.
+    Of every sixteen transfers, one has insufficient funds, one goes to a blocked account, and one
+    goes to an account that does not exist.
     """
     payer, payee = f"account-{number % ACCOUNTS}", f"account-{number // ACCOUNTS % ACCOUNTS}"
     amount_minor = 100 + number % 900

@@ -1,8 +1,8 @@
-"""The accounts of one bank: money sent is held at prepare, money received arrives at commit.
+"""The accounts of one bank: debits are held at prepare, and credits are applied at commit.
 
-State: `account/<id>` has balance, holds, announced transfers and totals, in minor units of one
-currency (see `raytx.actors.accounting`). Nothing else is stored, so the state does not grow with
-the number of transfers.
+State: `account/<id>` stores the balance, holds, announced transfers and totals, in minor units of
+one currency (see `raytx.actors.accounting`). Nothing else is stored, so the state does not grow
+with the number of transfers.
 """
 
 from collections.abc import Iterable, Mapping
@@ -43,20 +43,20 @@ _TOTALS = (
 
 
 class MoveRequest(Message):
-    """Money that leaves or reaches one account."""
+    """A request to debit or credit one account."""
 
     account: Identifier
     amount_minor: TransferAmount
 
 
 class Promised(Result):
-    """The amount that leaves or arrives once the transfer commits."""
+    """The amount that will be debited or credited when the transfer commits."""
 
     amount_minor: int
 
 
 class OpeningLine(Message):
-    """Money for one account, which is opened if it is new; `blocked` is changed only if given."""
+    """A deposit that opens its account if necessary; `blocked` is changed only if given."""
 
     account: Identifier
     amount_minor: AmountMinor
@@ -64,7 +64,7 @@ class OpeningLine(Message):
 
 
 class OpenRequest(Message):
-    """Money from outside, for any number of accounts."""
+    """A request to deposit money into any number of accounts."""
 
     lines: Annotated[list[OpeningLine], Field(max_length=LINES_MAX)]
 
@@ -77,10 +77,10 @@ class Opened(Result):
 
 
 class Accounts(Service):
-    """Accounts that cannot be overdrawn: a withdrawal holds what the balance still covers.
+    """Accounts that cannot be overdrawn: a withdrawal places a hold on the available balance.
 
     Args:
-        name: of the bank, unique in its app.
+        name: the bank's name, which must be unique in its app.
     """
 
     def __init__(self, name: str) -> None:
@@ -98,7 +98,7 @@ class Accounts(Service):
         _ACCOUNTS.release(state, request.account, request.amount_minor)
 
     def prepare_deposit(self, state: State, request: MoveRequest) -> Promised | Refused:
-        """Announce the amount: it cannot be spent yet, and the account is sure to take it."""
+        """Record the incoming amount. It cannot be spent until the commit, which cannot fail."""
         key = f"account/{request.account}"
         account: Any = state.get(key)
         refusal = _ACCOUNTS.check_usable(account, request.account)
@@ -140,10 +140,10 @@ class Accounts(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that accounts and ledger rows, each summed on its own, agree to the penny.
+        """Check that the totals of the accounts and of the ledger rows agree exactly.
 
-        Once no transfer is open, the totals of all banks together show as much money received as
-        sent. Memory grows with the accounts, not with the transfers.
+        When no transfer is open, the money received by all banks equals the money sent. Memory use
+        grows with the number of accounts, not of transfers.
         """
         checks = AuditChecks(purged=purged)
         ledger = LedgerSums(

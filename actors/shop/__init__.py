@@ -4,9 +4,10 @@ An order reserves stock (inventory), holds money (payment) and creates a shipmen
 the commit the customer is notified (notification). Data directories of the first release name the
 app `actors.orders:app`.
 
-Card tokens: the transaction log stores an order's input, which has the card processor's token. It
-is of use only to this merchant at that processor. Log lines and `raytx show` redact it, payment
-gets a digest of it, and a card number in its place is refused.
+Card tokens: the transaction log stores an order's input, including the card processor's token. Only
+this merchant can use the token, and only at that processor. Log lines and `raytx show` redact it,
+and the payment service receives only its digest. An order that has a card number instead of a token
+is refused.
 """
 
 import re
@@ -37,7 +38,7 @@ from raytx.actors.shop.shipping import Shipping
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.runtime.app import App
 
-# Without 13 digits in a row, which may be a card number
+# A token must not contain 13 consecutive digits, because they could be a card number.
 _CARD_TOKEN = re.compile(r"(?!.*[0-9]{13})tok_[A-Za-z0-9_]{1,60}")
 
 
@@ -47,12 +48,12 @@ Lines = Annotated[list[OrderLine], Field(min_length=1, max_length=LINES_MAX)]
 class PlaceOrder(Message):
     """An order; money is in minor units, such as pence, yen or fils.
 
-    `amount_minor` is what is paid: the sum of lines and shipping, or less if there is a discount on
-    the whole order.
+    `amount_minor` is the amount to pay. It is the sum of the lines and shipping, or less if the
+    whole order is discounted.
     """
 
     order_id: Identifier
-    # Also the id of the account that pays
+    # This is also the id of the paying account.
     customer: Identifier
     lines: Lines
     amount_minor: AmountMinor
@@ -83,11 +84,11 @@ class PlaceOrder(Message):
 
 
 class ReturnItems(Message):
-    """Goods of an earlier order come back and are refunded.
+    """A return of goods from an earlier order, with a refund.
 
-    A line is refunded with at most what it has cost, the whole with `amount_minor`. Without lines
-    only money is refunded, for a lost parcel. With `restock=False` the goods are broken and do not
-    go back into stock.
+    `amount_minor` is the total refund, and no line is refunded for more than it cost. A return
+    without lines refunds only money, for example for a lost parcel. With `restock=False` the goods
+    are broken and do not go back into stock.
     """
 
     return_id: Identifier
@@ -106,7 +107,7 @@ class ReturnItems(Message):
 
 
 class OpenBooks(Message):
-    """Stock and account balances to begin with, as tests, demo and load generator need them."""
+    """The initial stock and account balances, used by tests, the demo and the load generator."""
 
     stock: list[StockLine] = Field(default_factory=list, max_length=LINES_MAX)
     accounts: list[AccountLine] = Field(default_factory=list, max_length=LINES_MAX)
@@ -122,7 +123,7 @@ def _check_amount(amount_minor: int, lines: Iterable[OrderLine], shipping_minor:
     total = shipping_minor
     for line in lines:
         price = line.unit_price_minor
-        # The usual case without a call
+        # Most prices are integers, so skip the function call for them.
         total += line.quantity * price if type(price) is int else line_cost(line)
     if amount_minor > total:
         parts = "lines and shipping" if shipping_minor else "lines"
@@ -133,7 +134,7 @@ def _check_amount(amount_minor: int, lines: Iterable[OrderLine], shipping_minor:
 
 
 def card_fingerprint(card_token: str) -> str:
-    """32 hexadecimal digits that tell cards apart without their tokens."""
+    """Return 32 hexadecimal digits that identify a card without revealing its token."""
     return blake2b(card_token.encode(), digest_size=16, person=b"card_token").hexdigest()
 
 
@@ -239,8 +240,9 @@ place_order = Saga(
     steps=[
         Step(name="reserve", service="inventory", request=_reserve, compensation="release"),
         Step(name="authorize", service="payment", request=_authorize, compensation="void"),
-        # Needs the result of `reserve` only. It waits for `authorize` too, so that no shipment is
-        # created that cannot be paid; both are prepared at once, so this costs no time.
+        # This step needs only the result of `reserve`. It also waits for `authorize`, so that no
+        # shipment is created for an order that cannot be paid. That costs no time, because those
+        # two steps are prepared concurrently.
         Step(
             name="ship",
             service="shipping",
@@ -284,7 +286,7 @@ open_books = Saga(
 
 
 def _first_version(saga: Saga, step_name: str, *fields: str) -> Saga:
-    """Version 1 sent no costs to inventory; transactions that began with it end with it."""
+    """Return version 1, which sends no costs to inventory; its open transactions still use it."""
 
     def request(context: Context) -> Any:
         lines = [(line.sku, line.quantity) for line in context.input.lines]

@@ -1,11 +1,11 @@
-"""The service `cards`: customers of the shop pay by card, at an external payment provider.
+"""The `cards` service, which charges customers' cards at an external payment provider.
 
-An order has two steps here: `authorize` works at the provider, and `record` stores the payment
-for later returns. A return claims its refund from that record, and `pay_back` requests it from the
-provider after the commit.
+An order has two steps here: `authorize` calls the provider, and `record` stores the payment for
+later returns. A return claims its refund from that record, and `pay_back` requests the refund from
+the provider after the commit.
 
-State: `payment/<order id>` is HELD, then CAPTURED, and has the provider's id of the payment and
-the amount claimed back.
+State: `payment/<order id>` is HELD, then CAPTURED. It stores the provider's payment id and the
+amount claimed by refunds.
 """
 
 import time
@@ -49,7 +49,7 @@ class CardRequest(Message):
 
     amount_minor: AmountMinor
     currency: Currency
-    # Issued by the provider
+    # The payment provider issues this token.
     card_token: SecretStr
 
 
@@ -76,7 +76,7 @@ class RefundClaimed(Refunded):
 
 
 class PayBackRequest(Message):
-    """Give money back to the card that has paid."""
+    """Refund money to the card that paid for the order."""
 
     authorization: ShortText
     amount_minor: AmountMinor
@@ -96,7 +96,7 @@ class CardPayment(Service):
     """
 
     name = "cards"
-    # An aborted order whose payment is unknown stays open for this long
+    # If the result of a payment is unknown, an aborted order stays open for this long.
     call_ms_max = 20_000
 
     def __init__(self, provider: PaymentIntents) -> None:
@@ -144,7 +144,7 @@ class CardPayment(Service):
             )
 
     def prepare_record(self, state: State, request: RecordRequest) -> Recorded | Refused:
-        """Record the payment, unless the order has one already."""
+        """Record the payment, unless the order already has one."""
         key = f"payment/{request.order_id}"
         if key in state:
             return Refused(
@@ -154,7 +154,7 @@ class CardPayment(Service):
         return Recorded(authorization=request.authorization)
 
     def commit_record(self, state: State, request: RecordRequest, result: Recorded) -> None:  # noqa: ARG002 - all is in the request
-        """Let the payment be refunded."""
+        """Mark the payment as captured, so that it can be refunded."""
         state[f"payment/{request.order_id}"] = _payment(request, CAPTURED)
 
     def rollback_record(self, state: State, request: RecordRequest, result: Recorded) -> None:  # noqa: ARG002 - as above
@@ -174,7 +174,7 @@ class CardPayment(Service):
         )
 
     def commit_refund(self, state: State, request: RefundRequest, result: RefundClaimed) -> None:
-        """Do nothing more: `pay_back` gives the money."""
+        """Do nothing, because `pay_back` transfers the money."""
 
     def rollback_refund(self, state: State, request: RefundRequest, result: RefundClaimed) -> None:  # noqa: ARG002 - as above
         """Drop the claim, so that the payment can be refunded later."""

@@ -1,7 +1,7 @@
 """The notification service of a shop that sends e-mail, over SMTP.
 
-The confirmation of an order goes out by e-mail if a mail server is set. Messages that are not
-sent go to the outbox, as in `raytx.actors.shop.notification`.
+If a mail server is configured, order confirmations are sent by e-mail. All other messages go to the
+outbox, as in `raytx.actors.shop.notification`.
 """
 
 import asyncio
@@ -29,23 +29,24 @@ from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent,
 from raytx.orchestrator.errors import config_error
 
 URL_VARIABLE, SENDER_VARIABLE = "RAYTX_SMTP_URL", "RAYTX_SMTP_FROM"
-# For each reply of the server. RFC 5321, 4.5.3.2.6, asks for this long after the end of the data:
-# a client that gives up earlier sends a message again that the server has accepted
+# The timeout for each reply from the server. RFC 5321, 4.5.3.2.6, requires this long after the end
+# of the data, because a client that gives up earlier would resend a message that the server has
+# accepted.
 ANSWER_S_MAX = 600
-# The reply to QUIT changes nothing
+# The reply to QUIT does not affect the outcome, so the wait for it is short.
 QUIT_S_MAX = 2
 CONNECTIONS_MAX = 16
-# By scheme
+# The default port of each URL scheme.
 _PORTS = {"smtp": 587, "smtps": 465}
-# From this status on, a refusal is permanent
+# SMTP statuses of this value or higher are permanent failures.
 _PERMANENT = 500
-# RFC 5321, 4.1.2, with the non-ASCII characters of RFC 6531
+# An atom as defined in RFC 5321, 4.1.2, extended with the non-ASCII characters of RFC 6531.
 _ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~\-\x80-\U0010ffff]+"
 _LOCAL_PART = re.compile(rf'{_ATOM}(\.{_ATOM})*|"([^"\\]|\\.)+"')
 _DOMAIN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*|\[[A-Za-z0-9.:]+\]")
-# Mail programs decode text that begins like this (RFC 2047)
+# Mail clients decode any text that starts with this prefix (RFC 2047).
 _ENCODED_WORD = "=?"
-# Longer subjects are encoded, which folds them; a line may have 998 characters
+# A line may have at most 998 characters, so longer subjects are encoded, which also folds them.
 _PLAIN_SUBJECT_CHARS_MAX = 900
 
 
@@ -65,8 +66,8 @@ class MailServer:
     """Sends e-mail through one SMTP server.
 
     Args:
-        url: `smtp://USER:PASSWORD@HOST:PORT`, which begins with STARTTLS, or `smtps://`, encrypted
-            from the beginning. `?starttls=no` sends without encryption. Empty: no server.
+        url: `smtp://USER:PASSWORD@HOST:PORT` uses STARTTLS, and `smtps://` uses TLS from the start.
+            `?starttls=no` turns encryption off. An empty URL means that there is no server.
         sender: the address in `From`.
     """
 
@@ -75,7 +76,7 @@ class MailServer:
 
     @classmethod
     def from_environment(cls) -> Self:
-        """The server that the environment variables name, if any."""
+        """Create the server from the environment variables, which may be unset."""
         url = SecretStr(os.environ.get(URL_VARIABLE, ""))
         return cls(url, os.environ.get(SENDER_VARIABLE, ""))
 
@@ -83,7 +84,7 @@ class MailServer:
         return bool(self._url.get_secret_value())
 
     def check_settings(self) -> None:
-        """Refuse settings with which no message can be sent.
+        """Reject settings that would make it impossible to send a message.
 
         Raises:
             DefiniteError: E_CONFIG, naming the environment variable.
@@ -109,11 +110,12 @@ class MailServer:
         """Send a message.
 
         Returns:
-            None once the server has taken it, or why it never will.
+            None if the server has accepted the message, or the reason for a permanent rejection.
 
         Raises:
-            OSError: no server, or one that does not answer.
-            smtplib.SMTPException: the server refuses for now, or the login or the sender.
+            OSError: the server cannot be reached or does not answer.
+            smtplib.SMTPException: the server reports a temporary failure, or rejects the login or
+            the sender.
         """
         sender, recipient = _mailbox(self._sender), _mailbox(address)
         if not recipient:
@@ -154,7 +156,7 @@ class MailServer:
             if parts.username:
                 server.login(unquote(parts.username), unquote(parts.password or ""))
             yield server
-            # The reply to the data has settled the outcome, whatever happens to QUIT
+            # The reply to DATA has already determined the outcome, so ignore errors from QUIT.
             with suppress(OSError):
                 if server.sock is not None:
                     server.sock.settimeout(QUIT_S_MAX)
@@ -165,10 +167,10 @@ class MailServer:
 
 
 class EmailNotification(Notification):
-    """Sends confirmations, and keeps the messages that nobody has sent in an outbox.
+    """Sends order confirmations by e-mail, and stores unsent messages in an outbox.
 
     Args:
-        server: the mail server; one without a URL sends nothing.
+        server: the mail server. If it has no URL, nothing is sent.
     """
 
     def __init__(self, server: MailServer) -> None:
@@ -181,7 +183,7 @@ class EmailNotification(Notification):
             self.server.check_settings()
 
     async def ask_send(self, request: EmailRequest) -> str | Refused:
-        """Send the confirmation; returns its Message-ID, "" if it was not sent.
+        """Send the confirmation, and return its Message-ID, or "" if it was not sent.
 
         A retry waits for a send that is still running. Otherwise it sends the message again, with
         the same Message-ID.
@@ -197,11 +199,11 @@ class EmailNotification(Notification):
         )
         return refused or request.message_id
 
-    # It also gets the answer of `ask_send`
+    # Unlike the base method, this one also receives the answer of `ask_send`.
     def perform_send(  # type: ignore[override]
         self, state: State, request: EmailRequest, answer: str | Refused
     ) -> Delivered | Refused:
-        """Write the messages that were not sent to the outbox."""
+        """Store the unsent messages in the outbox."""
         if isinstance(answer, Refused):
             return answer
         if not answer:
@@ -220,20 +222,22 @@ class _Sends:
     """
 
     def __init__(self) -> None:
-        # Not the loop's default threads: slow sends would take them all, and block name lookups
+        # Use a separate pool, because slow sends would occupy all of the loop's default threads and
+        # block DNS lookups.
         self._threads = ThreadPoolExecutor(CONNECTIONS_MAX, "smtp")
         self._by_id: dict[str, asyncio.Future[Refused | None]] = {}
 
     async def run(
         self, server: MailServer, address: str, subject: str, text: str, message_id: str
     ) -> Refused | None:
-        """Start the send of a message unless there is one, and wait for its result."""
+        """Start sending a message unless that is already in progress, and await the result."""
         send = self._by_id.get(message_id)
         if send is None:
             send = self._by_id[message_id] = asyncio.get_running_loop().run_in_executor(
                 self._threads, server.send, address, subject, text, message_id
             )
-        # If this attempt is cancelled, the send goes on and stays here for the next one
+        # If this attempt is cancelled, the send continues, and the next attempt collects its
+        # result.
         await asyncio.wait([send])
         if self._by_id.get(message_id) is send:
             del self._by_id[message_id]
@@ -241,7 +245,7 @@ class _Sends:
 
 
 def _mailbox(address: str) -> str:
-    """The address with its domain in ASCII (IDNA 2008); "" if it is not a single valid address."""
+    """Return the address with an ASCII domain (IDNA 2008), or "" unless it is one valid address."""
     local_part, _, domain = address.strip().rpartition("@")
     try:
         domain = domain if domain.isascii() else idna.encode(domain, uts46=True).decode()
@@ -253,14 +257,15 @@ def _mailbox(address: str) -> str:
 
 
 def _message(sender: str, recipient: str, subject: str, text: str, message_id: str) -> bytes:
-    """Encode a message; it is all ASCII unless the local part of an address is not.
+    """Encode a message. The result is pure ASCII unless an address has a non-ASCII local part.
 
-    `EmailMessage` does not write these headers, because it decodes encoded words in their values,
-    line breaks included.
+    The headers are written without `EmailMessage`, because it would decode encoded words in their
+    values, including line breaks.
     """
     is_plain = subject.isascii() and subject.isprintable() and _ENCODED_WORD not in subject
     if not is_plain or len(subject) > _PLAIN_SUBJECT_CHARS_MAX:
-        # A line with an encoded word may have 76 characters, the header's name included
+        # A line that contains an encoded word is limited to 76 characters, including the header
+        # name.
         words = Charset("utf-8").header_encode_lines(subject, repeat(76 - len("Subject: ")))
         subject = "\r\n ".join(filter(None, words))
     headers = {

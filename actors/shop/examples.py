@@ -1,6 +1,6 @@
 """Example orders, returns and opening balances, for `raytx test`, `raytx load` and other tests.
 
-Most of them commit. Some are refused, each at another step, so that every kind of rollback occurs.
+Most of them commit. The rest are refused at various steps, so that every kind of rollback occurs.
 """
 
 from typing import Any
@@ -29,8 +29,8 @@ _UNSERVED_ADDRESS = {**_ADDRESS, "country": "Antarctica"}
 def sample_order(number: int) -> dict[str, Any]:
     """Make an example order of one or two lines; orders share customers and SKUs.
 
-    Of sixteen in a row, one asks for a scarce SKU, one is not covered by its account, and one goes
-    to a country that is not served.
+    Of every sixteen orders, one asks for a scarce SKU, one has insufficient funds, and one goes to
+    a country that is not served.
     """
     skus = list(PRICES_MINOR)
     lines = [_line(skus[number % len(skus)], 1 + number % 3)]
@@ -94,7 +94,7 @@ def _opening_order() -> dict[str, Any]:
     }
 
 
-# Saga names and inputs that open the books for the examples
+# The saga names and inputs that create the initial stock and accounts for the examples.
 OPENING = (
     (
         "open_books",

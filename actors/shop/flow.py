@@ -1,7 +1,7 @@
 """The shop with its order written as a `Flow`, `raytx.actors.shop.flow:app`.
 
-The services, requests and results are those of `raytx.actors.shop:app`. As a flow, an order can
-also wait for a review. `serializable_app` is the same for the serializable shop.
+The services, requests and results are the same as in `raytx.actors.shop:app`. As a flow, an order
+can also wait for a review. `serializable_app` is the equivalent for the serializable shop.
 """
 
 from datetime import timedelta
@@ -66,7 +66,7 @@ async def _await_review(tx: Tx, order: Order) -> None:
 
 
 def _make_app(saga_app: App, run: Any, version: int) -> App:
-    """Add the flow as the newest version, so that open orders of the saga can still end."""
+    """Add the flow as the saga's newest version, so that open orders can still finish."""
     place_order = Flow(
         name="place_order",
         version=version,

@@ -1,7 +1,7 @@
 """The inventory service: stock is reserved at prepare, sold at commit, and taken back by returns.
 
-State: `sku/<SKU>` is [on hand, reserved, sold, returned, received] in units; sold and returned are
-totals, from which nothing is subtracted. `order/<order id>` is RESERVED, then a dictionary:
+State: `sku/<SKU>` is [on hand, reserved, sold, returned, received] in units. Sold and returned are
+running totals that never decrease. `order/<order id>` is RESERVED at first, and then a dictionary:
 
 - `sold`, `claimed`, `broken`: units by SKU that were sold, returned to stock, or returned broken;
 - `returns`: ids of its returns;
@@ -37,14 +37,14 @@ from raytx.actors.shop.prices import highest_cost
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 RESERVED = "RESERVED"
-# The key of fees among the SKUs of an order
+# Fees are stored under this key, alongside the SKUs of an order.
 _FEES = ""
-# How many SKUs a refusal names; an order may have thousands
+# A refusal names at most this many SKUs, since an order may have thousands.
 _NAMED_MAX = 3
 
 
 class ReserveRequest(Message):
-    """Hold the stock of an order; a SKU may be on several lines, each of which has its cost."""
+    """Reserve the stock for an order. A SKU may appear on several lines with different costs."""
 
     order_id: Identifier
     lines: Annotated[list[Units], Field(min_length=1, max_length=LINES_MAX)]
@@ -53,14 +53,14 @@ class ReserveRequest(Message):
 
 
 class Reserved(Result):
-    """Where the goods are, and how many units of each SKU."""
+    """The warehouse that holds the goods, and the number of units of each SKU."""
 
     warehouse: str
     allocation: list[tuple[str, int]]
 
 
 class RestockRequest(Message):
-    """Take goods of an order back; `costs_minor` is what is refunded for each line.
+    """Take back goods from an order; `costs_minor` is the refund for each line.
 
     With `to_stock=False` the goods are broken and do not go back into stock.
     """
@@ -80,7 +80,7 @@ class Restocked(Result):
 
 
 class StockLine(Message):
-    """Goods received of one SKU; a quantity of 0 makes the SKU known, and it is out of stock."""
+    """A delivery of one SKU. A quantity of 0 registers the SKU as out of stock."""
 
     sku: Sku
     quantity: StockQuantity
@@ -99,13 +99,13 @@ class Received(Result):
 
 
 class StockLookup(Message):
-    """Names the goods that a query asks about."""
+    """Identifies the SKU that a query asks about."""
 
     sku: Sku
 
 
 class Stock(Result):
-    """Units of a SKU; those available are on hand and not reserved."""
+    """The stock of a SKU. Available units are on hand and not reserved."""
 
     on_hand: int
     reserved: int
@@ -113,7 +113,7 @@ class Stock(Result):
 
 
 class SoldOrder(Result):
-    """Units by SKU that an order bought, and those that it returned or is returning.
+    """The units of each SKU that an order has bought, and has returned or is returning.
 
     Both are empty while the stock is only reserved.
     """
@@ -123,7 +123,7 @@ class SoldOrder(Result):
 
 
 class Inventory(Service):
-    """Stock that cannot be oversold: a prepare reserves units, and only those that are available.
+    """Stock that cannot be oversold, because a prepare reserves only available units.
 
     Args:
         warehouse: name of the warehouse that serves all reservations.
@@ -148,7 +148,7 @@ class Inventory(Service):
         reserved: dict[str, list[int]] = {}
         for sku, quantity in units.items():
             key = f"sku/{sku}"
-            # [on hand, reserved, ...]
+            # The value is a list: [on hand, reserved, ...].
             stock = state.get(key)
             if stock is None or quantity > stock[0] - stock[1]:
                 return _refuse_shortage(state, units)
@@ -167,8 +167,8 @@ class Inventory(Service):
             on_hand, reserved, sold, returned, received = state[key]
             left = on_hand - quantity
             state[key] = [left, reserved - quantity, sold + quantity, returned, received]
-        # Written without reading it first: nothing can be claimed back from an order that is not
-        # sold yet.
+        # The old value need not be read, because no return can have been claimed against an order
+        # that is not sold yet.
         order: dict[str, Any] = {"sold": dict(allocation), "claimed": {}, "returns": []}
         costs_minor = request.costs_minor
         if costs_minor is not None:
@@ -186,7 +186,7 @@ class Inventory(Service):
     def prepare_restock(
         self, state: State, request: RestockRequest
     ) -> Restocked | Refused | NotYet:
-        """Claim the units from the order; the stock gets them at commit."""
+        """Claim the returned units from the order; they are added to the stock at commit."""
         order = state.get(f"order/{request.order_id}")
         if order is None:
             return _refuse_unknown(request.order_id)
@@ -260,9 +260,9 @@ class Inventory(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that stock, orders and ledger rows, each summed on its own, agree.
+        """Check that the totals of the stock, the orders and the ledger rows agree.
 
-        Memory grows with the SKUs, not with the orders.
+        Memory use grows with the number of SKUs, not of orders.
         """
         checks = AuditChecks(purged=purged)
         orders = _OrderSums()
@@ -316,7 +316,7 @@ def _refuse_unknown(order_id: str) -> Refused:
 
 
 def _refuse_shortage(state: State, units: Mapping[str, int]) -> Refused:
-    """Name every SKU that is short; a second pass, so that orders without a shortage need one."""
+    """Name the SKUs that are short. This second pass runs only for orders with a shortage."""
     stock: dict[str, Any] = {sku: state.get(f"sku/{sku}") for sku in units}
     unknown = [sku for sku in units if stock[sku] is None]
     if unknown:
@@ -332,7 +332,7 @@ def _refuse_shortage(state: State, units: Mapping[str, int]) -> Refused:
 def _costs(
     lines: Iterable[tuple[str, int]], costs_minor: Iterable[int], fees_minor: int
 ) -> dict[str, list[list[int]]]:
-    """[quantity, minor units] of each line by SKU, the fees under ""."""
+    """Return [quantity, minor units] for each line, by SKU; fees are under ""."""
     costs = {_FEES: [[1, fees_minor]]} if fees_minor else {}
     for (sku, quantity), minor in zip(lines, costs_minor, strict=True):
         if sku in costs:
@@ -343,7 +343,7 @@ def _costs(
 
 
 def _refunds(request: RestockRequest) -> dict[str, int]:
-    """Minor units that are refunded by SKU, the fees under ""; without SKUs that have no refund."""
+    """Return the nonzero refunds in minor units, by SKU; fees are under ""."""
     skus = [sku for sku, _ in request.lines]
     refunds = sum_units(
         zip(skus, request.costs_minor or (), strict=request.costs_minor is not None)
@@ -354,7 +354,7 @@ def _refunds(request: RestockRequest) -> dict[str, int]:
 def _check_units(
     order_id: str, units: Mapping[str, int], order: Mapping[str, Any]
 ) -> Refused | None:
-    """Refuse more units of a SKU than the order bought and has not returned yet."""
+    """Refuse a return of more units than the order has bought and not yet returned."""
     excess = [
         f"{quantity} of {sku}, {left} can be returned"
         for sku, quantity in units.items()
@@ -368,7 +368,7 @@ def _check_units(
 def _check_refunds(
     order_id: str, units: Mapping[str, int], refunds: Mapping[str, int], order: Mapping[str, Any]
 ) -> Refused | None:
-    """Refuse to refund more for a SKU than the units that came back have cost."""
+    """Refuse a refund that exceeds the cost of the returned units of a SKU."""
     costs = order.get("costs")
     if costs is None:
         return None
@@ -413,7 +413,7 @@ def _listed(texts: list[str]) -> str:
 
 @dataclass(slots=True)
 class _OrderSums:
-    """Units by SKU that the orders in the state add up to."""
+    """The total units of each SKU over all orders in the state."""
 
     sold: Sums = field(default_factory=lambda: defaultdict(int))
     claimed: Sums = field(default_factory=lambda: defaultdict(int))
@@ -432,13 +432,13 @@ class _OrderSums:
 
 
 def _units_of(row: LedgerRow) -> Iterable[tuple[str, int]]:
-    """The units of a reservation or return by SKU; none of broken goods, which skip the stock."""
+    """Return the units of a reservation or return by SKU, except broken goods (never restocked)."""
     lines: list[tuple[str, int]] = row.request["lines"]
     return lines if row.request.get("to_stock", True) else ()
 
 
 def _units_received(row: LedgerRow) -> Iterable[tuple[str, int]]:
-    """The units of goods received by SKU; none before the commit, since nothing is held."""
+    """Return the received units by SKU. They count only after the commit, as nothing is held."""
     lines = row.request["lines"] if row.state == COMMITTED else ()
     return [(line["sku"], line["quantity"]) for line in lines]
 

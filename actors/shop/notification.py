@@ -1,7 +1,7 @@
 """The notification service: after the commit, it writes messages to the customer into an outbox.
 
-State: `outbox/<order id>/<channel>` is [address, text], once for each order and channel. A program
-that sends these messages uses the key as its idempotency key.
+State: `outbox/<order id>/<channel>` is [address, text], with one entry for each order and channel.
+A program that delivers these messages uses the entry's key as its idempotency key.
 """
 
 from collections.abc import Iterable, Mapping
@@ -24,7 +24,8 @@ from raytx.actors.service import Service, State
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 EMAIL, SMS = "email", "sms"
-# States of rows that wrote messages; in the serializable shop, the step commits with its order
+# The states of rows that have written messages. COMMITTED occurs in the serializable shop, where
+# this step commits together with its order.
 _WRITTEN = (DONE, COMMITTED)
 
 
@@ -40,7 +41,7 @@ class SendRequest(Message):
 
 
 class Sent(Result):
-    """The channels for which this step wrote a message; those that had one are left out."""
+    """The channels for which this step wrote a message, excluding any that already had one."""
 
     channels: list[str]
 
@@ -90,7 +91,7 @@ class Notification(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that the steps have written as many messages as the outbox has."""
+        """Check that the outbox has as many messages as the steps have written."""
         messages = len(state)
         written = sum(len(row.result["channels"]) for row in rows if row.state in _WRITTEN)
         checks = AuditChecks(purged=purged)

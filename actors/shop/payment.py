@@ -1,8 +1,8 @@
 """The payment service: money is held at prepare, captured at commit, and given back by refunds.
 
-State: `account/<id>` has balance, holds and totals in minor units (see `raytx.actors.accounting`).
-`payment/<order id>` is HELD, then CAPTURED, and has what was claimed back. Requests carry a digest
-of the card token, never the token.
+State: `account/<id>` stores the balance, holds and totals in minor units (see
+`raytx.actors.accounting`). `payment/<order id>` is HELD, then CAPTURED, and stores the amount
+claimed by refunds. Requests carry a digest of the card token, never the token itself.
 """
 
 from collections import defaultdict
@@ -46,7 +46,7 @@ _ACCOUNTS = StoredAccounts(
 
 
 class AuthorizeRequest(Message):
-    """Hold the price of an order; the card is known by the BLAKE2 digest of its token only."""
+    """Hold the price of an order. The card is identified only by its token's BLAKE2 digest."""
 
     order_id: Identifier
     account: Identifier
@@ -56,7 +56,7 @@ class AuthorizeRequest(Message):
 
 
 class Authorized(Result):
-    """The hold; its code follows from the order id, so a retry gives the same code."""
+    """A hold. Its code is derived from the order id, so a retry returns the same code."""
 
     authorization: str
     amount_minor: int
@@ -64,7 +64,7 @@ class Authorized(Result):
 
 
 class RefundRequest(Message):
-    """Give money of a captured payment back to its account."""
+    """Refund all or part of a captured payment to its account."""
 
     order_id: Identifier
     return_id: Identifier
@@ -81,7 +81,7 @@ class Refunded(Result):
 
 
 class AccountLine(Message):
-    """Money for one account, which is opened if it is new; `blocked` is changed only if given."""
+    """A deposit that opens its account if necessary; `blocked` is changed only if given."""
 
     account: Identifier
     amount_minor: AmountMinor
@@ -90,7 +90,7 @@ class AccountLine(Message):
 
 
 class DepositRequest(Message):
-    """Money from outside, for one account or many."""
+    """A request to deposit money into one or more accounts."""
 
     lines: Annotated[list[AccountLine], Field(max_length=LINES_MAX)]
 
@@ -103,13 +103,13 @@ class Deposited(Result):
 
 
 class AccountLookup(Message):
-    """Names the account that a query asks about."""
+    """Identifies the account that a query asks about."""
 
     account: Identifier
 
 
 class Balance(Result):
-    """An account in minor units; the available money is the balance less the holds."""
+    """An account's balance in minor units. The available amount is the balance minus the holds."""
 
     balance_minor: int
     held_minor: int
@@ -118,7 +118,7 @@ class Balance(Result):
 
 
 class Payment(Service):
-    """Accounts whose money cannot be spent twice: a prepare holds what the balance still covers."""
+    """Accounts that cannot be overspent: a prepare places a hold on the available balance."""
 
     name = "payment"
     commutes = True
@@ -141,8 +141,8 @@ class Payment(Service):
 
     def commit_authorize(self, state: State, request: AuthorizeRequest, result: Authorized) -> None:  # noqa: ARG002 - the amount is in the request
         _ACCOUNTS.capture(state, request.account, request.amount_minor)
-        # Written without reading it first: nothing can be claimed back from a payment that is not
-        # captured yet.
+        # The old value need not be read, because no refund can have been claimed against a payment
+        # that is not captured yet.
         state[f"payment/{request.order_id}"] = stored_payment(request, CAPTURED)
 
     def rollback_authorize(
@@ -155,7 +155,7 @@ class Payment(Service):
         del state[f"payment/{request.order_id}"]
 
     def prepare_refund(self, state: State, request: RefundRequest) -> Refunded | Refused | NotYet:
-        """Claim the amount from the payment; the account gets it at commit."""
+        """Claim the amount from the payment; the account is credited at commit."""
         claimed = claim_refund(state, request)
         if isinstance(claimed, Refused | NotYet):
             return claimed
@@ -210,9 +210,9 @@ class Payment(Service):
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Check that accounts, payments and ledger rows, each summed on its own, agree.
+        """Check that the totals of the accounts, the payments and the ledger rows agree.
 
-        Memory grows with the accounts, not with the orders.
+        Memory use grows with the number of accounts, not of orders.
         """
         checks = AuditChecks(purged=purged)
         payments = PaymentSums()
@@ -244,7 +244,7 @@ class Payment(Service):
 
 
 def claim_refund(state: State, request: RefundRequest) -> dict[str, Any] | Refused | NotYet:
-    """Claim money back from a captured payment, so nobody else can; return the payment."""
+    """Reserve part of a captured payment for this refund, and return the payment."""
     key = f"payment/{request.order_id}"
     payment: dict[str, Any] | None = state.get(key)
     if payment is None or payment["account"] != request.account:
@@ -323,14 +323,14 @@ def _new_account(currency: str) -> dict[str, Any]:
 
 @dataclass(slots=True)
 class PaymentSums:
-    """Minor units by account that the payments in the state add up to."""
+    """The total minor units of each account over all payments in the state."""
 
     held: Sums = field(default_factory=lambda: defaultdict(int))
     captured: Sums = field(default_factory=lambda: defaultdict(int))
     claimed: Sums = field(default_factory=lambda: defaultdict(int))
 
     def add(self, key: str, payment: Mapping[str, Any], checks: AuditChecks) -> None:
-        """Add one payment, and check that no more is claimed back than was captured."""
+        """Add one payment, and check that its refunds do not exceed the captured amount."""
         account, amount_minor = payment["account"], payment["amount_minor"]
         captured = payment["phase"] == CAPTURED
         sums = self.captured if captured else self.held

@@ -2,15 +2,16 @@
 
 The design follows from https://docs.stripe.com/api/idempotent_requests:
 
-- A payment is created first, which touches no card, and confirmed after that, which holds the
-  money. The same idempotency key returns the same payment. So a payment whose state is unknown is
-  created again, and the result is cancelled: it cannot be confirmed any more.
-- Keys are forgotten after 24 hours. A payment or refund that may be older is searched by the key in
-  its metadata.
-- An answer is stored with its key, also a 500. A payment is captured or cancelled at most once in
-  any case, so these requests have no key: a retry would get the stored 500 for a day.
-- If the creation of a payment has a stored 500, no request has learned the payment's id. Nobody
-  can confirm it, so there is nothing to cancel.
+- A payment is first created, which does not charge the card, and then confirmed, which holds the
+  money. The same idempotency key always returns the same payment. So if a payment's state is
+  unknown, it is created again and then cancelled, after which it can no longer be confirmed.
+- The provider forgets keys after 24 hours. A payment or refund that may be older is found by
+  searching for the key in its metadata.
+- The provider stores every answer with its key, even a 500. Capture and cancel requests are sent
+  without a key, because a retry would get the stored 500 for a day. They take effect at most once
+  anyway.
+- If the stored answer to creating a payment is a 500, no caller has learned the payment's id. The
+  payment can never be confirmed, so there is nothing to cancel.
 """
 
 from __future__ import annotations
@@ -42,27 +43,28 @@ if TYPE_CHECKING:
     import httpx2
 
 URL_VARIABLE, KEY_VARIABLE = "RAYTX_PAYMENT_URL", "RAYTX_PAYMENT_SECRET"
-# Without it, the account's default version applies. Later versions reject `payment_method_types`,
-# and the parameters cannot change while a payment is open: its idempotency key is bound to them
+# The version is pinned, because otherwise the account's default applies. Later versions reject
+# `payment_method_types`, and the parameters of an open payment cannot change, because its
+# idempotency key is bound to them.
 API_VERSION = "2026-08-26.dahlia"
 # How long to wait before the status of a pending refund is read again
 REFUND_POLL_MS = 60_000
-# The provider keeps them for 24 hours; the rest is for clocks that differ
+# The provider keeps idempotency keys for 24 hours. One hour is subtracted for clock skew.
 KEYS_KEPT_MS = 23 * 3_600_000
 # For these currencies, the provider's minor units differ from those of ISO 4217
 _OTHER_UNITS = frozenset({"ISK", "MGA", "UGX"})
 _REFUND_PENDING = ("pending", "requires_action")
-# The request was understood and is refused; all others may pass or need an operator
+# These statuses are definite refusals. Any other error may be temporary or need an operator.
 _REFUSALS = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.PAYMENT_REQUIRED, HTTPStatus.NOT_FOUND})
 
 
 class PaymentIntents:
-    """The provider's requests that a shop needs; amounts are in minor units.
+    """A client for the payment provider's API; amounts are in minor units.
 
     Args:
-        url: of the provider, such as https://api.stripe.com.
-        secret_key: the shop's secret key there.
-        transport: of httpx2, a stand-in for tests.
+        url: the provider's URL, such as https://api.stripe.com.
+        secret_key: the shop's secret API key.
+        transport: an httpx2 transport, such as a fake for tests.
     """
 
     def __init__(
@@ -73,12 +75,12 @@ class PaymentIntents:
 
     @classmethod
     def from_environment(cls) -> PaymentIntents:
-        """The provider that the environment variables name; `check_settings` checks them."""
+        """Create the client from environment variables, which `check_settings` validates."""
         key = SecretStr(os.environ.get(KEY_VARIABLE, ""))
         return cls(os.environ.get(URL_VARIABLE, ""), key)
 
     def check_settings(self) -> None:
-        """Refuse settings with which no payment is possible.
+        """Reject settings that would make payments impossible.
 
         Raises:
             DefiniteError: E_CONFIG, naming the environment variable.
@@ -89,7 +91,7 @@ class PaymentIntents:
             raise config_error(f"set {URL_VARIABLE} to the payment provider's URL")
         parts = urlsplit(self._url if is_http_url(self._url) else "")
         is_private = parts.scheme == "https" or is_local_host(parts.hostname or "")
-        # The secret key takes the header that a login would need
+        # The URL must not contain a login, because the secret key uses the Authorization header.
         if not is_private or "@" in parts.netloc:
             raise config_error(
                 f"{URL_VARIABLE} must begin with https:// and a host, without a password; "
@@ -138,7 +140,7 @@ class PaymentIntents:
     async def cancel_unknown(
         self, key: str, amount_minor: int, currency: str, *, is_old: bool
     ) -> None:
-        """Cancel the payment of this key, if there is one, and leave none that can be confirmed.
+        """Cancel this key's payment, if any, and ensure that it can never be confirmed.
 
         `is_old` means that the provider may have forgotten the key.
         """
@@ -148,7 +150,8 @@ class PaymentIntents:
         except UnknownEffectError as error:
             if error.response is None or not _is_stored_failure(error.response):
                 raise
-            # Without the provider's word for it, only its search can rule out a payment
+            # Unless the provider marks the error as a replay, only a search can rule out that a
+            # payment exists.
             must_search = is_old or not error.response.is_replay
         else:
             if isinstance(created, str):
@@ -163,32 +166,33 @@ class PaymentIntents:
     async def refund(
         self, key: str, payment: str, amount_minor: int, *, is_old: bool
     ) -> Refused | NotYet | None:
-        """Refund money of a captured payment to its card, at most once for the `key`.
+        """Refund a captured payment to its card, at most once per `key`.
 
         Returns None once the refund has succeeded, and `NotYet` while it is pending. `is_old` means
         that the provider may have forgotten the key.
         """
         found = await self._send(f"payment_intents/{payment}")
         if found.get("status") == "requires_capture":
-            # A refund now would release all that is held
+            # Refunding an uncaptured payment would release the entire hold.
             return NotYet(f"{payment} is held and not captured yet")
         refund = await self._find_refund(key, payment) if is_old else None
         return _outcome_of(refund or await self._create_refund(key, payment, amount_minor))
 
     async def _create_refund(self, key: str, payment: str, amount_minor: int) -> dict[str, Any]:
-        """Create the refund of this key, or find it; returns its current state, or the error."""
+        """Create or find the refund for this key, and return its current state or the error."""
         asked = {"payment_intent": payment, "amount": amount_minor, "metadata[key]": key}
         try:
             refund = await self._send("refunds", asked, key)
         except UnknownEffectError as error:
-            # The request may have had its effect despite the 500
+            # The request may have taken effect despite the 500.
             if not (error.response and _is_stored_failure(error.response)):
                 raise
             if found := await self._find_refund(key, payment):
                 return found
             raise
         if refund.get("status") in _REFUND_PENDING:
-            # A stored answer has the status of the first request
+            # A replayed answer shows the status at the time of the first request, so fetch the
+            # current one.
             return await self._find_refund(key, payment) or refund
         return refund
 
@@ -216,7 +220,7 @@ class PaymentIntents:
                 raise UnknownEffectError(f"{path}: the answer does not lead to its next page")
 
     async def _create(self, key: str, amount_minor: int, currency: str) -> str | dict[str, Any]:
-        """Create a payment, or find the one of this key; returns its id, or the error."""
+        """Create or find the payment for this key, and return its id or the error."""
         asked = {
             "amount": amount_minor,
             "currency": currency.lower(),
@@ -239,7 +243,7 @@ class PaymentIntents:
         asked: Mapping[str, Any] | None = None,
         key: str = "",
     ) -> Refused | None:
-        """Bring a payment into a state; it may be there already, because of an earlier request."""
+        """Move a payment to a new state, which an earlier request may already have done."""
         found = await self._send(f"payment_intents/{payment}/{action}", asked or {}, key)
         error = found.get("error")
         now = (error.get("payment_intent") or {}) if error else found
@@ -252,13 +256,13 @@ class PaymentIntents:
     async def _send(
         self, path: str, asked: Mapping[str, Any] | None = None, key: str = ""
     ) -> dict[str, Any]:
-        """Send a request, a POST if it asks for something.
+        """Send a request: a POST if `asked` has parameters, and a GET otherwise.
 
         Returns:
-            What the provider answered; `error` is in it if it refuses.
+            The provider's answer, which contains `error` if the request was refused.
 
         Raises:
-            UnknownEffectError: there is no answer that says what has happened.
+            UnknownEffectError: no answer shows whether the request took effect.
         """
         what = path.partition("?")[0]
         headers = {
@@ -298,9 +302,9 @@ def _document(answer: HttpAnswer) -> dict[str, Any]:
 def _is_stored_failure(answer: HttpAnswer) -> bool:
     """Whether this is a server error that every request with the same key will get.
 
-    A failure that is not stored may hide an earlier success, so the provider has to mark the answer
-    as a replay. If its headers are missing altogether (a gateway may drop them), a 500 with its own
-    error document is taken for a stored one.
+    A failure that is not stored may hide an earlier success, so the answer must be marked as a
+    replay. A gateway may drop all of the provider's headers. In that case, a 500 with the
+    provider's error document is assumed to be stored.
     """
     if answer.is_replay or "Request-Id" in answer.headers:
         return answer.is_replay and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR
@@ -330,12 +334,12 @@ def _outcome_of(refund: Mapping[str, Any]) -> Refused | NotYet | None:
 
 
 def _is_mistake(found: dict[str, Any]) -> bool:
-    """Whether a key came with another request than before: that refuses nothing."""
+    """Whether the key was reused for a different request, which does not count as a refusal."""
     return bool(found.get("error", {}).get("type") == "idempotency_error")
 
 
 def _is_impossible(error: Mapping[str, Any]) -> bool:
-    """Whether amount or currency are refused, so that no earlier request made a payment either."""
+    """Whether the amount or currency is invalid, so that earlier requests must have failed too."""
     codes = ("amount_too_small", "amount_too_large")
     return error.get("code") in codes or error.get("param") in ("amount", "currency")
 

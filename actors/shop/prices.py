@@ -1,4 +1,4 @@
-"""What each line of an order costs after discounts, vouchers and fees, to the minor unit."""
+"""Computes the exact cost of each order line after discounts, vouchers and fees."""
 
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_HALF_UP, Decimal
@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 from raytx.actors.models import Message, Quantity, Sku, UnitPrice
 
-# SKUs that are charged and not taken from stock
+# These SKUs are fees: they are charged for, but not taken from stock.
 FEES = frozenset({"SHIPPING", "POSTAGE", "DELIVERY"})
 
 
 class OrderLine(Message):
-    """Units of one SKU at one price; several lines may have the same SKU, also at other prices.
+    """A quantity of one SKU at one price. Other lines may repeat the SKU at any price.
 
     A line with a negative price is a voucher. Vouchers and the SKUs in `prices.FEES` take nothing
     from stock.
@@ -27,15 +27,15 @@ class Costs(NamedTuple):
 
     # SKU and quantity of each line of goods
     units: list[tuple[str, int]]
-    # The cost of each of these lines, less its share of all discounts
+    # The cost of each of these lines, minus its share of all discounts.
     minor: list[int]
     fees_minor: int
 
 
 def divide_amount(lines: Iterable[OrderLine], amount_minor: int, fees_minor: int = 0) -> Costs:
-    """Divide an amount among the lines it pays for: fees first, so that discounts reduce the goods.
+    """Divide an amount among an order's lines. Fees are paid first, so only goods are discounted.
 
-    `fees_minor` are fees that the amount includes besides the lines.
+    `fees_minor` is the part of the amount that pays for fees that are not listed as lines.
     """
     units: list[tuple[str, int]] = []
     minor: list[int] = []
@@ -49,14 +49,14 @@ def divide_amount(lines: Iterable[OrderLine], amount_minor: int, fees_minor: int
             fees += line_cost(line)
     full = sum(minor)
     if amount_minor - fees == full:
-        # The usual case: no discount
+        # Most orders have no discount.
         return Costs(units, minor, fees)
     paid = min(max(amount_minor - fees, 0), full)
     return Costs(units, minor if paid == full else _scale(minor, full, paid), amount_minor - paid)
 
 
 def line_cost(line: OrderLine) -> int:
-    """Quantity times price in whole minor units; half a unit is rounded up."""
+    """Return the quantity times the price in whole minor units, rounding halves up."""
     price = line.unit_price_minor
     if type(price) is int:
         return line.quantity * price
@@ -68,7 +68,7 @@ def is_goods(line: OrderLine) -> bool:
 
 
 def highest_cost(sold: Iterable[Sequence[int]], units: int) -> int:
-    """Return the most that some units can have cost, given [quantity, minor units] of each line."""
+    """Return the highest possible cost of some units, given each line's [quantity, minor units]."""
     cost = 0
     for quantity, minor in sorted(sold, key=lambda line: line[1] / line[0], reverse=True):
         taken = min(quantity, units)
@@ -78,9 +78,9 @@ def highest_cost(sold: Iterable[Sequence[int]], units: int) -> int:
 
 
 def _scale(minor: Sequence[int], full: int, paid: int) -> list[int]:
-    """Reduce costs in proportion from one sum to another.
+    """Scale costs down proportionally, so that they add up to a smaller total.
 
-    The result adds up exactly: what is rounded off one line is added to the next.
+    The result adds up exactly, because each line's rounding remainder is carried to the next.
     """
     scaled, before, upto = [], 0, 0
     for cost in minor:

@@ -30,7 +30,7 @@ def _at_once(prepare: Callable[..., Any], commit: Callable[..., None]) -> Callab
 
     def transact(_self: Service, state: State, request: Any) -> Any:
         result = prepare(state, request)
-        # A prepare waits only for another transaction's hold, and there are none here
+        # A prepare waits only for another transaction's hold, and this shop has no holds.
         assert not isinstance(result, NotYet)
         if not isinstance(result, Refused):
             commit(state, request, result)
@@ -84,7 +84,7 @@ class Notification(SerializableService):
 
 
 def ship_request(order: shop.PlaceOrder) -> dict[str, Any]:
-    """Ship all of the order's goods: unless inventory sells exactly these, the order aborts."""
+    """Ship all of the order's goods. The order aborts if inventory cannot sell all of them."""
     units = inventory.sum_units((line.sku, line.quantity) for line in order.lines if is_goods(line))
     return shop.ship_request(order, _stock.warehouse, list(units.items()))
 

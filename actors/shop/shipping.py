@@ -26,7 +26,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 CREATED = "CREATED"
 DISPATCHED = "DISPATCHED"
-# Lower case
+# The country names and codes must be in lower case.
 UNSERVED_DEFAULT = frozenset({"antarctica", "aq"})
 
 
@@ -40,7 +40,7 @@ class CreateRequest(Message):
 
 
 class Created(Result):
-    """The shipment; its tracking number follows from the order id, so retries return the same."""
+    """A new shipment. Its tracking number is derived from the order id, so retries match."""
 
     tracking: str
     units: int
@@ -58,8 +58,7 @@ class Shipping(Service):
     """Shipments, one for each order.
 
     Args:
-        unserved: countries, by name or code, to which nothing is shipped; upper and lower case are
-            the same.
+        unserved: the names or codes of the countries to which nothing is shipped, in any case.
     """
 
     name = "shipping"

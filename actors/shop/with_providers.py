@@ -53,7 +53,7 @@ def _pay_back(context: Context) -> Any:
 
 
 def _with(saga: Saga, *more: Step, **changes: dict[str, Any]) -> Saga:
-    """Copy a saga of the shop with more steps, and with changes to the named steps."""
+    """Copy one of the shop's sagas, adding steps and changing the named ones."""
     steps = [replace(step, **changes.get(step.name, {})) for step in saga.steps]
     return replace(saga, steps=[*steps, *more])
 
@@ -72,7 +72,7 @@ return_items = _with(
     Step(name="pay_back", service="cards", request=_pay_back, after=("refund",), after_commit=True),
     refund={"service": "cards"},
 )
-# Customers have their money elsewhere, so `accounts` has no meaning here
+# The provider manages the customers' money, so this shop ignores `accounts`.
 open_books = replace(
     shop.open_books, steps=[step for step in shop.open_books.steps if step.service != "payment"]
 )

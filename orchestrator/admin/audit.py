@@ -45,16 +45,16 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
 )
 
-# Called with the stage, the transactions judged so far, and their total.
+# A callback that receives the stage, the number of transactions checked so far, and the total.
 Progress = Callable[[str, int, int], None]
 
 EXAMPLES_PER_CHECK: Final = 10
 LISTED_MAX: Final = 100
 PROGRESS_EVERY: Final = 2_000
-# Inquiries remove an ownerless lock row within seconds. One that is still there after the log has
-# continued for this long is a violation.
+# Inquiries remove an ownerless lock row within seconds. A row that still exists after the log has
+# advanced by this much time is a violation.
 STALE_LOCK_MS_MAX: Final = 10 * 60_000
-# The records of one flow may have 16 MiB.
+# Few flows are loaded at once, because the records of each can take 16 MiB.
 _LOADED_AT_ONCE: Final = 32
 
 _SEVERITY: Final = {check: rank for rank, check in enumerate(Check)}
@@ -92,7 +92,7 @@ class AuditReport(msgspec.Struct):
         committed: counts the app's first saga only, as does `aborted`.
         parked_transactions: up to a hundred ids.
         asserted: steps resolved by an operator whose ledger does not agree yet.
-        asserted_steps: up to a hundred of them.
+        asserted_steps: up to a hundred of those steps.
         by_saga: keys that were cancelled before they were submitted count under "".
         totals: the sums that the services report.
         left_out: checks that were skipped, with the reason.
@@ -150,13 +150,13 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
         DefiniteError: E_DATA_DIR if there is no data; E_STORE_REFUSED if a database is unreadable.
     """
     place = existing(data_dir)
-    # Added to the app after its last start
+    # These services were added to the app after its last start, so they have no database yet.
     absent = {name for name in app.by_service if not place.has_service(name)}
-    # A decision is durable before any commit or rollback is sent, and a Begun record before any
-    # prepare. So a log that is read after the ledgers has the cause of every row: a row without a
-    # cause is a violation, never a matter of timing. The reverse, a log that is ahead of a ledger,
-    # is normal while transactions run; reading the log also before the ledgers tells how far ahead
-    # it may be. With the deployment down, both readings are the same.
+    # A decision is durable before any commit or rollback is sent, and a Begun record is durable
+    # before any prepare. So if the log is read after the ledgers, it explains every row, and an
+    # unexplained row is a violation rather than a race. While transactions run, the log may be
+    # ahead of a ledger. The log is therefore also read before the ledgers, to find out how far
+    # ahead it can be. If the deployment is down, both readings are the same.
     with ExitStack() as stack:
         earlier = stack.enter_context(open_log(place))
         ledgers = {
@@ -237,12 +237,13 @@ class _Audit:
         self._earlier, self._later = earlier, later
         before, now = earlier.resolved(), later.resolved()
         self._list_resolved(now)
-        # A ledger may have come to agree between the two readings of the log, so both count.
+        # A ledger may have caught up between the two readings of the log, so use the resolved steps
+        # of both.
         self._resolved_steps = {
             txn: {one.step for one in (*now.get(txn, ()), *before.get(txn, ()))}
             for txn in before.keys() | now.keys()
         }
-        # Their ledger rows are not purged.
+        # The ledger rows of these transactions are exempt from purging.
         self._kept = {txn for txn, found in now.items() if any(one.awaited for one in found)}
         self._purged_below = oldest_id(later.watermark_ms)
         self._app = app
@@ -285,7 +286,7 @@ class _Audit:
             found = reader.audit()
         except RaytxError:
             raise
-        # The service's code may raise anything where its state is damaged.
+        # The service's code may raise any exception if its state is damaged.
         except Exception as error:  # noqa: BLE001
             text = f"{service}: its checks raised {type(error).__name__}: {redact(str(error))}"
             self.report.add(Violation(Check.CONSERVATION, "", text))
@@ -425,7 +426,7 @@ class _Audit:
         return plan
 
     def _earlier_records(self, stored: StoredTransaction) -> FlowRecords | None:
-        """Return a flow's records as of before the ledgers were opened, if their votes matter."""
+        """Return a flow's records from before the ledgers were opened, if their votes matter."""
         is_committed = stored.state in (TransactionState.COMMITTING, TransactionState.COMMITTED)
         if is_committed or self._earlier.last_record == self._later.last_record:
             return None
@@ -434,7 +435,7 @@ class _Audit:
 
     @cached_property
     def _newest_ms(self) -> int:
-        """When the newest transaction began; unlike the clock, it stands still during a stop."""
+        """Return when the newest transaction began. Unlike the clock, this excludes downtime."""
         return max(one.began_ms for one in self._later.find(TransactionQuery(limit=1)))
 
     def _earlier_state(self, transaction: str) -> TransactionState | None:

@@ -25,7 +25,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 ABSENT: Final = ""
-# The state of a lock row, which stands in for the PREPARED row at a serializable service.
+# The state reported for a lock row, which a serializable service has instead of a PREPARED row.
 LOCKED: Final = "LOCKED"
 
 
@@ -40,9 +40,10 @@ class Check(StrEnum):
     EXACTLY_ONCE = "exactly_once"
     # The services' own checks, such as the sum of all balances.
     CONSERVATION = "conservation"
-    # A decided transaction has its decision, and an undecided one has none.
+    # A transaction has a decision exactly if its state says that it is decided.
     ONE_DECISION = "one_decision"
-    # No record is missing, damaged or a second decision, and the index agrees with the records.
+    # No record is missing or damaged, no transaction has two decisions, and the index agrees with
+    # the records.
     TRANSACTION_LOG = "transaction_log"
     # The log has a Begun record for the transaction of every row.
     UNKNOWN_TRANSACTION = "unknown_transaction"
@@ -52,7 +53,7 @@ class Check(StrEnum):
     UNIQUE_KEY = "unique_key"
     # Each row belongs to a step of its saga.
     DEFINITION = "definition"
-    # Every database returns its rows in the order of ids, so that none was skipped.
+    # Every database returns its rows in id order, so the audit has not skipped any.
     ORDER = "order"
 
 
@@ -74,14 +75,14 @@ class Found(NamedTuple):
 
 
 class Role(Enum):
-    """What the protocol does with a step, which determines the rows that it may have."""
+    """A step's role in the protocol, which determines the ledger rows that it may have."""
 
     PREPARED = auto()
     # A flow's step whose yes vote is in the log, so that its hold must exist.
     HELD = auto()
     # A flow's step that is rolled back whatever the decision is.
     ABANDONED = auto()
-    # One that a stage has abandoned, so that it may be rolled back before the decision.
+    # An abandoned step that a stage has recorded, which may be rolled back before the decision.
     ABANDONED_EARLY = auto()
     AFTER_COMMIT = auto()
     AFTER_ABORT = auto()
@@ -111,7 +112,7 @@ class ExpectedRows:
         self.steps = (
             steps if isinstance(steps, Mapping) else {one.name: _planned(one) for one in steps}
         )
-        # The rows of a committed transaction, in the usual case.
+        # The rows that a committed transaction normally has.
         self.committed = {
             (service, name, operation, "DONE" if role is Role.AFTER_COMMIT else "COMMITTED")
             for name, (service, operation, role) in self.steps.items()
@@ -138,7 +139,8 @@ _ROWS: Final[Mapping[Role, Mapping[TransactionState, frozenset[str]]]] = {
     Role.HELD: {
         **_PREPARED_STEP,
         TransactionState.PREPARING: frozenset({"PREPARED"}),
-        # An inquiry can roll back a cancelled sleeper before its wake protects the row from purges.
+        # A cancelled sleeper's row may be missing: an inquiry can roll it back, and a purge can
+        # delete it, before the flow wakes.
         TransactionState.ABORTING: _NO_ROW | {"PREPARED", "ROLLED_BACK"},
         TransactionState.ABORTED: frozenset({"ROLLED_BACK"}),
     },
@@ -168,7 +170,7 @@ _ROWS: Final[Mapping[Role, Mapping[TransactionState, frozenset[str]]]] = {
         TransactionState.ABORTED: _NO_ROW | _DONE,
     },
 }
-# The states that a transaction has had, the present one included.
+# For each state, all states that a transaction has passed through, including that state.
 _PATHS: Final[Mapping[TransactionState, tuple[TransactionState, ...]]] = {
     TransactionState.PREPARING: (TransactionState.PREPARING,),
     TransactionState.COMMITTING: (TransactionState.PREPARING, TransactionState.COMMITTING),
@@ -185,7 +187,7 @@ _PATHS: Final[Mapping[TransactionState, tuple[TransactionState, ...]]] = {
     ),
 }
 _ENDED: Final = frozenset({TransactionState.COMMITTED, TransactionState.ABORTED})
-# The state of an ended transaction before every service had acknowledged.
+# The state that an ended transaction had until every service had acknowledged the decision.
 _UNFINISHED: Final = {
     TransactionState.COMMITTED: TransactionState.COMMITTING,
     TransactionState.ABORTED: TransactionState.ABORTING,
@@ -223,8 +225,9 @@ def plan_of(
 ) -> ExpectedRows | None:
     """Return a transaction's plan, or None if it needs a saga version that the app lacks.
 
-    A flow's plan comes from its records. If the ledgers were opened before those were read, `voted`
-    must be its records as of before that, because only their votes are certain to have rows.
+    A flow's plan comes from its records. If the ledgers were opened before the records were read,
+    `voted` must be the records from before the ledgers were opened. Only the votes in those records
+    are certain to have rows.
     """
     begun, serializable = stored.begun, app.serializable
     saga = next(
@@ -265,9 +268,9 @@ def judge(
         purged: whether the transaction is older than the watermark, so its rows may be gone.
         resolved: steps that an operator has resolved. Their services may still lag behind, but a
             row that contradicts the decision remains a violation.
-        execution: the one that the decision names, if any.
-        at_rest: whether inquiries have had the time to remove the lock rows of executions that the
-            transaction's shard no longer knew of when it ended.
+        execution: the execution that the decision refers to, if any.
+        at_rest: whether inquiries have had enough time to remove leftover lock rows. Such rows
+            belong to executions that the shard no longer knew about when the transaction ended.
     """
     if (
         state is TransactionState.COMMITTED
@@ -338,7 +341,7 @@ class _Case(NamedTuple):
         return self.row_state in _ROWS[self.role][state]
 
     def may_await_inquiry(self, state: TransactionState) -> bool:
-        """A late prepare, or one from a crashed shard, can leave a lock row without an owner."""
+        """Return whether this may be a lock row orphaned by a late prepare or a shard crash."""
         is_undone = state is TransactionState.ABORTED or self.role is Role.ABANDONED
         return self.row_state == LOCKED and is_undone
 

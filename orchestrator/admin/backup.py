@@ -42,12 +42,12 @@ from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
 from raytx.orchestrator.transaction_log.queries import counts_of
 from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
 
-# Called with the database that is being copied, the bytes copied so far, and their total.
+# A callback that receives the database being copied, the bytes copied so far, and the total.
 Progress = Callable[[str, int, int], None]
 
-# A backup stops when the deployment's disk has less room than this.
+# A backup stops when the deployment's disk has less free space than this.
 ROOM_BYTES: Final = 64 << 20
-# In a complete backup: what it is a backup of, and when it was taken.
+# This file marks a complete backup, and records its source and the time when it was taken.
 MARKER: Final = "backup.json"
 _UNFINISHED: Final = ".unfinished-"
 
@@ -55,8 +55,9 @@ _UNFINISHED: Final = ".unfinished-"
 class Backup(msgspec.Struct, frozen=True):
     """A complete backup; also the content of its `backup.json`.
 
-    All databases show the moment `taken_ms` (Unix ms). `raytx up` on the backup finishes the `open`
-    transactions. `left_out` describes the app's data that the backup does not contain.
+    All databases reflect the same point in time, `taken_ms` (Unix ms). Running `raytx up` on the
+    backup finishes the `open` transactions. `left_out` describes the app's data that the backup
+    does not contain.
     """
 
     source: str
@@ -69,10 +70,10 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[str] = ()) -> Backup:
-    """Copy a deployment as it is at one moment, without delaying it if it is running.
+    """Take a point-in-time copy of a deployment, without blocking it if it is running.
 
-    The target is a new or empty local directory. Raises E_DATA_DIR if it is unusable or its disk is
-    full, and E_STORE_REFUSED if a database cannot be read; nothing is left of the backup then.
+    The target is a new or empty local directory. Raises E_DATA_DIR if the target is unusable or its
+    disk is full, and E_STORE_REFUSED if a database cannot be read. A failed backup is removed.
     """
     began_s = time.monotonic()
     with draft_of(place.path, target, "backup") as draft:
@@ -100,7 +101,7 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
 
 
 class _Moment(msgspec.Struct):
-    """A data directory at one moment; the smallest snapshot is first, to be released soonest."""
+    """Point-in-time snapshots of a data directory, smallest first so that it is released first."""
 
     taken_ms: int
     manifest: Manifest
@@ -111,15 +112,17 @@ class _Moment(msgspec.Struct):
 def _copy_files(
     directory: DataDirectory, copy: DataDirectory, progress: Progress
 ) -> tuple[int, int]:
-    """Copy a data directory page by page; returns the moment that it shows, and the bytes."""
-    # Before the log: otherwise it could count outcomes as sent that the copy has yet to decide
+    """Copy a data directory page by page, and return the snapshot time and the bytes copied."""
+    # Copy the webhook positions before the log. Otherwise they could mark outcomes as sent that are
+    # still undecided in the copy.
     if directory.webhooks_path.is_file():
         shutil.copy(directory.webhooks_path, copy.path)
     moment = _take_moment(directory, copy.path)
     with ExitStack() as stack:
         for snapshot in moment.snapshots:
             stack.callback(snapshot.close)
-        # First, so that a part of a backup is refused: it names databases that are not there yet.
+        # Write the manifest first. A partial backup is then refused, because its manifest lists
+        # missing databases.
         copy.write_manifest(moment.manifest)
         copied = _copy_databases(directory, copy.path, moment.snapshots, progress)
     if moment.record is not None:
@@ -144,10 +147,12 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         snapshots = take_snapshots(paths)
         taken_ms = time.time_ns() // 1_000_000
         now_manifest, now_record = directory.manifest(), directory.record()
-        # Otherwise a service was added, or other code deployed, since the first look.
+        # The snapshots are usable only if no service was added and no code was deployed in the
+        # meantime.
         if (now_manifest, now_record.code if now_record else "") == (manifest, code):
             snapshots.sort(key=lambda snapshot: snapshot.size)
-            # A run that began to serve meanwhile has stored the definitions of its sagas
+            # Use the newer record, because a run that started serving in the meantime has stored
+            # its saga definitions there.
             return _Moment(taken_ms, manifest, now_record, snapshots)
         for snapshot in snapshots:
             snapshot.close()
@@ -156,7 +161,7 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
 def _copy_databases(
     directory: DataDirectory, draft: Path, snapshots: list[QuerySnapshot], progress: Progress
 ) -> int:
-    """Copy all databases; returns their length in bytes."""
+    """Copy all databases, and return their total size in bytes."""
     sizes = [snapshot.size for snapshot in snapshots]
     total, done = sum(sizes), 0
     _check_room(directory, draft, total)
@@ -175,9 +180,9 @@ def _copy_databases(
 
 
 def _check_room(directory: DataDirectory, draft: Path, needed: int) -> None:
-    """Stop before the deployment's disk is full: it would refuse new transactions.
+    """Stop before the deployment's disk fills up, which would make it refuse new transactions.
 
-    Its write-ahead logs grow while their databases are copied, and need room to be applied.
+    The write-ahead logs grow while their databases are copied, and applying them takes more space.
     """
     logs = sum(path.stat().st_size for path in directory.path.glob("*/*.sqlite-wal"))
     shared = draft.stat().st_dev == directory.path.stat().st_dev
@@ -213,10 +218,10 @@ def copy_deployment(
 ) -> Copied:
     """Audit a stopped deployment, copy it, compare every row, and audit the copy.
 
-    The target is a new or empty directory or schema. `tables_match` confirms that its database has
-    the tables of each `SqlService` as they were at the source's last commit. After a
-    `DefiniteError` nothing is left of the copy. After E_UNREACHABLE it is either complete and
-    unchecked, or absent.
+    The target is a new or empty directory or schema. `tables_match` confirms that the target
+    database has the tables of each `SqlService` as they were at the source's last commit. After a
+    `DefiniteError`, the copy has been removed. After E_UNREACHABLE, it is either absent, or
+    complete but unchecked.
     """
     if source.running() is not None:
         raise DefiniteError(
@@ -232,7 +237,8 @@ def copy_deployment(
         refuse_own_tables(app.services, "it cannot move into a directory: name a URL as TO")
     with ExitStack() as stack:
         stack.callback(source.lock().release)
-        # A database is filled in a transaction, and a directory is renamed when it is complete
+        # The copy appears atomically: a database is filled in one transaction, and a directory is
+        # renamed when it is complete.
         draft = target
         if not target.is_shared:
             draft = DataDirectory(stack.enter_context(draft_of(source.path, target.path, "copy")))
@@ -261,10 +267,12 @@ def own_tables_of(app: App) -> list[str]:
 @contextmanager
 def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Iterator[None]:
     """Fill an empty data location from another one; this is undone if the block fails."""
-    # Before the log: otherwise it could count outcomes as sent that the copy has yet to decide
+    # Read the webhook positions before the log. Otherwise they could mark outcomes as sent that are
+    # still undecided in the copy.
     webhooks = source.read_note(WEBHOOKS)
     with source.read_all() as snapshots:
-        # Now: while the rows are copied, reloads may replace the code and delete it
+        # Copy the code first, because a reload could replace and delete it while the rows are
+        # copied.
         record = source.record()
         archive = _copy_code(source, target, record.code) if record else None
         manifest = target.load(snapshots, progress)
@@ -294,7 +302,7 @@ def _same_tables(source: Place, target: Place) -> bool:
 
 
 def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
-    """Copy the files of deployed code; returns their archive, None if there are none."""
+    """Copy the deployed code, and return its archive, or None if it has no files."""
     code = fetch_code(source, digest)
     if code is None:
         return None
@@ -348,7 +356,7 @@ def _problem_of(source: Path, target: Path, what: str) -> str:
 
 @contextmanager
 def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
-    """Create the directory that becomes the target after the block; else it is removed."""
+    """Create a draft directory; rename it to the target on success, and remove it on failure."""
     target, draft = target.expanduser().resolve(), None
     try:
         problem = _problem_of(source.resolve(), target, what)
@@ -358,7 +366,7 @@ def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
         raise _refused(what, target, problem)
     try:
         draft = Path(tempfile.mkdtemp(prefix=f"{target.name}{_UNFINISHED}", dir=target.parent))
-        # Tells a backup that runs from one that was killed.
+        # The lock distinguishes a running backup from one that was killed.
         lock = DataDirectory(draft).lock()
         try:
             yield draft
@@ -381,7 +389,7 @@ def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
 
 
 def unfinished_backups(folder: Path) -> list[Path]:
-    """The drafts that killed backups and copies have left in a folder."""
+    """Return the draft directories that killed backups and copies have left in a folder."""
     return [
         path
         for path in sorted(folder.glob(f"*{_UNFINISHED}*"))

@@ -31,15 +31,15 @@ RESTARTS_MAX = 5
 REFUSAL_SHOWN_MS = 60_000
 LOCK_WAIT_MS_MAX = 10_000
 MESSAGE_CHARS_SHOWN = 500
-# The audit lists older losses too
+# Older losses are reported only by the audit.
 LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
 
 
 class Severity(StrEnum):
-    # Something is refused, or makes no progress.
+    # Requests are being refused, or something is making no progress.
     BAD = "bad"
-    # It needs attention, but transactions still run.
+    # The problem needs attention, but transactions still run.
     WARN = "warn"
 
 
@@ -351,7 +351,8 @@ RULES = (
     paused,
     unauthenticated,
 )
-# Refusals that callers have not caused, and that may be over when somebody looks
+# Remedies for refusals that are not the caller's fault. These refusals may have stopped by the time
+# an operator looks.
 _REFUSAL_REMEDIES: dict[str, str] = {
     ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
     "top`, or raise open_transactions_max",

@@ -50,7 +50,7 @@ def size(value: float | None) -> str:
 
 
 def format_duration(duration_ms: float) -> str:
-    """Format a duration such as 35 ms, 2.10 s, 3m20s or 3d04h; negative where clocks differ."""
+    """Format a duration such as 35 ms, 2.10 s, 3m20s or 3d04h; clock skew can make it negative."""
     if duration_ms < 0:
         return f"-{format_duration(-duration_ms)}"
     if duration_ms < _SECOND_MS:

@@ -28,9 +28,9 @@ from raytx.orchestrator.wire.records import Act, Pauses, StoredTransaction
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
-# Between two attempts to reach a shard that is restarting, in seconds.
+# The delay between attempts to reach a shard that is restarting, in seconds.
 _RETRY_S = 0.1
-# The state of a transaction that the log does not have.
+# The state reported for a transaction that is not in the log.
 _UNKNOWN_STATE = "unknown"
 # A query, or a list of ids, id prefixes and keys.
 Selection = TransactionQuery | list[str]
@@ -40,16 +40,16 @@ class ActionStatus(StrEnum):
     """The outcome of an operator action on one transaction."""
 
     DONE = "done"
-    # Definite: nothing was changed.
+    # The action was refused, and definitely changed nothing.
     REFUSED = "refused"
-    # No answer in time. Repeating the action is harmless.
+    # No answer arrived in time. It is safe to repeat the action.
     UNKNOWN = "unknown"
-    # Selected by a dry run.
+    # A dry run selected the transaction.
     DRY_RUN = "dry_run"
 
 
 class ActionResult(msgspec.Struct, frozen=True):
-    """The result of an operator action on one transaction; `state` is the state before it."""
+    """The result of an operator action on one transaction; `state` is from before the action."""
 
     transaction: str
     saga: str
@@ -124,7 +124,7 @@ class Operator:
 
         A query without a state selects undecided transactions. It selects sleeping flows only if it
         has `sleeping=True` or a key, so that a search for old transactions does not cancel them.
-        Arguments, results and errors are those of `retry`.
+        The arguments, results and errors are the same as for `retry`.
         """
         return self._act(
             ActKind.CANCEL, with_defaults(selection, "preparing"), who, reason, dry_run=dry_run
@@ -133,7 +133,8 @@ class Operator:
     def resolve(self, transaction: str, step: str, *, who: str, reason: str) -> ActionResult:
         """Mark a parked step as done, after it was committed or rolled back by hand.
 
-        The step then counts as the decision requires. See `retry` for the result.
+        The step then counts as committed or rolled back, according to the decision. See `retry` for
+        the result.
 
         Args:
             transaction: an id, an id prefix or a key.
@@ -174,11 +175,11 @@ class Operator:
     def resume(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str = ""
     ) -> bool:
-        """End a pause; return whether there was one. Arguments and errors are those of `pause`."""
+        """End a pause, and return whether there was one. See `pause` for arguments and errors."""
         return self._change_pause(ActKind.RESUME, saga, service, who, reason)
 
     def pauses(self) -> Pauses:
-        """Return what is paused, by whom and why."""
+        """Return the paused sagas and services, with who paused them and why."""
         with open_log(self._place) as log:
             return log.pauses()
 
@@ -225,7 +226,8 @@ class Operator:
         except DefiniteError as error:
             return selected.result(ActionStatus.REFUSED, error.code, error.message)
         except IndefiniteError as error:
-            # The client must not repeat it later, when the operator may have changed their mind.
+            # Stop the client from resending the action later, when the operator may no longer want
+            # it.
             self._client.abandon(handle)
             return selected.result(ActionStatus.UNKNOWN, error.code, error.message)
         if outcome.status is OutcomeKind.OPEN:
@@ -254,7 +256,7 @@ class Operator:
             except IndefiniteError:
                 if time.monotonic() > until_s:
                     raise
-                # There is no event for an actor that can be reached again.
+                # Poll, because nothing signals when an actor becomes reachable again.
                 time.sleep(_RETRY_S)
             else:
                 return
@@ -271,11 +273,11 @@ class Operator:
             raise invalid_input(problem)
         what, name = ("service", service) if saga is None else ("saga", saga)
         known = set(getattr(names_of(self._client.deployment.app), what))
-        # A reload may have added names since this process imported the app
+        # A reload may have added sagas or services since this process imported the app.
         record = self._client.deployment.record
         known |= set(record.services if saga is None else record.input_shapes)
         if kind is ActKind.RESUME:
-            # A pause can end although the app no longer has that name
+            # A paused saga or service can be resumed even if it has been removed from the app.
             known |= {getattr(one, what) for one in self.pauses().paused} - {""}
         if name not in known:
             raise unknown_name(what, name or "", known)
@@ -310,7 +312,7 @@ def _selected(stored: StoredTransaction) -> Selected:
 
 
 def with_defaults(selection: Selection, state: str) -> Selection:
-    """Restrict a query to a state unless it has one, and omit sleepers unless it asks for them."""
+    """Apply a default state to a query, and exclude sleepers unless the query asks for them."""
     if not isinstance(selection, TransactionQuery):
         return selection
     is_open_to_sleepers = selection.sleeping is not None or selection.key or selection.business_key

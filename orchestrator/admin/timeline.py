@@ -58,7 +58,8 @@ from raytx.orchestrator.wire.trace_context import parse
 LOG_SOURCE = "log"
 # Events of the same millisecond are sorted by these ranks.
 _BEGUN, _PREPARED, _DECIDED, _FINISHED, _ENDED = range(5)
-# Where the longest gap is so many times the sum of all others, a true scale would show only it.
+# Gaps are compressed if the longest is this many times the sum of the others, since it would fill a
+# chart drawn to scale.
 _SKEWED = 12
 _NAMES_CHARS_MAX = 60
 LOCKS_SHOWN_MAX = 20
@@ -69,7 +70,7 @@ class TimelineEvent(msgspec.Struct, frozen=True):
     """An event; `at_ms` comes from the clock of the process that stored it."""
 
     at_ms: int
-    # "log", or the service whose ledger has it.
+    # Either "log" or the name of the service whose ledger recorded the event.
     source: str
     what: str
     step: str = ""
@@ -86,7 +87,7 @@ Ranked = tuple[int, TimelineEvent]
 class HeldLock(msgspec.Struct, frozen=True):
     # None stands for the set of all keys.
     key: str | None
-    # shared, exclusive or insert
+    # The mode is "shared", "exclusive" or "insert".
     mode: str
 
 
@@ -100,25 +101,26 @@ class StepView(msgspec.Struct, frozen=True):
     attempts: int = 0
     code: str = ""
     message: str = ""
-    # Plain data, redacted.
+    # The request as redacted plain data.
     request: Any = None
     result: Any = None
     # When the vote was stored, in Unix ms.
     prepared_ms: int = 0
-    # When it was refused, committed, rolled back or performed.
+    # When the step was refused, committed, rolled back or performed.
     finished_ms: int = 0
-    # The steps that it waits for.
+    # The steps that this step waits for.
     after: list[str] = []
     after_commit: bool = False
     after_abort: bool = False
-    # Of a flow: its stage (None for locking steps and performs), when it could first be sent, and
-    # whether it is rolled back although the flow commits.
+    # These fields apply only to flows. They give the step's stage (None for locking steps and
+    # performs), the earliest time it could be sent, and whether it is rolled back even if the flow
+    # commits.
     stage: int | None = None
     started_ms: int = 0
-    # When its answer was logged, which outlasts its ledger row.
+    # When the step's answer was logged. This remains known after its ledger row is purged.
     answered_ms: int = 0
     abandoned: bool = False
-    # The first keys that it has locked until the decision, and the number of all.
+    # The first few keys that the step has locked until the decision, and the total number.
     locks: list[HeldLock] = []
     lock_count: int = 0
 
@@ -196,12 +198,13 @@ class Timeline(msgspec.Struct, frozen=True):
     sampled: bool = False
     waiting: list[Parked] = []
     flow: FlowView | None = None
-    # Only while the deployment runs: the waits in which it is the waiter or the holder.
+    # The lock waits in which this transaction is the waiter or the holder. They are known only
+    # while the deployment runs.
     lock_waits: list[LockWaiter] = []
 
     @property
     def wait(self) -> FlowWait | None:
-        """What it is sleeping for, unless it has been cancelled."""
+        """The wait in which the flow is sleeping, unless the flow has been cancelled."""
         return self.flow.wait if self.flow and not self.decision else None
 
     def to_json(self) -> dict[str, Any]:
@@ -235,7 +238,7 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
     with open_log(place) as log:
         transaction = _identified(log, transaction, notes)
     with ExitStack() as stack:
-        # The log is read last: it then has the cause of every row in the ledgers.
+        # Read the log last, so that it explains every row in the ledgers.
         ledgers = {}
         for name, service in app.by_service.items():
             try:
@@ -448,7 +451,7 @@ def _steps(
 
 
 def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> list[StepView]:
-    """Return a flow's steps as the log has them, which outlasts their ledger rows."""
+    """Return a flow's steps from the log, which keeps them after their ledger rows are purged."""
     end = (decided and decided.flow) or FlowEnd()
     answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
     answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
@@ -485,7 +488,7 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
 
 
 def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -> list[StepView]:
-    """Sort by start time; for a locking step, that is the last event before its vote."""
+    """Sort steps by start time. A locking step starts at the last event before its vote."""
     votes = {one.prepared_ms for one in steps if not one.is_performed}
     known = sorted({began_ms, *(one.at_ms for one in records.wakes), *votes} - {0})
     started = []
@@ -523,7 +526,7 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
 
 
 def _deadline_ms(stored: StoredTransaction) -> int:
-    """A sleeper's deadline is the end of its wait, and each wake starts a new one."""
+    """Return the deadline. A sleeper's is the end of its wait, and each wake sets a new one."""
     records = stored.flow or FlowRecords()
     if records.wait is not None:
         return records.wait.until_ms
@@ -548,13 +551,13 @@ def _json(value: Any) -> Any:
 
 
 class LanePhase(StrEnum):
-    # For the steps before it.
+    # The step is waiting for earlier steps.
     WAIT = "waits"
-    # From when the prepare could be sent to the stored vote.
+    # This phase lasts from the earliest time the prepare could be sent until the vote is stored.
     PREPARE = "prepare"
-    # Prepared, but undecided.
+    # The step is prepared, but the transaction is undecided.
     HELD = "held"
-    # From the decision to the stored commit.
+    # This phase lasts from the decision until the commit is stored.
     COMMIT = "commit"
     ROLLBACK = "rollback"
     PERFORM = "perform"
@@ -600,7 +603,7 @@ def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
 
 
 def times_of(view: Timeline, drawn: Sequence[TimelineLane]) -> set[int]:
-    """Return every time that a picture of these lanes shows, none before the transaction began."""
+    """Return all times that a chart of these lanes shows, clamped to the transaction's start."""
     times = {view.began_ms, view.decided_ms, view.ended_ms}
     for lane in drawn:
         times.update(lane.parked_ms, *((span.from_ms, span.to_ms) for span in lane.spans))
@@ -651,7 +654,7 @@ def _perform_spans(
     finished = [one.finished_ms or now_ms for one in before]
     ready_ms = max([view.decided_ms, *finished])
     if step.finished_ms:
-        # It waits only for the steps whose results it reads.
+        # A perform waits only for the steps whose results it reads.
         ready_ms = min(ready_ms, step.finished_ms)
     yield Span(LanePhase.WAIT, view.began_ms, ready_ms)
     yield _span(LanePhase.PERFORM, ready_ms, step.finished_ms, view.ended_ms, now_ms)
@@ -669,7 +672,7 @@ def _span(phase: LanePhase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) 
 
 
 def _without_overlaps(spans: Iterable[Span]) -> list[Span]:
-    """Start each span no earlier than the previous one ends, since clocks differ."""
+    """Remove overlaps caused by clock skew, so that no span starts before the previous one ends."""
     found: list[Span] = []
     for span in spans:
         from_ms = max(span.from_ms, found[-1].to_ms) if found else span.from_ms

@@ -1,4 +1,4 @@
-"""Parse the times and ages that users type; a time without a zone is UTC, like all raytx prints."""
+"""Parses the times and ages that users type. Times without a zone are UTC, as in raytx's output."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": _DAY_MS, "w":
 _UNIT = r"(ms|s|m|h|d|w|secs?|seconds?|mins?|minutes?|hrs?|hours?|days?|weeks?)"
 _PART = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?) ?{_UNIT}(?![a-z]) ?")
 _AGE = re.compile(rf"-?((?:{_PART.pattern})+)(?:ago)?")
-# Spellings that differ from ISO 8601, and what replaces them.
+# Common spellings that differ from ISO 8601, and their replacements.
 _SPELLINGS = (
     (re.compile(r" ?(UTC|GMT|Z)$"), "Z"),
     (re.compile(r" (?=[+-]\d\d(:?\d\d)?$)"), ""),
@@ -30,7 +30,7 @@ _UNIX = re.compile(r"\d{10}(\d{3})?")
 
 
 class Moment(NamedTuple):
-    """A point in time, or a whole day: its first and last millisecond, Unix ms."""
+    """A point in time or a whole day, given by its first and last millisecond in Unix ms."""
 
     first_ms: int
     last_ms: int
@@ -40,7 +40,8 @@ class Moment(NamedTuple):
 def parse_time(option: str, text: str | None, *, last: bool = False) -> int | None:
     """Parse a time, a day, Unix seconds or ms, or an age, to Unix ms.
 
-    With `last`, a day stands for its end. The E_INVALID_INPUT for a bad value names `option`.
+    With `last`, a day is parsed as its last millisecond. A bad value raises E_INVALID_INPUT, naming
+    `option`.
     """
     if text is None:
         return None
@@ -86,7 +87,7 @@ def parse_age(option: str, text: str) -> int:
 
 
 def utc_remark(option: str, text: str | None) -> str:
-    """A note that a time is UTC, where the user may have meant local time; else empty."""
+    """Return a note that a time is UTC if the user may have meant local time, or else ""."""
     if text is None:
         return ""
     moment, now_ms = parse_moment(option, text), time.time_ns() // 1_000_000
@@ -114,8 +115,8 @@ def _moment(typed: str, spelt: str) -> Moment | None:
     try:
         found = datetime.fromisoformat(spelt)
     except ValueError:
-        # The form of `date` and of e-mails. Without an offset it may name a zone that is unknown
-        # here.
+        # Try the format used by `date` and in e-mails. Without an offset, it may name an unknown
+        # time zone.
         try:
             found = parsedate_to_datetime(typed)
         except ValueError:

@@ -20,7 +20,7 @@ _QUOTED_CHARS_MAX = 80
 
 
 class LockWaiter(NamedTuple):
-    """A step that waits for a lock; `holder` holds it, or is ahead in the queue."""
+    """A step that waits for a lock; `holder` holds the lock or is ahead in the queue."""
 
     service: str
     transaction: str
@@ -45,7 +45,8 @@ class LockWaiter(NamedTuple):
 def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
     """Return the waiters that the actors report, the longest wait first.
 
-    Shards report more of them, but a service knows the current holder, so its report wins.
+    Shards report more waiters than services do. If both report one, the service's report is used,
+    because it knows the current holder.
     """
     found = {}
     for status in sorted(statuses, key=lambda status: status["name"].startswith("service-")):

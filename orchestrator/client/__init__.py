@@ -1,4 +1,4 @@
-"""How a program uses a deployment: `connect` returns a `Client`, and its `submit` a `Handle`."""
+"""The client API: `connect` returns a `Client`, whose `submit` returns a `Handle`."""
 
 from raytx.orchestrator.client.client import Client, connect
 

@@ -55,7 +55,7 @@ WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_DEFAULT = 30.0
 QUERY_S_MAX = 24 * 60 * 60
 SNAPSHOT_QUERIES_MAX = 10_000
-# Of a generated idempotency key
+# The number of random bytes in a generated idempotency key.
 _KEY_BYTES = 16
 
 InputT = TypeVar("InputT", bound=BaseModel)
@@ -82,7 +82,7 @@ class _Used(NamedTuple):
         try:
             return self.saga.encode_input(data)
         except DefiniteError:
-            # The input may contain numpy values, which models refuse and no codec encodes
+            # The input may contain numpy values, which models reject and codecs cannot encode.
             plain = as_python(data)
             if plain is data:
                 raise
@@ -154,13 +154,14 @@ class Client:
         Args:
             saga: the `Saga` or `Flow`, or its name. With a `Flow`, `Outcome.value` is typed.
             data: the input, a model or plain data that fits it.
-            key: idempotency key, 1 to 256 bytes. During the retention period the same key and input
-                is the same transaction. By default a new key is generated; read it from
+            key: the idempotency key, 1 to 256 bytes. During the retention period, the same key and
+                input identify the same transaction. By default a new key is generated; read it from
                 `handle.key` to retry.
-            deadline_ms: time until the decision, 1 ms to 24 h, as milliseconds or a
-                `timedelta`; the saga's own by default. A flow's applies until its first wait.
-            traceparent: W3C Trace Context of the span above the transaction's. Where the deployment
-                traces, the default is OpenTelemetry's current span.
+            deadline_ms: the time allowed until the decision, 1 ms to 24 h, as milliseconds or a
+                `timedelta`. The default is the saga's deadline. For a flow, it applies until the
+                first wait.
+            traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
+                the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
                 overloaded, up to 24 h. After that, or at once with 0, the outcome is E_OVERLOADED.
                 Waiting requests are held in memory without a limit.
@@ -168,8 +169,9 @@ class Client:
         Returns:
             A handle: call `handle.outcome()`, or `await handle`. It fails at once with E_OVERLOADED
                 or E_UNAVAILABLE if the shard has just reported that it is full or a service is
-                down, or if too many requests of this client are unanswered. Then nothing was sent.
-                That says nothing about an earlier submit of the same key: use `lookup` for it.
+                down, or if this client has too many unanswered requests. In these cases nothing was
+                sent, but an earlier submit of the same key may still exist: use `lookup` to find
+                out.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE; nothing was
@@ -189,21 +191,22 @@ class Client:
         """Ask for the outcome of an earlier transaction, by key or by id.
 
         Raises:
-            DefiniteError: E_INVALID_KEY, E_INVALID_INPUT here; E_UNKNOWN from the handle.
+            DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle may raise E_UNKNOWN.
         """
         return self._request(LookupRequest, key, transaction)
 
     def cancel(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask to abort a transaction; the first durable decision wins.
 
-        An unknown key is bound to an aborted transaction.
+        If the key is unknown, an aborted transaction is created for it, so a later submit cannot
+        commit.
 
         Returns:
             A handle, whose outcome is the decision.
 
         Raises:
-            DefiniteError: E_INVALID_KEY, E_INVALID_INPUT here; E_UNKNOWN from the handle (by id
-                only).
+            DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle raises E_UNKNOWN for an
+                unknown id.
         """
         return self._request(CancelRequest, key, transaction)
 
@@ -221,8 +224,8 @@ class Client:
     ) -> AnswerHandle[str]:
         """Send an event to a flow, by key or by id. It may be sent before the flow waits for it.
 
-        The first event of a name and item wins. Sending the same body again succeeds, so a retry
-        is safe. The flow may still abort or skip the wait: read its outcome to find out.
+        The first event with a given name and item wins. Sending the same body again succeeds, so a
+        retry is safe. The flow may still abort or skip the wait: read its outcome to find out.
 
         Args:
             event: the `Event`, or its name.
@@ -232,11 +235,11 @@ class Client:
             item: distinguishes several events of one name, as in `Tx.wait`.
             wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
                 milliseconds or a `timedelta`.
-            sender: who sends it, for `raytx show`.
+            sender: the sender's name, which `raytx show` displays.
             timeout_s: how long to try in addition to `wait_ms`; by default until it is answered.
 
         Returns:
-            A handle of the transaction's id, settled once the event is durable: await it, or call
+            A handle for the transaction's id, settled once the event is durable: await it, or call
                 its `answer()`. It raises DefiniteError with E_UNKNOWN (no such transaction yet),
                 E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field), E_EVENT_CONFLICT (another body
                 came first), E_TOO_LATE (the wait has timed out, or the transaction is decided),
@@ -303,16 +306,17 @@ class Client:
         After-commit steps may be missing.
 
         Args:
-            queries: by names of your choice, `(service, query)` or `(service, query, request)`.
+            queries: maps labels of your choice to `(service, query)` or `(service, query,
+                request)`.
             timeout_s: how long to try, up to 24 h.
 
         Returns:
-            A handle of the answers by those names: await it, or call its `answer()`. A query that
-                refuses has its `Refused` as its answer. The handle raises like that of `query`. It
-                also raises E_INVALID_INPUT for a service that cannot take part (a `SqlService`, an
-                `HttpService`, or one whose prepares make external calls), and E_OVERLOADED for one
-                with too many open holds. It raises E_TOO_LARGE if the services are still answering
-                when the time is over.
+            A handle for the answers by label: await it, or call its `answer()`. A query that
+                refuses has its `Refused` as its answer. The handle raises the same errors as for
+                `query`. It also raises E_INVALID_INPUT for a service that cannot take part (a
+                `SqlService`, an `HttpService`, or a service whose prepares make external calls),
+                and E_OVERLOADED for a service with too many open holds. It raises E_TOO_LARGE if
+                the services are still answering when the timeout expires.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
@@ -336,18 +340,18 @@ class Client:
 
         Args:
             kind: RETRY, CANCEL or RESOLVE.
-            transaction: its id.
+            transaction: the transaction's id.
             who: name of the operator, 1 to 256 characters.
-            reason: why, at most 1,000 characters.
+            reason: the reason for the action, at most 1,000 characters.
             step: the step to resolve.
 
         Returns:
-            A handle. The outcome OPEN means that the action is done; any other one, that the
-            transaction has ended that way.
+            A handle. The outcome OPEN means that the action was carried out. Any other outcome says
+            how the transaction has ended.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT here; E_UNKNOWN, E_NOT_RESOLVABLE from the handle:
-                nothing was done.
+            DefiniteError: E_INVALID_INPUT. The handle may raise E_UNKNOWN or E_NOT_RESOLVABLE. In
+                all these cases nothing was done.
         """
         _checked_identity(None, transaction)
         if (problem := check_act(who, reason, step)) is not None:
@@ -362,7 +366,7 @@ class Client:
     def abandon(self, handle: Handle) -> None:
         """Stop sending a handle's request; the handle never settles.
 
-        The request may have been executed, but it is not executed later.
+        The request may already have been executed, but it will not be executed later.
         """
         handle._demand = None  # noqa: SLF001 - a sleeper's handle stops polling
         self._connection.abandon(handle.number)
@@ -426,7 +430,7 @@ class Client:
         value_type: Any,
     ) -> Handle:
         name = used.saga.name
-        # Before the input is encoded, since a refusal must cost next to nothing
+        # Check for a refusal before encoding the input, so that refusals stay cheap.
         refusal = self._connection.refusal(key, name)
         if refusal is not None and not (wait and isinstance(refusal, OverloadedError)):
             handle: Handle = Handle(key, 0, self.cancel_handle)
@@ -507,7 +511,8 @@ def connect(
         try:
             return Client(deployment)
         except IndefiniteError:
-            # An embedded deployment stops when its last user leaves; any other may restart
+            # An embedded deployment stops when its last user leaves, but a standalone one may
+            # restart.
             is_standalone = deployment.record.keeper
             # On a cluster another supervisor may be about to take over
             is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
@@ -570,7 +575,7 @@ def _encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
 
 
 def _encoded(what: str, data: Any, bytes_max: int) -> bytes:
-    """Encode data that only its receiver validates."""
+    """Encode data without validating it, which is left to the receiver."""
     try:
         payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
     except ValueError as error:
@@ -604,7 +609,7 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
 
 
 def as_python(value: Any) -> Any:
-    """Convert values of numpy and pandas to Python's own, without importing either library."""
+    """Convert numpy and pandas values to built-in types, without importing either library."""
     try:
         return _converted(value, {})
     except RecursionError:
@@ -614,7 +619,7 @@ def as_python(value: Any) -> Any:
 def _converted(value: Any, known: dict[int, Any]) -> Any:
     if isinstance(value, (dict, list, tuple)):
         if id(value) not in known:
-            # Registered first, in case the value contains itself
+            # Register the value before converting it, in case it contains itself.
             known[id(value)] = value
             known[id(value)] = _converted_parts(value, known)
         return known[id(value)]
@@ -635,7 +640,7 @@ def _converted_parts(value: Any, known: dict[int, Any]) -> Any:
 
 def _from_numpy(value: Any) -> Any:
     kind = getattr(getattr(value, "dtype", None), "kind", "")
-    # Python's times have no nanoseconds: numpy would return a plain number
+    # Python's times have no nanoseconds, so numpy would return an integer for such a value.
     if kind and kind in "mM":
         value = value.astype(f"{'timedelta' if kind == 'm' else 'datetime'}64[us]")
     return value.tolist() if hasattr(value, "tolist") else value

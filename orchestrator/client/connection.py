@@ -62,12 +62,12 @@ from raytx.orchestrator.wire.records import encode
 RETRY_S = 0.05
 WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
-# How long cancelled tasks get to finish; one that a user's callback started may never do so
+# How long to wait for cancelled tasks. A task started by a user's callback may never finish.
 CANCEL_S_MAX = 2.0
-# A call to a shard stays open until some transaction has its outcome: gather for about as long as
-# one takes
+# A call to a shard stays open until some transaction has an outcome, so requests are batched for
+# about as long as a transaction takes.
 GATHER_S_MAX = 0.005
-# Deadlines of settled requests that may stay in the heap, beyond one per waiting request
+# The deadline heap may keep this many stale entries, plus one for each waiting request.
 _STALE_ENDS_MAX = 1_000
 
 # A shard and a saga, since a shard may be full for one saga only
@@ -77,11 +77,12 @@ __all__ = ["Connection", "InheritedConnection", "Request", "open_connection"]
 
 T = TypeVar("T")
 _OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
-# The number of a request and of its answer
+# Returns the number that a request and its answer have in common.
 _NUMBER = attrgetter("number")
-# Inherited connections are never freed: their event loops would close descriptors of the parent
+# Connections inherited through a fork are never freed, because their event loops would close the
+# parent's descriptors.
 _KEPT: list[object] = []
-# Bound once, since they are compared for every outcome
+# These members are cached, because they are compared for every outcome.
 _RETRY, _REJECTED, _WAITING = OutcomeStatus.RETRY, OutcomeStatus.REJECTED, OutcomeStatus.WAITING
 _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStatus.ACTED)
 
@@ -132,7 +133,7 @@ def _no_queries(service: str) -> ActorPort:
 
 
 def _may_sleep(request: Request | None) -> bool:
-    """Return whether WAITING answers a request; a cancel or an action must be sent again."""
+    """Return whether WAITING is a valid answer. A cancel or an action must be resent instead."""
     return isinstance(request, SubmitRequest | LookupRequest)
 
 
@@ -145,8 +146,8 @@ class Connection:
     """Sends requests from any thread in batches, and retries each until it is answered.
 
     Partition p belongs to shard p % shards. `release` closes the ports' connections on the event
-    loop, and `close` returns its result. A given `loop` replaces the connection's own thread, which
-    `run` and `close` need. `name` identifies the client at the shards.
+    loop, and `close` returns its result. If `loop` is given, the connection has no thread of its
+    own, so `run` and `close` cannot be used. `name` identifies the client to the shards.
     """
 
     def __init__(
@@ -165,21 +166,24 @@ class Connection:
         self._port = port
         self._waiting_max = waiting_max
         self._release = release
-        # Until when a shard is full, by shard and saga
+        # For each shard and saga, the time until which the shard is full.
         self._full_until_s: dict[tuple[int, str], float] = {}
-        # Until when a service is down, and the shard's message, by shard and saga
+        # For each shard and saga, the time until which a service is down, and the shard's message.
         self._down_until_s: dict[tuple[int, str], tuple[float, str]] = {}
         self._admission = AdmissionQueue(self._full_until_s)
         self._admission_timer: asyncio.TimerHandle | None = None
-        # Until when each submit may wait for room, by number; moved to the queue by `_flush`
+        # The time until which each submit may wait for admission, by request number. `_flush` moves
+        # these submits to the admission queue.
         self._admission_ends_s: dict[int, float] = {}
         self._name = name or uuid.uuid4().hex
         self._numbers = itertools.count(1)
         self._handles: dict[int, Handle] = {}
         self._requests: dict[int, Request] = {}
-        # Requests with a copy that has no answer: it may be executed after another one is refused
+        # Requests with an unanswered copy, which may still be executed after another copy is
+        # refused.
         self._in_doubt: set[Hashable] = set()
-        # Requests that a shard has returned: it may have begun their transactions before
+        # Requests that a shard has sent back for a retry. It may already have begun their
+        # transactions.
         self._returned: set[int] = set()
         self._queue: list[Request] = []
         self._lock = threading.Lock()
@@ -207,7 +211,7 @@ class Connection:
     def refusal(self, key: str, saga: str) -> RefusedForNowError | None:
         """Return the reason not to send a submit now, if there is one.
 
-        A full shard says when to retry; earlier requests would only take time from accepted
+        A full shard says when to retry, and requests sent earlier would only slow down its accepted
         transactions. A shard may be full for just one saga, whose service is not responding.
         """
         if (sent := len(self._handles) - len(self._admission)) >= self._waiting_max:
@@ -234,7 +238,7 @@ class Connection:
         wait_ms: int = 0,
         value_type: Any = Any,
     ) -> Handle:
-        """Queue the request that `make(number)` returns; a submit may wait `wait_ms` for room."""
+        """Queue the request `make(number)`; a submit may wait `wait_ms` for admission."""
         number = next(self._numbers)
         handle: Handle = Handle(key, number, cancel, self.follower, value_type)
         request = make(number)
@@ -311,7 +315,7 @@ class Connection:
         self.follower.leave_to_parent(error)
 
     def move(self, shards: int, waiting_max: int) -> None:
-        """On the event loop: change the number of shards, and reroute unanswered requests."""
+        """Change the number of shards and reroute unanswered requests; runs on the event loop."""
         # A connection to a new run may open while this one closes
         if self._closed:
             return
@@ -356,14 +360,15 @@ class Connection:
         await asyncio.gather(*(caller.close() for caller in self._clients), *self._closing)
         await self.queries.close()
         released = False if self._release is None else await self._release()
-        # Closing the event loop would wait for ever for a connection that is being made
+        # Closing the event loop would wait forever for a connection attempt that is still in
+        # progress.
         with suppress(TimeoutError):
             async with asyncio.timeout(CANCEL_S_MAX):
                 while left := asyncio.all_tasks() - {asyncio.current_task()}:
                     for task in left:
                         task.cancel()
                     await asyncio.wait(left)
-        # Connections close in the event loop's next turn
+        # The connections close in the next iteration of the event loop.
         await asyncio.sleep(0)
         return released
 
@@ -390,7 +395,7 @@ class Connection:
             self._clients[shard].send(requests)
 
     def _queue_for_admission(self, queue: list[Request]) -> list[Request]:
-        """Queue the submits that may wait for room; returns the other requests."""
+        """Queue the submits that may wait for admission, and return the other requests."""
         others: list[Request] = []
         for request in queue:
             end_s = self._admission_ends_s.pop(request.number, None)
@@ -467,8 +472,8 @@ class Connection:
     def _refuse(self, number: int, error: RaytxError) -> None:
         """Fail a request; the error is definite only if no other copy of it can succeed.
 
-        An invalid request fails in every copy, but an overload may be over when the next copy
-        arrives.
+        Every copy of an invalid request fails, but an overload may have ended by the time the next
+        copy arrives.
         """
         is_temporary = isinstance(error, RefusedForNowError) or error.code == ErrorCode.DISK_FULL
         if is_temporary and number in self._in_doubt:
@@ -480,7 +485,7 @@ class Connection:
             handle.settle(None, error)
 
     def _drop(self, number: int) -> Handle | None:
-        """Forget a request; returns its handle, unless it was abandoned or has failed."""
+        """Forget a request, and return its handle unless it was abandoned or has failed."""
         self._requests.pop(number, None)
         if self.follower.watchers:
             self.follower.notify(number)
@@ -490,7 +495,7 @@ class Connection:
         return self._handles.pop(number, None)
 
     def _refuse_unavailable(self, shard: int, message: OutcomeMessage) -> bool:
-        """Refuse a submit that a shard returned for lack of its database; return whether it did.
+        """Refuse a submit that a shard sent back as its database is down; return True if refused.
 
         A submit that was sent before may have started a transaction, so it keeps waiting.
         """
@@ -522,9 +527,10 @@ class AdmissionQueue:
     def __init__(self, full_until_s: Mapping[Slot, float]) -> None:
         self._full_until_s = full_until_s
         self._queues: dict[Slot, deque[SubmitRequest]] = {}
-        # By number, until the request is settled: a sent one may be refused and wait again
+        # Requests by number. Each stays here until it is settled, because it may be refused after
+        # it is sent and have to wait again.
         self._requests: dict[int, tuple[Slot, SubmitRequest, float]] = {}
-        # A heap of (end, number)
+        # A heap of (deadline, request number).
         self._deadlines: list[tuple[float, int]] = []
         self._queued: set[int] = set()
 
@@ -579,7 +585,7 @@ class AdmissionQueue:
         return ended
 
     def next_s(self, now_s: float) -> float:
-        """Return when to check again, unless an answer makes room first."""
+        """Return when to check the queue again, unless an answer frees capacity first."""
         untils = (self._full_until_s.get(slot, 0.0) for slot in self._queues)
         return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
 
@@ -594,7 +600,7 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
     def encode(self, operations: list[Request]) -> bytes:
         name = self._connection._name
         submits = [r for r in operations if isinstance(r, SubmitRequest)]
-        # The usual case
+        # Most batches contain only submits.
         if len(submits) == len(operations):
             return encode(ClientBatch(SCHEMA_VERSION, name, submits, knows_waiting=True))
         return encode(
@@ -612,7 +618,7 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
 
     def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage], int]:
         batch = _OUTCOMES.decode(answer)
-        # Known here before any submit was refused
+        # The shard reports full sagas in advance, so the client knows before a submit is refused.
         for saga, full_ms in batch.full_ms.items():
             self._connection._full_until_s[self._shard, saga] = (
                 self._connection._now_s() + full_ms / 1000
@@ -639,8 +645,8 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
 class InheritedConnection:
     """Replaces a client's connection in a forked process, until the client is used there.
 
-    A child has its parent's memory but none of its threads. Its copy of a connection would never
-    get an answer, and would write to the deployment in the parent's name.
+    A child inherits its parent's memory but not its threads. The child's copy of a connection would
+    never get an answer, and would write to the deployment as if it were the parent.
     """
 
     waiting = 0

@@ -1,8 +1,8 @@
 """Requests that take several exchanges: following a transaction's progress, and sending events.
 
-A shard forgets the callers of a sleeping flow, so their handles poll. The client does not keep a
-handle that nobody waits for: it registers itself again when somebody does. Any number of idle
-handles therefore costs no traffic, and no memory in the connection.
+A shard forgets the callers of a sleeping flow, so their handles poll. The client drops a handle
+that nobody is waiting for, and the handle registers again when a caller starts to wait. Idle
+handles therefore cause no traffic and take no memory in the connection.
 """
 
 # ruff: noqa: SLF001 - this is the other half of the handles
@@ -40,22 +40,23 @@ from raytx.orchestrator.wire.messages import (
 )
 
 POLL_S_MIN, POLL_S_MAX = 0.25, 5.0
-# A flow that is about to wake, or a submit that is about to be durable, takes milliseconds
+# Retries start quickly, because a flow wakes or a submit becomes durable within milliseconds.
 RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
-# Questions in flight, so that the polls of many handles leave room for submits. One that a shard
-# holds, because its transaction is running, stops counting after `HELD_S`
+# The limit on requests in flight, so that polling many handles leaves capacity for submits. If a
+# shard holds a request because its transaction is running, the request stops counting after
+# `HELD_S`.
 QUESTIONS_MAX = 1_024
 HELD_S = 1.0
 
 T = TypeVar("T")
 Question = LookupRequest | SignalRequest
 Request = SubmitRequest | CancelRequest | ActRequest | Question
-# A second copy of an event that was refused like this may still be accepted
+# If an event was refused with one of these codes, a second copy may still be accepted.
 _TEMPORARY = frozenset({ErrorCode.UNKNOWN, ErrorCode.UNKNOWN_SAGA, ErrorCode.DISK_FULL})
 
 
 class Shards(Protocol):
-    """What a follower needs of its connection, on the event loop."""
+    """The connection methods that a `Follower` calls on the event loop."""
 
     def send_question(self, make: Callable[[int], Question]) -> int:
         """Send a request whose answer goes to `Follower.receive`; return its number."""
@@ -135,11 +136,12 @@ class Follower:
         self._failure = ""
         # The handles to fail when the connection closes
         self._open: dict[Pending[Any], None] = {}
-        # The others are used on the event loop only
+        # The remaining attributes are used only on the event loop.
         self._tasks: set[asyncio.Task[None]] = set()
         self.polls: dict[str, _Poll] = {}
         self._room = _Room(QUESTIONS_MAX)
-        # By number: the answers that tasks await, and the tasks that await a handle's own answer
+        # Two maps keyed by request number: the answers that tasks are awaiting, and the tasks that
+        # await the answer to a handle's own request.
         self.questions: dict[int, asyncio.Future[Any]] = {}
         self.watchers: dict[int, list[asyncio.Future[Any]]] = {}
 
@@ -166,7 +168,7 @@ class Follower:
         self._poll_on_demand(answer, goal)
 
     def on_asleep(self, handle: Handle, message: OutcomeMessage) -> None:
-        """A shard has answered a handle's request with WAITING, and has forgotten it."""
+        """Start polling for a handle whose request a shard has answered with WAITING."""
         handle._id, handle._waiting = message.transaction, waiting_of(message)
         goal = _Goal(message.transaction, handle.key, handle._value_type, needs_applied=False)
         self._poll_on_demand(handle, goal)
@@ -175,12 +177,12 @@ class Follower:
         resolve(self.questions[message.number], message)
 
     def notify(self, number: int) -> None:
-        """A handle's request was answered or abandoned."""
+        """Wake the tasks that wait for a handle's request, which was answered or abandoned."""
         for future in self.watchers.get(number, ()):
             resolve(future)
 
     def hurry(self, transaction: str) -> None:
-        """Poll now, since this client has learned that the transaction has moved on."""
+        """Poll now, because this client has learned that the transaction has made progress."""
         if (poll := self.polls.get(transaction)) is not None:
             poll.is_hurried = True
             if poll.pause is not None:
@@ -215,7 +217,7 @@ class Follower:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            # A bug goes to the event loop's exception handler
+            # Raise any unexpected exception, so that it reaches the event loop's exception handler.
             task.result()
 
     async def _settle(self, answer: AnswerHandle[T], work: Callable[[], Awaitable[T]]) -> None:
@@ -227,7 +229,7 @@ class Follower:
             self._open.pop(answer, None)
 
     async def _accepted(self, handle: Handle) -> str:
-        """Look the transaction up until it is durable; only its own request can fail the handle.
+        """Poll until the transaction is durable. Only the submit itself can fail the handle.
 
         The submit is never resent, since one copy could be refused while the other commits.
         """
@@ -309,7 +311,7 @@ class Follower:
         poll.goals[handle] = goal
 
     async def _poll(self, transaction: str, poll: _Poll, delay_s: float) -> None:
-        """Look a transaction up with growing pauses, for as long as a handle is waited for."""
+        """Poll a transaction at increasing intervals while any of its handles is awaited."""
         delays, last = backoff(POLL_S_MIN, POLL_S_MAX), None
         while True:
             if delay_s and not poll.is_hurried:
@@ -319,7 +321,7 @@ class Follower:
             if not self._keep_wanted(poll):
                 break
             message = await self._look_up(transaction)
-            # Start over whenever the transaction has moved on
+            # Reset the backoff whenever the transaction makes progress.
             if (state := message and (message.status, message.wait)) != last or not delay_s:
                 last, delays = state, backoff(POLL_S_MIN if message else RETRY_S_MIN, POLL_S_MAX)
             delay_s = next(delays)
@@ -348,7 +350,7 @@ class Follower:
     async def _ask(
         self, make: Callable[[int], Question], unless: int = 0
     ) -> tuple[OutcomeMessage | None, bool]:
-        """Return a shard's answer, and whether the question is in doubt.
+        """Return a shard's answer, and whether another copy of the request may still execute.
 
         The answer is None if the handle's request with the number `unless` is answered first.
         """
@@ -367,7 +369,7 @@ class Follower:
     async def _wait(
         self, future: asyncio.Future[Any], limit_s: float | None, unless: int = 0
     ) -> None:
-        """Wait for a future, which gets None once the request `unless` is answered."""
+        """Wait for a future, which is set to None once the request `unless` is answered."""
         if unless and self._shards.unanswered(unless) is None:
             resolve(future)
         if future.done():

@@ -43,7 +43,7 @@ _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
 
 
 class OutcomeKind(StrEnum):
-    """How a transaction ended; only an operator action gets OPEN: the transaction continues."""
+    """How a transaction ended. Only operator actions return OPEN, meaning that it continues."""
 
     COMMITTED = "COMMITTED"
     ABORTED = "ABORTED"
@@ -52,14 +52,14 @@ class OutcomeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Outcome(Generic[ValueT]):
-    """How a transaction ended; it is durable before it is returned.
+    """How a transaction ended. An outcome is durable before it is returned.
 
     Attributes:
-        transaction: the id.
+        transaction: the transaction's id.
         key: the caller's idempotency key, empty if the caller asked by id.
         status: COMMITTED or ABORTED.
         code: why it aborted, as a stable code.
-        message: why it aborted, as text for a person.
+        message: why it aborted, as human-readable text.
         service: the service whose step caused the abort, if one did.
         step: the name of that step.
         attempts: how often that step was tried.
@@ -67,7 +67,8 @@ class Outcome(Generic[ValueT]):
             parked, its service was removed, or the retention period is over.
         applied: whether every service has applied the decision, so that later queries, transactions
             and SQL statements see it. It is false if that took longer than the setting
-            `apply_wait_ms`; the decision is final all the same. `Handle.applied` waits for it.
+            `apply_wait_ms`, but the decision is still final. `Handle.applied` waits until the
+            decision is applied.
     """
 
     transaction: str
@@ -81,7 +82,7 @@ class Outcome(Generic[ValueT]):
     encoded: tuple[StepResult, ...] = field(default=(), repr=False)
     results_missing: bool = False
     applied: bool = field(default=True, compare=False)
-    # What a flow returned, and the annotation to read it with
+    # The flow's encoded return value, and the type annotation used to decode it.
     encoded_value: bytes = field(default=b"", repr=False)
     value_type: Any = field(default=Any, repr=False, compare=False)
 
@@ -149,7 +150,7 @@ class Waiting:
     """What a sleeping flow waits for.
 
     Attributes:
-        transaction: the id.
+        transaction: the transaction's id.
         event: the event's name; empty if the flow waits for a timer.
         item: as given to `Tx.wait`.
         since: when the wait began, in UTC.
@@ -176,7 +177,7 @@ class Waiting:
 
 
 class Snapshot(dict[str, Any]):
-    """The answers of `Client.snapshot` by the names of its queries: plain data, or a `Refused`.
+    """The answers of `Client.snapshot` by label; each is plain data or a `Refused`.
 
     Attributes:
         position: the sequence number in the transaction log at which they were read.
@@ -197,7 +198,8 @@ class Pending(Generic[T]):
         self._error: RaytxError | None = None
         self._callbacks: list[Callable[[Any], object]] | None = None
         self._done = self._asked = False
-        # Set if the value must be polled for; called when somebody begins to wait for it
+        # This callback is set if the value must be polled. It is called when a caller starts to
+        # wait.
         self._demand: Callable[[Any], None] | None = None
 
     def done(self) -> bool:
@@ -222,7 +224,7 @@ class Pending(Generic[T]):
             self._ask()
 
     def settle(self, value: T | None, error: RaytxError | None) -> None:
-        """Internal: store the value or the error unless there is one, and run the callbacks."""
+        """Internal: store the value or error unless already done, and run the callbacks."""
         with _LOCK:
             if self._done:
                 return
@@ -232,7 +234,7 @@ class Pending(Generic[T]):
             try:
                 callback(self)
             except Exception:
-                # An error in one callback must not cost the others their values
+                # An error in one callback must not prevent the other callbacks from running.
                 logging.getLogger("raytx").exception("a done-callback of %r raised", self)
 
     def leave_to_parent(self, error: RaytxError) -> None:
@@ -247,7 +249,7 @@ class Pending(Generic[T]):
             demand(self)
 
     def _take_interest(self) -> bool:
-        """Return whether anybody waits for the value, or has asked since the previous call."""
+        """Return whether a caller is waiting for the value, or has asked since the last call."""
         asked, self._asked = self._asked, False
         return self._demand is not None and (asked or bool(self._callbacks))
 
@@ -307,7 +309,7 @@ class AnswerHandle(Pending[T]):
 
 
 class Progress(Protocol):
-    """Follows the transaction of a handle for it."""
+    """Tracks a transaction's progress on behalf of its handle."""
 
     def accepted(self, handle: Handle[Any]) -> AnswerHandle[str]: ...
 
@@ -320,8 +322,8 @@ class Handle(Pending[Outcome[ValueT]]):
     """One transaction that was submitted or looked up; thread-safe, awaitable on any event loop.
 
     `await handle` and `outcome()` return the `Outcome`, or raise the errors that `submit`
-    documents. While a flow sleeps, its handle polls every 0.25 to 5 s, but only while it is
-    awaited, asked `done()`, or has a callback.
+    documents. While a flow sleeps, its handle polls every 0.25 to 5 s, but only if it is being
+    awaited, `done()` is being called, or it has a callback.
     """
 
     __slots__ = ("_cancel", "_id", "_progress", "_value_type", "_waiting", "key", "number")
@@ -334,7 +336,7 @@ class Handle(Pending[Outcome[ValueT]]):
         progress: Progress | None = None,
         value_type: Any = Any,
     ) -> None:
-        # Faster than `super()`, and every order has a handle
+        # A direct call is faster than `super()`, and this runs for every transaction.
         Pending.__init__(self)
         self.key, self.number = key, number
         self._cancel, self._progress, self._value_type = cancel, progress, value_type
@@ -374,10 +376,10 @@ class Handle(Pending[Outcome[ValueT]]):
         return self._arrive()
 
     def accepted(self) -> AnswerHandle[str]:
-        """Wait until the transaction is durable. From then on it ends even if this program exits.
+        """Wait until the transaction is durable, and will finish even if this program exits.
 
         Returns:
-            A handle of the transaction's id: await it, or call its `answer()`. If the submit is
+            A handle for the transaction's id: await it, or call its `answer()`. If the submit is
             refused, it raises the same error as `outcome`.
         """
         if self.transaction is not None:
@@ -392,8 +394,9 @@ class Handle(Pending[Outcome[ValueT]]):
         """Wait until the flow sleeps or is decided.
 
         Returns:
-            A handle of the current `Waiting`, which has the results so far, such as the address of
-            a payment page; of None once the transaction is decided. It raises like `outcome`.
+            A handle for the current `Waiting`, or for None once the transaction is decided.
+            `Waiting` has the results so far, such as the address of a payment page. The handle
+            raises the same errors as `outcome`.
         """
         if self._progress is None or self._done:
             return self._then(lambda answer, _: answer.settle(None, None))
@@ -403,7 +406,8 @@ class Handle(Pending[Outcome[ValueT]]):
         """Wait until every service has applied the decision, however long that takes.
 
         Returns:
-            A handle of the outcome, whose `applied` is true. It raises like `outcome`.
+            A handle for the outcome, whose `applied` is true. It raises the same errors as
+            `outcome`.
         """
 
         def check(answer: AnswerHandle[Outcome[ValueT]], outcome: Outcome[ValueT]) -> None:
@@ -415,11 +419,11 @@ class Handle(Pending[Outcome[ValueT]]):
         return self._then(check)
 
     def cancel(self) -> Handle[ValueT]:
-        """Ask to abort the transaction; the returned handle has the decision that came first."""
+        """Ask to abort the transaction; the returned handle reports whichever decision won."""
         return self._cancel(self)
 
     def _then(self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]) -> AnswerHandle[T]:
-        """Make an answer that fails with this handle, or is left to `proceed` after the outcome."""
+        """Return a handle that fails if this one does, and is otherwise settled by `proceed`."""
         answer: AnswerHandle[T] = AnswerHandle()
 
         def finish(_: object) -> None:
@@ -450,7 +454,7 @@ class QueryHandle(Pending[bytes]):
 
 
 def encoded_answer(handle: QueryHandle) -> bytes:
-    """The answer of a handle that is done, as its service encoded it."""
+    """Return the answer of a completed handle, exactly as its service encoded it."""
     return handle._get()  # noqa: SLF001 - a class of this module
 
 
@@ -466,7 +470,7 @@ def encoded_answers(snapshot: Snapshot) -> Mapping[str, bytes]:
     return snapshot._encoded  # noqa: SLF001 - a class of this module
 
 
-# One lock for all handles: it is held for a few instructions only
+# All handles share one lock, since it is held for only a few instructions.
 _LOCK = threading.Lock()
 os.register_at_fork(
     before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
@@ -480,7 +484,7 @@ def _read_value(annotation: Any, payload: bytes) -> Any:
 
 
 def _wake_on(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:
-    # The event loop that waited may be closed
+    # The waiter's event loop may already be closed.
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(resolve, future)
 
@@ -534,7 +538,7 @@ def waiting_of(message: OutcomeMessage) -> Waiting:
 
 
 def waiting_in(stored: StoredTransaction) -> Waiting | None:
-    """The wait of an undecided transaction from the log; None unless it is a flow that sleeps."""
+    """Return the logged wait of an undecided transaction, or None if it is not a sleeping flow."""
     flow = stored.flow
     if flow is None or flow.wait is None or flow.event(flow.wait.event, flow.wait.item):
         return None

@@ -42,7 +42,7 @@ from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.schemas import is_plain_in_json
 from raytx.orchestrator.wire.records import LoggedStep, StoredTransaction
 
-# Service, query and request, by label
+# Maps each label to a service, a query and a request.
 Queries = Mapping[str, tuple[str, str, Any]]
 _COPIED = ("transaction", "results_missing", "code", "message", "service", "step", "applied")
 
@@ -55,7 +55,7 @@ def json_outcome(
     *,
     redacted: bool = False,
 ) -> dict[str, Any]:
-    """Convert an outcome, or a sleeper's progress; `saga` may be "", and see `needs_log`."""
+    """Convert an outcome or a sleeper's progress to JSON. `saga` may be ""; see `needs_log`."""
     sagas, steps = _candidates(app, saga, stored), _logged_steps(stored)
     results: dict[str, Any] = {}
     for one in found.encoded:
@@ -76,7 +76,7 @@ def json_outcome(
 
 
 def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
-    """Return whether only the log's records can say which models these results have."""
+    """Return whether the log must be read to determine the models of these results."""
     sagas = _candidates(app, saga, None)
     if saga and not any(isinstance(one, Flow) for one in sagas):
         return False
@@ -99,7 +99,7 @@ def json_answer(
 def json_snapshot(
     app: App, queries: Queries, found: Snapshot, *, redacted: bool = False
 ) -> dict[str, Any]:
-    """Refusals are listed apart, since an answer may have the same fields as one."""
+    """Convert a snapshot to JSON, listing refusals separately since answers can look like them."""
     answers, refused = {}, {}
     for label, (service, name, _) in queries.items():
         if isinstance(one := found[label], Refused):
@@ -113,7 +113,8 @@ def json_snapshot(
 def json_value(models: Iterable[type[BaseModel]], payload: bytes, *, redacted: bool = False) -> Any:
     """Convert an encoded value with the first of the models that reads it back unchanged.
 
-    If none does, because the model was edited since, the data stays plain so that no field is lost.
+    If no model does, because the model has been edited since, the data stays plain so that no field
+    is lost.
     """
     plain = decode_plain(payload)
     for model in models:
@@ -148,7 +149,7 @@ def exact_requests(app: App, queries: Queries) -> Queries:
 
 
 def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:
-    """Return the models that an event may have: only one if its transaction is known."""
+    """Return an event's possible models; there is only one if its transaction is known."""
     flows = (one for one in _candidates(app, "", stored) if isinstance(one, Flow))
     models = list(dict.fromkeys(one.by_event[name].model for one in flows if name in one.by_event))
     return models if stored is None else models[:1]
@@ -157,7 +158,7 @@ def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[
 def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> Any:
     """Prepare a parsed body for `Client.signal`; refuse it if it is misspelt for every model."""
     if not models:
-        # The shard reports the unknown event
+        # Leave it to the shard to report the unknown event.
         return with_shortest_numbers(document) or document
     _check_is_object(f"event {name}", models, document)
     typos = [typo_in_event(model, document) for model in models]
@@ -167,14 +168,14 @@ def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> 
 
 
 def _check_is_object(what: str, models: Iterable[type[BaseModel]], document: Any) -> None:
-    """Only a root model takes a list or a single value."""
+    """Require a JSON object, except for a root model, which may take a list or a single value."""
     is_root = any(model.__pydantic_root_model__ for model in models)
     if not isinstance(document, dict) and not is_root:
         raise invalid_input(f'{what}: it must be a JSON object: write {{"field": value}}')
 
 
 def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
-    # The client takes None for an empty object, so null is given to it as a model
+    # The client treats None as an empty object, so a JSON null must be passed as a model.
     if document is not None and not has_exact_numbers(document):
         return document
     read, run = encoded_reader(model), fresh_context().run
@@ -185,7 +186,7 @@ def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
 
 
 def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Saga]:
-    """The sagas that a transaction may have: its own version if known, then newer ones first."""
+    """Return a transaction's possible sagas: its own version if known, then the newest first."""
     name, version = (name, None) if stored is None else (stored.begun.saga, stored.begun.version)
     found = [saga for saga in app.sagas if name in ("", saga.name)]
     return sorted(found, key=lambda saga: (saga.version != version, -saga.version))
@@ -202,7 +203,7 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
 def _result_models(
     app: App, sagas: Iterable[Saga], step_name: str, logged: LoggedStep | None
 ) -> list[type[BaseModel]]:
-    """The models that a step's result may have; a flow can give any step any name."""
+    """Return the possible models of a step's result. A flow can give any name to any step."""
     found: list[Target | Step | LoggedStep] = []
     for saga in sagas:
         if isinstance(saga, Flow):
@@ -222,7 +223,7 @@ def _is_form_of(plain: Any, value: Any) -> bool:
 
 
 def _unordered(plain: Any) -> Any:
-    """Sort all lists, since some were sets, whose order may differ each time they are read."""
+    """Sort all lists, because some come from sets, whose order may differ on every read."""
     if isinstance(plain, dict):
         return {key: _unordered(part) for key, part in plain.items()}
     return sorted(map(_unordered, plain), key=repr) if isinstance(plain, list) else plain
@@ -234,6 +235,6 @@ def _answer_models(app: App, service: str, name: str) -> list[type[BaseModel]]:
 
 
 def _value_models(sagas: Iterable[Saga]) -> list[type[BaseModel]]:
-    """A root model stands for any other return annotation, such as a list of models."""
+    """Return the flows' value models; root models stand in for annotations such as lists."""
     codecs = (saga.value_codec for saga in sagas if isinstance(saga, Flow))
     return [codec.model for codec in codecs if codec is not None]

@@ -35,7 +35,7 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     if module not in (MAIN, _name_of(main)):
         return app, None
     found = getattr(main, attribute, None)
-    # If the script has not defined it yet, importing the script will show whether it ever does
+    # The script may not have defined the app yet. A later import will report it if it is missing.
     return f"{_importable(main)}:{attribute}", found if isinstance(found, App) else None
 
 
@@ -61,7 +61,7 @@ def named_directory(data: str | Path) -> Path:
 
 
 def _is_ray_worker() -> bool:
-    # A worker has imported Ray
+    # A Ray worker has always imported Ray already, so there is no need to import it here.
     ray = sys.modules.get("ray")
     if ray is None or not getattr(ray, "is_initialized", lambda: False)():
         return False
@@ -69,7 +69,7 @@ def _is_ray_worker() -> bool:
 
 
 def _drivers_directory() -> Path | None:
-    """Return where the driver connected to Ray.
+    """Return the directory from which the driver connected to Ray.
 
     It is the last entry that Ray adds to its workers' import path, unless the driver runs in a
     package.
@@ -85,7 +85,7 @@ def _drivers_directory() -> Path | None:
 
 
 def _path_of(app: App) -> str:
-    """Return the import path in the module that defines the app; others may have imported it."""
+    """Return the app's import path in the module that defines it, not in one that imports it."""
     candidates = [
         (module, attribute)
         for module in list(sys.modules.values())
@@ -124,7 +124,7 @@ def _importable(module: ModuleType) -> str:
 
 
 def _name_of(main: ModuleType) -> str | None:
-    # Started by `python -m`
+    # The program was started with `python -m`.
     if main.__spec__ is not None:
         return main.__spec__.name.removesuffix(".__main__")
     file = getattr(main, "__file__", None)

@@ -39,7 +39,7 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import encode
 
-# Queries of one client without an answer
+# The maximum number of unanswered queries per client.
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
 
@@ -51,7 +51,7 @@ _NUMBER = attrgetter("number")
 class SnapshotQuery(NamedTuple):
     service: str
     name: str
-    # Msgpack
+    # The request, encoded as msgpack.
     request: bytes
 
 
@@ -63,7 +63,7 @@ class _Waiting(NamedTuple):
 
 @dataclass(slots=True)
 class _Attempt:
-    """The replies at one position by their numbers, and the services that have given none yet."""
+    """The replies received at one log position, and the services that have not replied yet."""
 
     replies: dict[int, QueryReply] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
@@ -80,10 +80,10 @@ class QuerySender:
         self._lock = threading.Lock()
         self._woken = False
         self._failure = ""
-        # The others are used on the event loop only
+        # The remaining attributes are used only on the event loop.
         self._clients: dict[str, BatchingClient[QueryRequest, QueryReply]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
-        # Why the last call of a service had no answer
+        # For each service, the reason why the last call to it got no answer.
         self._problems: dict[str, str] = {}
 
     def ask(self, service: str, query: str, request: bytes, timeout_s: float) -> QueryHandle:
@@ -171,15 +171,16 @@ class QuerySender:
 
 
 class SnapshotReader:
-    """Runs queries at several services, all at one position of the log; on the event loop."""
+    """Runs queries at several services at one position of the log, on the event loop."""
 
     def __init__(self, position_port: ActorPort, port: Callable[[str], ActorPort]) -> None:
         self._position_port, self._port = position_port, cache(port)
 
     async def read(self, queries: Mapping[str, SnapshotQuery], timeout_s: float) -> Snapshot:
-        """Take a new position until every service can answer at it."""
+        """Retry with a new log position until every service can answer at the same one."""
         problem, attempt = "the transaction log or a service does not answer", _Attempt()
-        # A service starts its journal with its first snapshot, so a second attempt is routine
+        # A service starts its journal only at the first snapshot request, so a second attempt is
+        # routine and needs no delay.
         delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -223,7 +224,7 @@ class SnapshotReader:
     async def _ask(
         self, service: str, requests: list[QueryRequest], position: Position, attempt: _Attempt
     ) -> None:
-        """Add a service's replies; those that did not fit into its answer are asked for again."""
+        """Collect a service's replies, asking again for any that did not fit into its answer."""
         while requests:
             payload = encode(QueryBatch(SCHEMA_VERSION, requests, position))
             found = _REPLIES.decode(await self._port(service).call(payload)).replies

@@ -1,7 +1,8 @@
 """Finds misspelt members in JSON that people write: inputs, events and the requests of queries.
 
 By default, pydantic ignores unknown members, so a misspelt optional field would silently keep its
-default. Unknown members that resemble no field stay ignored: a provider's webhook has many.
+default. Unknown members that resemble no field are still ignored, because a provider's webhook has
+many of them.
 """
 
 import difflib
@@ -17,7 +18,7 @@ from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encoded_reader, field_name
 
-# Names of at least this `difflib` ratio are taken for one name and its misspelling.
+# A name counts as a misspelling of another if their `difflib` ratio is at least this high.
 _SIMILAR = 0.8
 # How many members of an object are searched for a misspelt name.
 _COMPARED_MAX = 1_000
@@ -60,7 +61,7 @@ def correction(path: Location, name: str, meant: str) -> str:
 
 
 def hint(error: ValidationError, data: dict[str, Any]) -> str:
-    """Say what to write for a misspelt required member, or for a whole number written as 2.0."""
+    """Suggest a fix for a misspelt required member, or for a whole number written as 2.0."""
     for problem in error.errors(include_url=False, include_input=False):
         *path, name = problem["loc"] or ("",)
         beside, value = _at(data, path), _at(data, [*path, name])
@@ -126,14 +127,15 @@ def _spellings(name: str, field: FieldInfo) -> list[str]:
 def _ratio_needed(model: type[BaseModel]) -> float:
     """Return how similar an unknown name must be to count as misspelt.
 
-    A model that forbids unknown members refuses the name anyway. One that ignores them may have
-    been given it on purpose, so only letter case and punctuation may differ.
+    A model that forbids unknown members rejects the name anyway. If the model ignores them, the
+    name may be intentional, so it counts as misspelt only if it differs in case or punctuation
+    alone.
     """
     return _SIMILAR if model.model_config.get("extra") == "forbid" else 1.0
 
 
 def _near(name: str, among: Iterable[str], ratio: float) -> str:
-    """Return the name that was probably meant; "" where none is similar."""
+    """Return the name that was probably meant, or "" if no name is similar."""
     plain = {_letters(one): one for one in among}
     found = difflib.get_close_matches(_letters(name), plain, n=1, cutoff=ratio)
     return plain[found[0]] if found else ""

@@ -1,4 +1,4 @@
 """Starting, finding, reloading and stopping deployments.
 
-The modules here run in clients and commands, without Ray. The other side is in `supervisor`.
+These modules run in clients and commands, without Ray. The code that needs Ray is in `supervisor`.
 """

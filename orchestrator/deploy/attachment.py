@@ -1,6 +1,7 @@
 """A running deployment as its clients see it.
 
-They find it through its data directory and reach it through its gateway, without Ray.
+Clients find the deployment through its data directory and reach it through its gateway, without
+Ray.
 """
 
 from __future__ import annotations
@@ -44,25 +45,25 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
 
-# How long an embedded deployment takes to end, once no program uses it
+# How long an embedded deployment may take to stop after its last user has left.
 END_S_MAX = 40.0
-# Starts that may fail in a row because another program holds the directory
+# How many starts in a row may fail because another program has locked the directory.
 ATTEMPTS_MAX = 5
-# In addition to what the slowest actor may take
+# The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
 _ANSWER_S = 1.0
 
 
 class Deployment:
     """A deployment that runs in a process of its own.
 
-    `owned` means that this program started it, so that `stop` ends it. `used` means that this
-    program keeps an embedded deployment alive; one that only inspects it does not, and neither
-    does one of its own actors.
+    `owned` means that this program started the deployment, so `stop` stops it. `used` means that
+    this program keeps an embedded deployment alive. That is not the case for programs that only
+    inspect the deployment, or for its own actors.
 
-    `namespace` (of its Ray actors) and `run` change at every start. `address` is that of Ray's GCS.
-    `dashboard` is a URL or ""; it may answer some seconds after the deployment serves.
-    `input_shapes` has the fields of each saga's input, or None while the client is disconnected,
-    since other code may be running by then.
+    `namespace` (the Ray namespace of its actors) and `run` change at every start. `address` is the
+    address of Ray's GCS. `dashboard` is a URL or "", and may start responding a few seconds after
+    the deployment does. `input_shapes` has the fields of each saga's input. It is None while the
+    client is disconnected, since the code may have been replaced.
     """
 
     def __init__(
@@ -92,11 +93,11 @@ class Deployment:
         self._watch = RecordWatch(self.place, record, _ANSWER_S)
 
     def connected(self, record: DeploymentRecord | None) -> None:
-        """Record the run that the client is connected to; None once the connection is lost."""
+        """Record the run that the client is connected to, or None if the connection is lost."""
         self.input_shapes = None if record is None else record.input_shapes
 
     def current_input_shapes(self) -> dict[str, Shape]:
-        """Return `input_shapes`; without a connection, those of the current or last run."""
+        """Return `input_shapes`, or while disconnected, the shapes of the current or last run."""
         if (shapes := self.input_shapes) is not None:
             return shapes
         record = None
@@ -112,11 +113,11 @@ class Deployment:
         return actor_names(self.record)
 
     def actor(self, name: str) -> Any:
-        """Return the Ray handle of an actor; this process joins the deployment's cluster for it.
+        """Return an actor's Ray handle, joining the deployment's cluster if necessary.
 
         Raises:
             DefiniteError: E_CONFIG: this process is connected to another Ray cluster.
-            IndefiniteError: E_UNREACHABLE: the actor does not run now.
+            IndefiniteError: E_UNREACHABLE: the actor is not running.
         """
         from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
@@ -147,12 +148,12 @@ class Deployment:
         ]
 
     def scrape(self, timeout_s: float = STATUS_S) -> str:
-        """Return the metrics of all nodes in Prometheus' text format; comments name silent ones."""
+        """Return all nodes' metrics in Prometheus's text format; failures become comments."""
         (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
         return "# no answer from the supervisor\n" if answer is None else answer.decode()
 
     def serves(self) -> bool:
-        """Return whether the same run still serves, that is, it has not restarted."""
+        """Return whether the deployment is still serving and has not restarted."""
         record = self._watch.running()
         return record is not None and (record.state, record.run) == ("serving", self.run)
 
@@ -174,7 +175,7 @@ class Deployment:
         self.detach()
 
     def detach(self) -> None:
-        """Leave the deployment's Ray cluster, if this process joined it; the deployment goes on."""
+        """Leave the Ray cluster, if this process joined it. The deployment keeps running."""
         if self._joined:
             from raytx.orchestrator.deploy.supervisor.ray_head import leave  # noqa: PLC0415 - as above
 
@@ -257,7 +258,7 @@ def _find(place: Place, app_path: str | None) -> Deployment | None:
     except IndefiniteError:
         if place.running() is not None:
             raise
-        # The deployment has just ended
+        # The deployment has just stopped.
         return None
 
 
@@ -280,6 +281,6 @@ def _start(
     record, supervisor = bring_up(
         place, app_path, settings, address=address, dashboard=False, embedded=True, code=code
     )
-    # Otherwise the process stays a zombie when it has ended
+    # Reap the supervisor when it exits, so that it does not remain a zombie.
     threading.Thread(target=supervisor.wait, name="raytx-supervisor", daemon=True).start()
     return Deployment(place, record, app, owned=True)

@@ -1,4 +1,4 @@
-"""Runs the check of `deploy_check` in child processes, for every way to start a deployment.
+"""Runs `deploy_check` in child processes, however the deployment is started.
 
 A builder or a validator may hang or crash. Its transaction is then skipped and left to quarantine,
 so that it cannot keep a deployment from starting.
@@ -34,7 +34,7 @@ from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Definitions, Place, directory_errors
 
-# How long the app's code may take for one transaction
+# How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0
 # After this many transactions have hung or crashed, the remaining ones are skipped too
 SKIPPED_MAX: Final = 3
@@ -111,7 +111,7 @@ def _run(
 
 
 def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> str:
-    """Return the transaction on which the process hung or crashed; "" if it did all its work."""
+    """Return the transaction on which the process hung or crashed, or "" if it finished."""
     started, arguments = [""], [msgspec.json.encode(task).decode()]
     process, pipe = start_importer(__spec__.name, arguments, entries, deployed)
     with process, pipe:
@@ -148,7 +148,7 @@ def _work(task: _Task, starting: Callable[[str], None]) -> None:
         if task.code is None:
             for requests in next_requests(place, app, task.after, starting):
                 file.write(msgspec.json.encode(requests) + b"\n")
-                # The next transaction may end this process
+                # Flush now, because the next transaction may crash this process.
                 file.flush()
         else:
             decode = msgspec.json.Decoder(NextRequests).decode
@@ -159,7 +159,7 @@ def _work(task: _Task, starting: Callable[[str], None]) -> None:
 
 def _starting(reporter: Reporter, transaction: str) -> None:
     reporter.progress(transaction)
-    # The signal's default action ends the process even in a loop that holds the GIL
+    # The signal's default action kills the process, even in a loop that holds the GIL.
     signal.setitimer(signal.ITIMER_REAL, TRANSACTION_S_MAX if transaction else 0)
 
 

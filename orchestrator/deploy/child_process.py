@@ -27,7 +27,7 @@ class _Report(msgspec.Struct, omit_defaults=True):
 
 
 class Reporter:
-    """The child's end of the pipe; without one, nothing is reported."""
+    """The child's end of the reporting pipe. If there is no pipe, reports are discarded."""
 
     def __init__(self, pipe: int | None) -> None:
         self._pipe = pipe
@@ -54,7 +54,7 @@ class Reporter:
 
 
 def read_result(pipe: BinaryIO, progress: Callable[[str], None] = lambda _: None) -> str | None:
-    """Return a child's result, or raise its error; None if it exits without either."""
+    """Return a child's result or raise its error; return None if it exits without reporting."""
     for line in pipe:
         report = msgspec.json.decode(line, type=_Report)
         if report.error:
@@ -69,7 +69,7 @@ def read_result(pipe: BinaryIO, progress: Callable[[str], None] = lambda _: None
 def start_child(
     command: Sequence[str], environment: Mapping[str, str], **options: Any
 ) -> tuple[Child, BinaryIO]:
-    """Run a command with its end of a pipe as the last argument; returns the reading end too."""
+    """Start a command with a pipe as its last argument; return the process and the read end."""
     reading, writing = os.pipe()
     try:
         child = subprocess.Popen(  # noqa: S603 - this interpreter, this package

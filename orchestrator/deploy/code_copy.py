@@ -2,8 +2,8 @@
 
 Every actor, including a restarted one, imports from the copy first (see `code_path`), whatever
 happens to the original files. The copy contains the modules and packages that the app loads from
-outside installed packages, and those that their code names. The rest of their project is symlinked,
-so code that locates files through `__file__` still finds them.
+outside installed packages, and any others that their code mentions. The rest of the project is
+symlinked, so code that locates files through `__file__` still finds them.
 
 On a cluster the copy is a whole folder, or empty if the nodes have the code installed. It reaches
 other machines through the database.
@@ -31,17 +31,17 @@ from raytx.orchestrator.import_path import CODE_MANIFEST, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place, directory_errors
 
-# Size of one copy; code is copied first, then the smallest data files
+# The size limit of one copy. Code is copied first, followed by data files, smallest first.
 BYTES_MAX = 64 << 20
-# A folder without code is linked as a whole if it has more files
+# A folder that has no code and more files than this is symlinked instead of copied.
 DATA_FILES_MAX = 1_000
-# In the data directory
+# The subfolder of the data directory that holds the copies.
 FOLDER = "code"
 _DRAFT = ".draft-"
 _CODE = (".py", ".so")
-# The top folder of a project has one of these
+# Any of these entries marks the root folder of a project.
 _PROJECT = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
-# How many levels up the top folder is searched
+# How many parent folders are searched for the project's root.
 _PROJECT_LEVELS = 3
 _NOT_OURS = ("node_modules", "site-packages")
 _OWN = "raytx"
@@ -106,7 +106,7 @@ def fetch_code(place: Place, digest: str) -> DeployedCode | None:
             with tempfile.TemporaryDirectory(prefix=_DRAFT, dir=folder) as draft:
                 for member in packed.infolist():
                     Path(packed.extract(member, draft)).chmod(member.external_attr >> 16 & 0o700)
-                # Another process may have been faster
+                # Another process may have unpacked the copy first.
                 with suppress(OSError):
                     Path(draft).rename(folder / digest)
     return read_code(place.path, digest)
@@ -200,7 +200,7 @@ def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> Deplo
 
 
 class _Project:
-    """The files to copy and to link for the project in `top`, mirrored at `place` in the copy."""
+    """The files to copy or link for the project in `top`, which goes to `place` in the copy."""
 
     def __init__(self, top: Path, place: str, data_dir: Path) -> None:
         self.top, self.place, self._data_dir = top, place, data_dir
@@ -213,7 +213,7 @@ class _Project:
         return str(Path(self.place) / path.relative_to(self.top))
 
     def add(self, entry: Path, name: str) -> list[Path]:
-        """Add a top-level module or package of an entry; returns its code files."""
+        """Add a top-level module or package from an import path entry; return its code files."""
         self.entries[entry] = self.inside(entry)
         self._open(entry)
         before = len(self.copied)
@@ -238,7 +238,7 @@ class _Project:
             folder = folder.parent
 
     def _take(self, folder: Path, *, whole: bool, seen: frozenset[Path]) -> None:
-        """Copy a package with its data files; of a folder that is no package, the code only."""
+        """Copy a package with its data files, or only the code if the folder is not a package."""
         real = folder.resolve()
         paths = sorted(folder.iterdir())
         has_code = any(path.suffix in _CODE for path in paths)
@@ -271,9 +271,9 @@ def _is_foreign(folder: Path) -> bool:
 
 
 def _publish(draft: Path, final: Path, links: Mapping[str, str]) -> None:
-    """Rename a complete copy, replacing an existing one only if a power loss damaged that."""
+    """Move a finished copy into place, replacing an existing one only if it is damaged."""
     if (there := read_code(final.parents[1], final.name)) is not None and _is_whole(final, there):
-        # Files that were added beside the code since
+        # Link any files that have been added next to the code since the existing copy was made.
         for place in links.keys() - there.links.keys():
             with suppress(OSError):
                 (final / place).symlink_to(links[place])
@@ -292,7 +292,7 @@ def _is_whole(copy: Path, code: DeployedCode) -> bool:
 
 
 def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Project]:
-    """Find the app's modules: those loaded from outside installed packages, and those they name."""
+    """Find the app's modules: loaded modules that are not installed, and any that they mention."""
     projects: dict[Path, _Project] = {}
     known = {name.partition(".")[0] for name in modules}
     waiting = list(dict.fromkeys(_loaded(modules)))
@@ -333,7 +333,7 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
 
 
 def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
-    """Yield entry and name of every top-level module and package that is not installed."""
+    """Yield the path entry and name of each loaded top-level module that is not installed."""
     for key, module in list(modules.items()):
         is_own = getattr(module, "__name__", _OWN).partition(".")[0] == _OWN
         if "." in key or key == "__main__" or is_own:
@@ -408,7 +408,8 @@ def _write(
         msgspec.json.encode([places, {place: file.sha256 for place, file in files.items()}])
     )
     if working_dir is not None:
-        # Sagas that are installed on the nodes change without a file of the copy
+        # Hash the saga definitions too, because code installed on the nodes can change while the
+        # copied files stay the same.
         digest.update(msgspec.json.encode(code.sagas))
     code = msgspec.structs.replace(code, digest=digest.hexdigest()[:12])
     manifest = msgspec.json.format(msgspec.json.encode(code), indent=2) + b"\n"
@@ -450,7 +451,7 @@ def _is_found(module: str) -> bool:
     try:
         return importlib.util.find_spec(module) is not None
     except ValueError:
-        # It is loaded, and does not say from where
+        # The module is already loaded, but has no information about its origin.
         return True
 
 

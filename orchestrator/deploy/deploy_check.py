@@ -1,19 +1,19 @@
-"""The check that every start runs: new code must not change a transaction that has begun.
+"""The check that runs at every start: new code must not change a transaction that has begun.
 
 For each open transaction, and for the oldest sleepers of each version, the new code must
 
 1. have its saga's version, with the steps that the last deployment stored for it;
 2. read its input, and the requests and results of the steps that still hold something;
-3. build the requests that the ledgers have;
-4. build the remaining requests as the previous code does, unless their step is parked: a deploy
-   may be its repair;
+3. build the same requests that are stored in the ledgers;
+4. build the remaining requests as the previous code does, unless their step is parked, since the
+   new code may be the fix for it;
 5. replay a flow up to the point that it has reached, and read its stored events. The code beyond
    that point is not run, and may change freely.
 
 A service may become serializable, or cease to be, only while it has no open step.
 
-The code that served last is never checked, so it can always start again. The check only reads.
-`check_process` runs it.
+The code that ran last is never checked, so it can always be started again. The check is read-only,
+and `check_process` runs it.
 """
 
 from __future__ import annotations
@@ -62,9 +62,10 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
 )
 
-# Transactions that are read at once; an input may have 4 MiB
+# How many transactions are read at once. Each input can take up to 4 MiB.
 CHUNK_SIZE: Final = 200
-# Sleepers that are replayed for each version; one that fails later is parked, not aborted
+# How many sleepers are replayed for each version. An unchecked sleeper that fails later is parked,
+# not aborted.
 SLEEPERS_MAX: Final = 1_000
 
 _NEW_VERSION = "keep version {version} as it was, and make the change in a new version beside it"
@@ -72,12 +73,13 @@ _NEW_MODEL = "give new fields a default and keep the old ones, or use the new mo
 _NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
 _NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
 _ABSENT: Final = object()
-# For the after-abort steps of an undecided transaction; any transaction can be cancelled
+# The abort reason used to build an undecided transaction's after-abort requests, since any
+# transaction can be cancelled.
 _CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled by the caller")
 
 
 class Built(NamedTuple):
-    """A builder's output, given a number of `results`.
+    """The output of a request builder; `results` is the number of results that it was given.
 
     `request` is empty if the builder raised; `fits` says whether it has its model's fields.
     """
@@ -88,10 +90,10 @@ class Built(NamedTuple):
 
 
 class NextRequests(NamedTuple):
-    """The requests of a transaction that no ledger has yet.
+    """The requests of a transaction that are not in any ledger yet.
 
-    `has_drifted` marks a flow or a decided transaction for which even this code fails the check:
-    an edit got in after it had begun, or the flow is not deterministic.
+    `has_drifted` marks a flow or a decided transaction that fails the check even with this code.
+    Either the code was edited after the transaction began, or the flow is not deterministic.
     """
 
     transaction: str
@@ -114,7 +116,7 @@ class _Rows(NamedTuple):
     locks: list[tuple[str, LockRow]]
 
     def current(self, stored: StoredTransaction) -> list[tuple[str, Row]]:
-        """The rows of all steps that were sent a request, without superseded executions."""
+        """Return the rows of all steps that received a request, except superseded executions."""
         latest = max((lock.execution for _, lock in self.locks), default=0)
         execution = (stored.decided.execution if stored.decided else 0) or latest
         locking = [(name, lock.row) for name, lock in self.locks if lock.execution == execution]
@@ -132,9 +134,9 @@ def check_app(
 ) -> None:
     """Refuse an app that would change an unfinished transaction; raises like `check_deploy`.
 
-    `previous` is the `next_requests` of the code that served last, if that can still be imported.
-    The app's code runs only for ids above `after`. `starting` is called with each id before that
-    code runs, and with "" before more transactions are read.
+    `previous` is the `next_requests` of the code that ran last, if that code can still be imported.
+    The app's code runs only for ids above `after`. `starting` is called with each id before the
+    app's code runs, and with "" before more transactions are read.
     """
     before = stored_definitions(place)
     if is_unchanged(before, definitions):
@@ -146,7 +148,7 @@ def check_app(
             _check_version(load_stored(log, [one.id])[0], app, before, definitions)
     remaining, last = iter(previous), NextRequests("", {})
     for replay in _replays(place, app, after, starting):
-        # Both are in the order of ids
+        # Both sequences are sorted by id.
         while last.transaction < replay.id:
             last = next(remaining, NextRequests(replay.id, {}))
         replay.check(last if last.transaction == replay.id else NextRequests(replay.id, {}))
@@ -155,7 +157,7 @@ def check_app(
 def next_requests(
     place: Place, app: App, after: str = "", starting: Callable[[str], None] = lambda _: None
 ) -> Iterator[NextRequests]:
-    """Build the requests that an app would still send, by id; the arguments are `check_app`'s."""
+    """Build the requests that an app has yet to send, by id. See `check_app` for the arguments."""
     for replay in _replays(place, app, after, starting):
         requests = NextRequests(replay.id, replay.next_requests())
         yield requests._replace(has_drifted=replay.has_drifted(requests))
@@ -175,7 +177,7 @@ def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
 
 
 def open_steps(place: Place) -> Iterator[tuple[str, bool, str, str]]:
-    """Yield service, whether it locks, transaction and step for one open step of each kind.
+    """Yield (service, is locking, transaction, step) for one open step of each kind.
 
     Such a row may outlive its transaction, until an inquiry removes it.
     """
@@ -230,7 +232,7 @@ def _check_version(
             raise _refusal(begun, problem)
         return
     is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in oldest.parked)
-    # A version that the last deployment lacked too is no reason to refuse this one
+    # If the last deployment also lacked this version, do not refuse the new one because of it.
     if old is not None or (before is None and not is_parked_for_it):
         raise _refusal(
             begun,
@@ -240,7 +242,7 @@ def _check_version(
 
 
 def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
-    """Describe the differences; a part that an earlier release did not store is None."""
+    """Describe how the steps differ. Attributes that an earlier release did not store are None."""
     yield from (f"step {n!r} was removed or renamed" for n in old.steps if n not in new.steps)
     yield from (f"step {n!r} was added" for n in new.steps if n not in old.steps)
     for name, step in old.steps.items():
@@ -258,7 +260,8 @@ def _replays(
     before, manifest = stored_definitions(place), place.manifest()
     sagas = {(saga.name, saga.version): saga for saga in app.sagas}
     with ExitStack() as stack:
-        # The log first, so that the ledgers have all votes that its decisions rest on
+        # Open the log first, so that the ledgers contain every vote on which its decisions are
+        # based.
         log = stack.enter_context(closing(place.read_log_of_any_release()))
         ledgers = {
             name: stack.enter_context(closing(place.read_service(name)))
@@ -293,11 +296,11 @@ def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> di
 
 
 class _Replay:
-    """One transaction, read and built again by an app's code.
+    """One transaction, whose stored data is decoded and whose requests are rebuilt by an app.
 
-    `definition` is None where none is stored for its version. Its ledger rows are then the only
-    evidence of its steps. They may date from code that was replaced long ago, so only differences
-    that would still harm the transaction count.
+    `definition` is None if no definition is stored for the transaction's version. The ledger rows
+    are then the only evidence of its steps. They may come from code that was replaced long ago, so
+    the check reports only differences that would still harm the transaction.
     """
 
     def __init__(
@@ -376,7 +379,7 @@ class _Replay:
         )
 
     def _contexts(self) -> Iterator[tuple[Step, Context]]:
-        """A builder gets the results that are known so far, and may not need the others."""
+        """Return the builders' contexts, with the results known so far, which may be enough."""
         data, abort = self._read_input(), _CANCELLED
         if (decided := self._stored.decided) is not None:
             abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
@@ -419,7 +422,7 @@ class _Replay:
             self._read_whole(what, _NEW_OPERATION, operation.read_result, row.result)
 
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
-        """Before the decision a prepare may be retried, and must then have the very same bytes."""
+        """Check a sent request. Before the decision, a retried prepare needs identical bytes."""
         if not self._has_all_results(step, context):
             return
         old, new = row.request, self._build(step, context)
@@ -433,7 +436,7 @@ class _Replay:
             raise self._other_request(step, "the one that was sent", old, new)
 
     def _check_next(self, step: Step, context: Context, previous: Built | None) -> None:
-        """The new code must do as well as the previous one did with the same results."""
+        """Check an unsent request against what the previous code built from the same results."""
         if previous is not None and previous.results != len(context.results):
             previous = None
         is_complete = self._has_all_results(step, context)
@@ -447,16 +450,17 @@ class _Replay:
         if previous is None or previous.request in (b"", request):
             return
         if is_complete and not previous.fits:
-            # The service would have refused that request, so this is a repair
+            # The service would have refused the previous code's request, so this change is a fix.
             return
         old = self._as_read(step, previous.request)
         if decode_plain(old) != decode_plain(new) and self._is_pure(step, context):
             raise self._other_request(step, "the previous code", old, new)
 
     def _as_read(self, step: Step | LoggedStep, request: bytes, *, must_fit: bool = False) -> bytes:
-        """Return a request as its service reads it, so that a new default is no difference.
+        """Return a request as its service decodes it, so that a new default is not a difference.
 
-        At most its fields must fit: a service may refuse values, as it could before.
+        Only the fields must match the model. The service may still refuse the values, as it could
+        before.
         """
         operation = operation_of(self._app, step.service, step.operation)
         try:
@@ -478,7 +482,7 @@ class _Replay:
             raise self._refusal(f"the builder of step {step.name!r} {error}") from None
 
     def _is_pure(self, step: Step, context: Context) -> bool:
-        """A builder that reads a clock or makes random values differs under any code."""
+        """Return whether a builder is deterministic; if not, its output differs under any code."""
         return self._build(step, context) == self._build(step, context)
 
     def _other_request(self, step: Step, than: str, old: bytes, new: bytes) -> DefiniteError:
@@ -511,7 +515,7 @@ class _Replay:
         return model
 
     def _check_complete(self, what: str, remedy: str, model: BaseModel, payload: bytes) -> None:
-        """A model ignores fields that it lacks, so a renamed field would get its default."""
+        """Check that the model has every stored field; a renamed one would get its default."""
         if not self._is_defined or (encoded := encode_unchecked(model)) in (payload, b""):
             return
         for field, now in _differences(decode_plain(payload), decode_plain(encoded)):
@@ -522,12 +526,12 @@ class _Replay:
 
 
 class _FlowReplay(_Replay):
-    """A flow's steps are in its records, and its function runs only before the decision."""
+    """Replays a flow from its records. The flow's function runs only before the decision."""
 
     _saga: Flow
 
     def _check_steps(self) -> None:
-        """Each logged step must be finished, by the same kind of handlers if it holds something."""
+        """Check that each logged step can be finished; a hold needs the same kind of handlers."""
         end = self._end()
         logged = [step for stage in self._records().stages for step in stage.steps]
         for step in (*logged, *end.locking, *end.performs):
@@ -556,7 +560,8 @@ class _FlowReplay(_Replay):
             if self._saga.steps:
                 super()._check_requests(previous)
         elif previous.has_drifted or any(p.code == ErrorCode.REPLAY for p in self._stored.parked):
-            # The previous code cannot continue it either, so it must not block other changes
+            # The previous code cannot continue this flow either, so the flow must not block other
+            # changes.
             return
         elif self._decision is None:
             self._read_input()
@@ -571,13 +576,13 @@ class _FlowReplay(_Replay):
         return self._decision is not None and super()._is_next(step)
 
     def _check_events(self) -> None:
-        """An event that was removed matters only if the flow has waited for it: see `_replay`."""
+        """Check the stored events. A removed event matters only if awaited; see `_replay`."""
         for stored in self._records().events:
             if event := self._saga.by_event.get(stored.event):
                 self._read_whole(f"event {event.name!r}", _NEW_INPUT, event.read, stored.body)
 
     def _replay(self) -> None:
-        """Run the function up to its last stage. Without that stage's wake, it stops there."""
+        """Run the function up to its last stage, where it stops unless that stage has a wake."""
         records = self._records()
         if not records.stages:
             return
@@ -592,7 +597,7 @@ class _FlowReplay(_Replay):
             raise self._refusal(following.message, _NEW_FUNCTION)
 
     def _lock_answers(self, send: Send) -> list[StepAnswer]:
-        """The answers to locking steps, from their lock rows; none unless all have one."""
+        """Return the locking steps' answers from their lock rows, if all of those exist."""
         answers = []
         for step in send.steps:
             row = self._rows.get(step.name)
@@ -614,7 +619,7 @@ class _FlowReplay(_Replay):
 
 
 def _as_reported(result: bytes) -> bytes:
-    """A stored result as its service reports it to the shard."""
+    """Return a stored result in the form in which its service reports it to the shard."""
     return plain_result(result) if result.startswith(BEGINS_EXACT) else result
 
 
@@ -696,7 +701,7 @@ def _kind(app: App, step: Step) -> str:
 
 
 def _handler_kind(app: App, service: str, name: str) -> str:
-    """Each kind of handler finds a prepared step's holds in another place. These are stored."""
+    """Name the kind of handler, which determines where holds are kept. These names are stored."""
     operation = operation_of(app, service, name)
     if operation.locks:
         return "transact"
@@ -707,7 +712,7 @@ def _handler_kind(app: App, service: str, name: str) -> str:
 
 
 def _source_digest(app: App, app_path: str) -> str:
-    """Digest the packages that define an app: its copy leaves installed packages out."""
+    """Hash the packages that define an app, because its copy omits installed packages."""
     flows = [saga for saga in app.sagas if isinstance(saga, Flow)]
     parts = [
         sys.modules.get(app_path.partition(":")[0]),

@@ -1,8 +1,9 @@
-"""Drain a deployment before it is stopped: begin no new transactions, and let the open ones end.
+"""Drains a deployment before it stops: refuses new transactions and lets open ones finish.
 
-The shards refuse new transactions under a lease, which is renewed at every poll. So a shard that
-restarted meanwhile refuses them again, and when the draining program is killed, the deployment
-admits transactions again by itself. Sleeping flows are not awaited, and none wakes meanwhile.
+The shards refuse new transactions under a lease, which is renewed at every poll. A shard that
+restarts therefore resumes refusing them. If the draining program is killed, the lease expires and
+the deployment admits transactions again. The drain does not wait for sleeping flows, and they do
+not wake during it.
 """
 
 import time
@@ -30,10 +31,10 @@ _AWAKE = partial(TransactionQuery, state="open", sleeping=False, limit=LEFT_MAX)
 
 
 class DrainReport(msgspec.Struct, frozen=True):
-    """What is still open after a drain; it continues at the next start on the data directory.
+    """The transactions still open after a drain, which continue at the next start.
 
     Attributes:
-        complete: whether everything ended that does not need an operator.
+        complete: whether every transaction has ended, apart from those that need an operator.
         left: transactions that are open and not parked, newest first.
         parked: open transactions that wait for an operator; the drain did not wait for them.
         seconds: how long the drain took.
@@ -52,12 +53,12 @@ def drain(
 ) -> DrainReport:
     """Begin no new transactions, and wait until only parked ones and sleepers are open.
 
-    Submits are refused with E_DRAINING meanwhile, unless they repeat an accepted one. This goes on
-    for some seconds after the function returns: stop the deployment, or call `resume`. If it
-    raises, transactions are admitted again.
+    During the drain, submits are refused with E_DRAINING unless they retry an accepted submit. The
+    refusals continue for a few seconds after this function returns, so either stop the deployment
+    or call `resume`. If the function raises, transactions are admitted again.
 
     Args:
-        deployment: started or attached to.
+        deployment: a deployment that this program has started or attached to.
         timeout_s: how long to wait.
         progress: called with the number of open transactions whenever it changes.
 
@@ -84,7 +85,7 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
         held = _renew_leases(deployment, LEASE_MS)
         with closing(LogReader(place.read_log())) as log:
             left, parked = log.find(_AWAKE(parked=False)), log.find(_AWAKE(parked=True))
-            # If the numbers differ, a transaction is on its way into the log or out of it
+            # If the counts differ, a transaction's beginning or end has not reached the log yet.
             at_rest = not left and held == log.open_count()
             seconds = time.monotonic() - began_s
             if at_rest or seconds >= timeout_s:
@@ -98,12 +99,12 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
 
 
 def _renew_leases(deployment: Deployment, lease_ms: int) -> int | None:
-    """Renew the lease at every shard; returns how many transactions are open, None if unknown."""
+    """Renew every shard's lease; return the number of open transactions, or None if unknown."""
     shards = [shard_actor(index) for index in range(deployment.settings.shards)]
     answers = deployment.ask([(shard, "drain", lease_ms) for shard in shards], ANSWER_S_MAX)
     counts: list[int | None] = [
         msgspec.msgpack.decode(answer) for answer in answers if answer is not None
     ]
     known = [count for count in counts if count is not None]
-    # A shard is restarting: the next poll asks again
+    # If a shard is restarting, the count is unknown until a later poll.
     return sum(known) if len(known) == len(shards) else None

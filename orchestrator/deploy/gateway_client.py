@@ -41,12 +41,12 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
 from raytx.orchestrator.wire.address import ActorAddress
 
-# Between attempts to reconnect to an embedded deployment that restarts
+# The delay between attempts to reconnect to an embedded deployment that is restarting.
 REJOIN_S = 0.2
 # After this long without a deployment the client logs why its requests wait
 ABSENT_S = 5.0
 LEAVE_S_MAX = 2.0
-# How long the event loop waits for the record in a database
+# How long the event loop may block while the deployment record is read from a database.
 RECORD_S_MAX = 0.02
 
 _READ_BYTES = 1 << 16
@@ -95,7 +95,7 @@ class GatewayTransport:
         await self.session()
 
     async def leave(self) -> bool:
-        """Disconnect for good; returns whether the deployment ends with this client."""
+        """Disconnect permanently, and return whether the deployment stops as a result."""
         self._closed = True
         ends = False
         if self._session is not None and self._session.open and self._presence is not None:
@@ -178,7 +178,7 @@ class GatewayTransport:
         elif not self._absent_since_s:
             self._absent_since_s = now_s
         elif 0 < self._absent_since_s < now_s - ABSENT_S:
-            # Log it once
+            # Log the warning only once.
             self._absent_since_s = float("inf")
             logging.getLogger("raytx").warning(
                 "no deployment runs on %s: requests wait until it is started again "
@@ -190,14 +190,15 @@ class GatewayTransport:
     def _lost(self) -> None:
         if not self._closed and (self._session is None or not self._session.open):
             self._tell_connected(None)
-        # On a cluster the actors of an old run may live on, so no call would ask for the new one
+        # On a cluster, the actors of an old run may survive, so no failed call would make the
+        # client look for the new run.
         follows = self._record.on_cluster or (self._stays and not self._record.keeper)
         if follows and not self._closed and self._rejoining is None:
             self._rejoining = asyncio.get_running_loop().create_task(self._rejoin())
 
     async def _rejoin(self) -> None:
         """Reconnect to a deployment that restarts, or learn that it has ended."""
-        # Another process starts it: there is no event to wait for
+        # Poll, because nothing signals when another process has restarted the deployment.
         await call_until_answered(self.session, REJOIN_S)
         self._rejoining = None
 
@@ -222,7 +223,7 @@ def ask(
         return [None] * len(requests)
     answers: dict[int, bytes] = {}
     until_s = time.monotonic() + timeout_s
-    # Return the answers that came before an error
+    # If an error occurs, return the answers that arrived before it.
     with suppress(OSError, FrameError):
         family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         with socket.socket(socket.AF_UNIX if address.path else family) as sock:

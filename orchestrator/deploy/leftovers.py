@@ -12,7 +12,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify, this_process
 
-# Ray's log of a driver: connected, but not started by the head
+# The prefix of a driver's log file. A driver is connected to the head, but was not started by it.
 _DRIVER_LOG = "python-core-driver-"
 
 
@@ -26,7 +26,7 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
     if record is None or record.state == "stopped":
         return None
     left = []
-    # A head of this process may serve another deployment of its own
+    # If this process owns the record, its head may be serving another of its deployments.
     if record.owner != this_process():
         left = end_all(record.processes)
         if record.temp_dir and record.own_head:
@@ -37,7 +37,8 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
             ErrorCode.DATA_DIR_IN_USE,
             f"processes of an earlier run cannot be ended: {pids}; end them, then try again",
         )
-    # A deployment of this process is about to start again, and clients wait for it
+    # If this process owns the record, the deployment is about to restart and clients are waiting
+    # for it.
     if record.owner != this_process():
         directory.write_record(stopped(record))
     return record
@@ -46,8 +47,9 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
 def processes_of_head(temp_dir: Path) -> list[ProcessId]:
     """Return the processes of the Ray head with this private directory.
 
-    Each has a file in it open. That is the only sure sign, since workers overwrite their command
-    line and environment. Drivers that are only connected are left out.
+    Each of these processes has a file open in the directory. That is the only reliable sign, since
+    workers overwrite their command line and environment. Drivers that are merely connected are left
+    out.
     """
     found = []
     for process in psutil.process_iter():
@@ -59,7 +61,7 @@ def processes_of_head(temp_dir: Path) -> list[ProcessId]:
 
 
 def remove_head(temp_dir: Path) -> list[ProcessId]:
-    """End all processes of a head and remove its directory; returns those that still run."""
+    """Kill a head's processes and remove its directory; return the processes that survive."""
     left: list[ProcessId] = []
     if temp_dir.name.startswith(HEAD_PREFIX) and temp_dir.is_dir() and not temp_dir.is_symlink():
         # A raylet may start one more worker while it is being killed
@@ -75,10 +77,10 @@ def remove_head(temp_dir: Path) -> list[ProcessId]:
 def _open_files(pid: int) -> list[str]:
     names: list[str] = []
     directory = Path(f"/proc/{pid}/fd")
-    # The process has ended, or is another user's
+    # The process may have exited, or may belong to another user.
     with contextlib.suppress(OSError):
         for number in os.listdir(directory):  # noqa: PTH208 - names are all that is asked for, thousands of them
-            # The file was closed meanwhile
+            # The file may have been closed in the meantime.
             with contextlib.suppress(FileNotFoundError):
                 names.append(str((directory / number).readlink()))
     return names

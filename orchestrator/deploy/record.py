@@ -16,7 +16,7 @@ RELOAD_S_MAX = 180.0
 STOP_S_MAX = 30.0
 KILL_S_MAX = 5.0
 STATUS_S = 5.0
-# Between two reads of `deployment.json`: there is no event when another process changes it
+# The interval between reads of `deployment.json`. Nothing signals when another process changes it.
 POLL_S = 0.05
 
 T = TypeVar("T")
@@ -25,7 +25,8 @@ T = TypeVar("T")
 class RecordWatch:
     """Reads `Place.running` without blocking on an unavailable database.
 
-    It waits at most `wait_s` for the server; a later answer serves the next call.
+    A read waits at most `wait_s` for the server. An answer that arrives later is used by the next
+    read.
     """
 
     def __init__(self, place: Place, record: DeploymentRecord, wait_s: float) -> None:
@@ -53,7 +54,7 @@ class RecordWatch:
 def poll(
     read: Callable[[], T], is_done: Callable[[T], bool], wait_s: float, every_s: float = POLL_S
 ) -> T:
-    """Read until the value is the awaited one or the time is up; returns the last value."""
+    """Poll until the expected value appears or the timeout expires; return the last value."""
     until_s = time.monotonic() + wait_s
     while not is_done(value := read()) and time.monotonic() < until_s:
         time.sleep(every_s)

@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
 
 RELOAD_SIGNAL = signal.SIGUSR1
-# A file beside the copies, with the name of the copy that was asked for
+# This file, stored next to the copies, contains the name of the requested copy.
 _WANTED = "wanted"
 
 
@@ -33,8 +33,8 @@ def reload_code(
     On a cluster, `working_dir` is the folder with the code; it defaults to the previous one.
 
     Raises:
-        DefiniteError: the new code was refused and the deployment is untouched; or it did not start
-            and the old code runs again.
+        DefiniteError: either the new code was refused and the deployment is unchanged, or the new
+            code failed to start and the old code is running again.
         IndefiniteError: E_UNREACHABLE if nothing runs there, or the deployment did not restart.
     """
     record = wait_for_deployment(place)

@@ -34,7 +34,7 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
         _fence(place, state.record)
         if not _remove_actors(state.record):
             progress("remaining actors cannot write; the next `raytx up` removes them")
-    # A supervisor on this machine ends when it next reads the record
+    # A supervisor on this machine exits the next time it reads the record.
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
 
 
@@ -43,7 +43,8 @@ def reload_cluster(
 ) -> DeploymentRecord | None:
     """Reload a deployment on a cluster; see `reload_code`.
 
-    Code that is installed on the nodes cannot be compared from here, so it always restarts.
+    The deployment always restarts, because code installed on the nodes cannot be compared from
+    here.
     """
     assert isinstance(place, PostgresPlace)
     before = fetch_code(place, record.code)
@@ -86,14 +87,14 @@ def _wait(place: PostgresPlace, is_done: Callable[[LeaseState], bool], wait_s: f
 
 def _fence(place: PostgresPlace, record: DeploymentRecord) -> None:
     """Revoke the supervisor's lease and the actors' access to the stores."""
-    # It counts as running until that is done, so that a command that failed can be retried
+    # The record says "running" until fencing is complete, so that a failed command can be retried.
     place.write_record(record)
     place.end_run(record.services)
     place.write_record(stopped(record))
 
 
 def _remove_actors(record: DeploymentRecord) -> bool:
-    """Only a node of the cluster can join it."""
+    """Remove the actors if this machine is a node of the cluster; otherwise it cannot join."""
     names = (process.info["name"] for process in psutil.process_iter(["name"]))
     if record.own_head or not record.address or "raylet" not in names:
         return False

@@ -83,7 +83,7 @@ def supervisor_command(**options: object) -> list[str]:
 
 
 def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
-    """Stop a deployment, or clean up after a killed one; return whether there was either.
+    """Stop a deployment or clean up after a killed one; return False if there was nothing to do.
 
     Raises:
         DefiniteError: E_DATA_DIR_IN_USE if it is embedded, or another process is starting one.
@@ -129,7 +129,7 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
 
 
 def forward_signals(supervisor: Child) -> int:
-    """Forward SIGTERM and SIGINT to a supervisor until it ends; returns its exit code."""
+    """Forward SIGTERM and SIGINT to a supervisor until it exits, and return its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: supervisor.terminate())
     return supervisor.wait()
@@ -145,12 +145,12 @@ def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Child
 
 
 def _await_serving(supervisor: Child, pipe: BinaryIO, progress: Callable[[str], None]) -> bool:
-    """Return False if the supervisor exits without a report; after an error it has exited too."""
+    """Wait until the supervisor serves; return False if it exits silently, or raise its error."""
     try:
         with pipe:
             return read_result(pipe, progress) is not None
     except BaseException as error:
-        # One that has reported an error is already cleaning up
+        # A supervisor that has reported an error is already cleaning up.
         if not isinstance(error, RaytxError):
             supervisor.terminate()
         with suppress(subprocess.TimeoutExpired):

@@ -1,9 +1,9 @@
-"""Batched calls between a client and a server, since a call costs more than an operation in it.
+"""Batches operations between a client and a server, since a call costs more than an operation.
 
 A client sends its queued operations in one call, and queues new ones until that call returns. It
-starts a second call only when a full batch is waiting, or when the first is slow or merely collects
-results. So a lone operation leaves at once, batches grow with the load, and a slow operation delays
-no other.
+starts a second call only when a full batch is waiting, or when the first call is slow or merely
+collects results. So a single operation is sent at once, batches grow with the load, and a slow
+operation does not delay others.
 
 A server starts the operations and answers with the results that are ready. If a call fails, or the
 answer comes from a new session (the server restarted, or forgot this client), the outcome of all
@@ -27,17 +27,17 @@ from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import ActorPort
 
 CALLS_IN_FLIGHT = 2
-# Operations in a call, an append or a service's commit. With more, the stages of a busy deployment
-# wait for each other.
+# The maximum number of operations in a call, an append or a service's commit. Larger batches make
+# the stages of a busy deployment wait for each other.
 BATCH_MAX = 512
-# Of one call or answer; a longer operation or result travels alone
+# The size limit of one call or answer. A larger operation or result is sent on its own.
 BATCH_BYTES_MAX = 32 * 1024 * 1024
 GATHER_S_MIN = 0.002
 GATHER_S_MAX = 0.05
-# Deferrable operations leave with the next other one, or after this time
+# A deferrable operation is sent with the next urgent operation, or after this delay.
 DEFER_S = 0.01
-# A call without results returns empty after this time; the client calls again while it has
-# outstanding operations
+# A call that has no results returns empty after this time. The client calls again as long as it has
+# outstanding operations.
 HOLD_S_MAX = 10.0
 PEER_IDLE_S = 120.0
 PROBE_S = 0.1
@@ -52,10 +52,11 @@ Item = TypeVar("Item")
 class Channel(ABC, Generic[Op, Result]):
     """The messages that a `BatchingClient` exchanges with its server, and their receiver."""
 
-    # The longest time that operations gather behind a call that carries others
+    # The longest time for which new operations are queued behind a call that is in flight.
     gather_s_max = GATHER_S_MAX
-    # The identity of an operation, and of its results. A newer operation replaces an older one with
-    # the same key. It is an `attrgetter`, since a method call for every message is slower.
+    # Returns the key that identifies an operation and its results. A newer operation replaces an
+    # older one with the same key. This is an `attrgetter`, which is faster than calling a method
+    # for every message.
     key: Callable[[Op | Result], Hashable]
 
     @abstractmethod
@@ -64,9 +65,9 @@ class Channel(ABC, Generic[Op, Result]):
 
     @abstractmethod
     def decode(self, answer: bytes) -> tuple[str, list[Result], int]:
-        """Return an answer's session ("" for none), its results, and `BatchingServer.sent`.
+        """Return an answer's session ("" if it has none), its results, and `BatchingServer.sent`.
 
-        The count may be 0 where the sender retries unanswered operations by itself.
+        The count may be 0 if the sender retries unanswered operations on its own.
         """
 
     @abstractmethod
@@ -79,10 +80,10 @@ class Channel(ABC, Generic[Op, Result]):
 
     @abstractmethod
     def size(self, operation: Op) -> int:
-        """Return about how many bytes an operation adds to a call."""
+        """Return the approximate number of bytes that an operation adds to a call."""
 
     def finishes(self, _operation: Op, /) -> bool:
-        """Return whether an operation ends work instead of beginning some.
+        """Return whether an operation finishes existing work rather than starting new work.
 
         Unless urgent, it may be deferred briefly. It has priority when a batch overflows.
         """
@@ -116,12 +117,13 @@ class BatchingClient(Generic[Op, Result]):
         self._tally = _Tally("")
         # The batches of the calls in flight that carry operations, by their `id`
         self._carrying: dict[int, list[Op]] = {}
-        # Moving average of how long such a call takes
+        # A moving average of the duration of calls that carry operations.
         self._round_s = GATHER_S_MIN
-        # The batch of a call that now merely collects: the server answers its oldest call, so an
-        # earlier one that was collecting has taken its results. Nothing gathers behind it
+        # The batch of a call that now only collects results. The server answers its oldest call
+        # first, so an earlier collecting call has already taken this batch's results. New
+        # operations do not wait for this call.
         self._collector: list[Op] | None = None
-        # Whether somebody waits for an operation that is not sent yet
+        # Whether a caller is waiting for an operation that has not been sent yet.
         self._urgent = False
         self._deferral: asyncio.TimerHandle | None = None
         self._gathered: asyncio.TimerHandle | None = None
@@ -211,7 +213,7 @@ class BatchingClient(Generic[Op, Result]):
                 self._deferral.cancel()
                 self._deferral = None
             return batch
-        # The sort is stable: otherwise the order stays
+        # The sort is stable, so operations of the same priority keep their order.
         batch.sort(key=lambda operation: not self._channel.finishes(operation))
         batch = batch[:BATCH_MAX]
         batch = batch[: count_that_fits(batch, size, BATCH_BYTES_MAX)]
@@ -235,7 +237,7 @@ class BatchingClient(Generic[Op, Result]):
             self._send_again()
         self._pump()
         if not call.cancelled() and (error := call.exception()) is not None:
-            # A bug in the channel, for the event loop's exception handler
+            # This is a bug in the channel, so pass it to the event loop's exception handler.
             raise error
 
     async def _call(self, batch: list[Op]) -> None:
@@ -245,7 +247,8 @@ class BatchingClient(Generic[Op, Result]):
             try:
                 answer = await self._port.call(self._channel.encode(batch))
             finally:
-                # Before reconnecting: operations in flight are not resent to a new session
+                # Remove the batch before reconnecting, because operations that count as in flight
+                # are not resent to a new session.
                 self._carrying.pop(id(batch), None)
         except IndefiniteError as error:
             await self._reconnect(error)
@@ -279,7 +282,8 @@ class BatchingClient(Generic[Op, Result]):
                 if self._unsent:
                     self._unsent.pop(key, None)
         if session_id and session_id != self._session_id:
-            # This server knows only this call; calls in flight will name their own session
+            # A new session knows only this call. Other calls in flight will report their own
+            # session when they return.
             if self._session_id:
                 self._send_again(but=itertools.chain(batch, *self._carrying.values()))
             self._session_id = session_id
@@ -288,7 +292,7 @@ class BatchingClient(Generic[Op, Result]):
         return bool(results)
 
     def _send_again(self, but: Iterable[Op] = ()) -> None:
-        """Queue the outstanding operations again, in their first order."""
+        """Queue the outstanding operations again, in their original order."""
         spared, unsent = set(map(id, but)), self._unsent
         self._unsent = {
             key: operation
@@ -318,7 +322,7 @@ class BatchingClient(Generic[Op, Result]):
             try:
                 await asyncio.wait([probe], timeout=PROBE_S)
             except asyncio.CancelledError:
-                # Otherwise its exception would never be retrieved
+                # Cancel the probe, or its exception would never be retrieved.
                 probe.cancel()
                 raise
             if not probe.done() or not isinstance(probe.exception(), IndefiniteError):
@@ -337,7 +341,7 @@ class _Peer(Generic[Result]):
 
     def __init__(self, session_id: str) -> None:
         self.session_id = session_id
-        # Whether it has not called yet
+        # Whether the client has yet to make its first call.
         self.fresh = True
         self.ready: list[Result] = []
         self.waiting: deque[asyncio.Future[list[Result]]] = deque()
@@ -346,7 +350,7 @@ class _Peer(Generic[Result]):
 
 
 class BatchingServer(Generic[Result]):
-    """Holds each client's ready results, and the calls that wait for some, on one event loop.
+    """Holds each client's ready results and waiting calls, on one event loop.
 
     A session lasts from a client's first call until the server forgets the client. Answers name the
     session, so the client notices when its earlier operations are forgotten. While `busy`, a batch
@@ -375,7 +379,7 @@ class BatchingServer(Generic[Result]):
         return "" if peer is None else peer.session_id
 
     def sent(self, peer_name: str) -> int:
-        """Return how many results the calls of a client's session have taken so far."""
+        """Return how many results have been sent so far in a client's session."""
         peer = self._peers.get(peer_name)
         return 0 if peer is None else peer.sent
 
@@ -404,7 +408,7 @@ class BatchingServer(Generic[Result]):
                 peer.waiting.remove(waiter)
 
     def put(self, peer_name: str, results: list[Result]) -> None:
-        """Make results ready; they leave with the oldest waiting call, or with the next one."""
+        """Queue results, which are sent with the oldest waiting call or else the next call."""
         peer = self._peers.get(peer_name)
         if peer is None:
             return
@@ -415,7 +419,7 @@ class BatchingServer(Generic[Result]):
                 waiter.set_result(self._portion(peer))
 
     def idle(self) -> None:
-        """End the batch: older calls that got no result return, so that their clients can send."""
+        """End the batch, and release older calls without results so that their clients can send."""
         self.busy = False
         for peer in self._peers.values():
             self._release_older(peer)
@@ -449,7 +453,7 @@ def _release(waiter: asyncio.Future[list[Result]]) -> None:
 
 
 def count_that_fits(items: Collection[Item], size: Callable[[Item], int], bytes_max: int) -> int:
-    """Return how many of the first items have at most that many bytes together; at least one."""
+    """Return how many leading items fit into the byte limit, but at least one."""
     if sum(map(size, items)) <= bytes_max:
         return len(items)
     sums = itertools.accumulate(map(size, items))

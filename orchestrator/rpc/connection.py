@@ -40,7 +40,7 @@ FALLBACK_S = 10.0
 
 
 class FallbackPort(ActorPort, Protocol):
-    """A port that always works: through Ray, or through the gateway."""
+    """A port that is always available, because it goes through Ray or the gateway."""
 
     @property
     def timeout_s(self) -> float | None:
@@ -74,7 +74,7 @@ class SocketTransport:
             connection.end()
 
     def reconnect(self) -> None:
-        """Ask for every address again: actors of an earlier run may still answer."""
+        """Look up every address again, because actors of an earlier run may still be answering."""
         for connection in self._connections.values():
             connection.end_session()
 
@@ -84,7 +84,8 @@ class SocketPort:
 
     def __init__(self, connection: _ActorConnection, name: str, fallback: FallbackPort) -> None:
         self._connection, self._name, self._fallback = connection, name, fallback
-        # Set where an answer was too long for a frame
+        # Calls use the fallback until this time, which is set when an answer is too long for a
+        # frame.
         self._fallback_until_s = 0.0
 
     def __repr__(self) -> str:
@@ -106,7 +107,8 @@ class SocketPort:
             self._fallback_until_s = time.monotonic() + FALLBACK_S
             raise
         except TimeoutError:
-            # The process may be stopped and have a successor elsewhere: ask Ray again
+            # The process may be suspended and have been replaced elsewhere, so ask Ray for the
+            # address again.
             session.end()
             raise _unreachable(self._connection.actor, "did not answer in time") from None
 
@@ -137,7 +139,7 @@ class _ActorConnection:
         self.end_session()
 
     def end_session(self) -> None:
-        """Close an open connection, but not one that is being made."""
+        """Close an open connection, but leave a connection attempt running."""
         if self._session is not None:
             self._session.end()
 
@@ -235,11 +237,12 @@ class Session(asyncio.Protocol):
         self._transport.abort()
 
     def leave_to_parent(self) -> None:
-        """In a forked process: release the socket, so that it ends when the parent closes it."""
+        """After a fork, release the child's socket, so that the parent can still close it."""
         number = self._transport.get_extra_info("socket").fileno()
         if self.open and number >= 0:
             nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-            # Replace the socket instead of closing it: the transport may close this number one day
+            # Replace the descriptor instead of closing it, because the transport may close the same
+            # number later.
             os.dup2(nothing, number, inheritable=False)
             os.close(nothing)
 
@@ -260,13 +263,13 @@ class Session(asyncio.Protocol):
 
 
 def leave_sessions_to_parent() -> None:
-    """In a forked process: release the sockets of all inherited connections."""
+    """After a fork, release the sockets of all connections that the child has inherited."""
     for session in list(_SESSIONS):
         session.leave_to_parent()
 
 
 async def open_session(address: ActorAddress, session: Session) -> None:
-    """Connect and send the handshake; raises OSError unless this user's process listens there."""
+    """Connect and send the handshake. Raises OSError unless the listener belongs to this user."""
     loop = asyncio.get_running_loop()
     # Connect the socket here: not every event loop supports addresses in the abstract namespace
     if address.path:
@@ -274,7 +277,7 @@ async def open_session(address: ActorAddress, session: Session) -> None:
             socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
         )
         try:
-            # A Unix socket connects at once, or refuses
+            # Connecting a Unix socket succeeds or fails immediately, so it does not block.
             sock.connect(address.path)
             await loop.create_unix_connection(lambda: session, sock=sock)
         except OSError:

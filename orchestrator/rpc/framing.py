@@ -1,4 +1,4 @@
-"""The frames of a socket connection: four bytes of length, big-endian, then msgpack.
+"""The framing of socket connections: a four-byte big-endian length, followed by msgpack.
 
 The first frame is a `Handshake` of at most `HANDSHAKE_BYTES_MAX`. Then `Request`s go one way and
 `Response`s the other, in any order, matched by number.
@@ -17,9 +17,9 @@ SCHEMA_VERSION = 1
 HANDSHAKE_BYTES_MAX = 512
 # Longer payloads go through Ray's object store
 FRAME_BYTES_MAX = 256 * 1024 * 1024
-# More than a frame adds to its payload
+# An upper bound on the bytes that a frame adds to its payload.
 ENVELOPE_BYTES = 1_024
-# Data that is not acknowledged for this long closes a connection: see tcp(7)
+# A connection is closed if sent data stays unacknowledged for this long; see tcp(7).
 TCP_SILENCE_MS_MAX = 4_000
 _LENGTH_BYTES = 4
 # The argument of an actor's method
@@ -27,7 +27,7 @@ Payload = bytes | int
 
 
 class FrameError(Exception):
-    """The peer broke the protocol; `reason` is one word, by which metrics count."""
+    """The peer violated the protocol; `reason` is a single word, used as a metric label."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -49,9 +49,10 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True):
-    """A method's answer if `done`, or else an error message.
+    """A method's answer if `done` is true, and otherwise an error message.
 
-    `too_long` means that the call was executed but its answer fits no frame; a retry must use Ray.
+    `too_long` means that the call was executed but its answer does not fit into a frame, so the
+    retry must go through Ray.
     """
 
     number: int
@@ -61,7 +62,7 @@ class Response(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrameBuffer:
-    """Splits incoming bytes into frames; one over `bytes_max` is refused before it is read."""
+    """Splits incoming bytes into frames, rejecting a frame over `bytes_max` before reading it."""
 
     __slots__ = ("_data", "bytes_max")
 
@@ -71,7 +72,7 @@ class FrameBuffer:
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yield the bodies of the complete frames; `bytes_max` may change between them."""
-        # The usual case: exactly one frame
+        # Usually the data is exactly one frame.
         if not self._data and self._length(data) == len(data):
             yield data[_LENGTH_BYTES:]
             return
@@ -88,7 +89,7 @@ class FrameBuffer:
         del self._data[:start]
 
     def _length(self, data: bytes | memoryview) -> int:
-        """Return the length of the first frame with its length field; 0 if not known yet."""
+        """Return the first frame's size including its length field, or 0 if not yet known."""
         if len(data) < _LENGTH_BYTES:
             return 0
         length = int.from_bytes(data[:_LENGTH_BYTES])

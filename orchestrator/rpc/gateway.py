@@ -19,9 +19,11 @@ from raytx.orchestrator.rpc.server import Endpoint, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.wire.address import ActorAddress
 
-# Payloads that are too long for a connection between actors come this way
+# The gateway allows larger frames, because it carries payloads that are too long for a connection
+# between actors.
 FRAME_BYTES_MAX = 2**31 - 1
-# The program that started an embedded deployment connects before that, or has died
+# If the program that started an embedded deployment has not connected within this time, it is
+# assumed to have died.
 FIRST_USER_S_MAX = 30.0
 
 
@@ -95,7 +97,7 @@ class Gateway:
         await self._endpoint.close()
         self._make_port.close()
         for _ in range(3):
-            # Connections that were ended close in the event loop's next turns
+            # The connections finish closing in the next iterations of the event loop.
             await asyncio.sleep(0)
 
     async def _call(self, payload: bytes) -> bytes:
@@ -112,7 +114,7 @@ class Gateway:
         return (await asyncio.to_thread(self._scrape_agents, timeout_ms / 1000)).encode()
 
     async def _stay(self, pid: int) -> bytes:
-        """Count a user until its connection ends; never answered."""
+        """Count a client as a user until it disconnects. This call is never answered."""
         if self._over:
             raise unreachable_error("the deployment is shutting down")
         self._users[pid] += 1
@@ -124,7 +126,7 @@ class Gateway:
         return b""
 
     async def _leave(self, _pid: int) -> bytes:
-        """Return whether the deployment stops with this user; if so, refuse new users."""
+        """Return whether this user's leaving stops the deployment; if so, refuse new users."""
         ends = self._unused is not None and self._users.total() <= 1
         if ends:
             self._end()

@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 
     _Sender = Callable[[httpx2.Request], Awaitable["HttpAnswer"]]
 
-# How long a connection may take, in seconds
+# The timeout for establishing a connection, in seconds.
 CONNECT_S_MAX = 5.0
-# How long an idle connection is kept. Many servers, Node's among them, close theirs after 5 s: a
-# request that is sent at that moment is lost
+# How long an idle connection is kept. Many servers, including Node's, close idle connections after
+# 5 s, and a request sent at that moment would be lost.
 IDLE_S_MAX = 4.0
-# Not HTTP_PROXY and NO_PROXY: they are often set for a whole machine, for other programs
+# raytx ignores HTTP_PROXY and NO_PROXY, which are often set machine-wide for other programs.
 PROXY_VARIABLE, NO_PROXY_VARIABLE = "RAYTX_PROXY", "RAYTX_NO_PROXY"
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - no secret
 SECRET_BYTES_MIN: Final = 24
@@ -52,7 +52,7 @@ SECRET_BYTES_MIN: Final = 24
 class UnknownEffectError(IndefiniteError):
     """A request got no valid answer, so its effect is unknown.
 
-    The provider's circuit breaker reads `response`. `retry_after_ms` is the least delay before a
+    The provider's circuit breaker reads `response`. `retry_after_ms` is the minimum delay before a
     retry.
     """
 
@@ -71,7 +71,7 @@ class HttpAnswer(NamedTuple):
 
     @property
     def retry_after_ms(self) -> int:
-        """The delay in `Retry-After` (RFC 9110, 10.2.3), up to an hour; 0 without a valid one."""
+        """The delay in `Retry-After` (RFC 9110, 10.2.3), up to an hour; 0 if missing or invalid."""
         text = self.headers.get("Retry-After", "").strip()
         if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
             wait_s = float(text)
@@ -91,7 +91,8 @@ class HttpAnswer(NamedTuple):
         """Parse the content, with or without a byte-order mark; numbers keep their digits.
 
         Raises:
-            ValueError: it is too long, or not a JSON object; the message continues "answered 200".
+            ValueError: the content is too long, or is not a JSON object. The message is worded to
+                follow a prefix such as "answered 200".
         """
         if len(self.content) > RESULT_BYTES_MAX:
             raise ValueError(f"with more than {RESULT_BYTES_MAX:,} bytes")
@@ -100,7 +101,8 @@ class HttpAnswer(NamedTuple):
             if isinstance(found := read_document(self.content), dict):
                 return found
         except DefiniteError as error:
-            # For other content, such as an error page, the message would quote it
+            # Give details only for content that looks like JSON. Otherwise the message could quote
+            # an error page.
             if self.content.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{"):
                 detail = f": {error.message}"
         raise ValueError(f"without a JSON object{detail}")
@@ -119,7 +121,7 @@ class Connections:
         self._url, self._call_s_max, self._given = url, call_s_max, transport
         self._headers = {"User-Agent": f"raytx/{version('raytx')}", "Accept-Encoding": "identity"}
         if login := re.fullmatch(r"(\w+://)([^/?#]*)@(.*)", url):
-            # Removed from the URL, so that no error of a library can show it
+            # Remove the login from the URL, so that it cannot appear in a library's error messages.
             self._url = login[1] + login[3]
             user, _, password = login[2].partition(":")
             encoded = base64.b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
@@ -169,13 +171,13 @@ class Connections:
             raise UnknownEffectError(f"{name} at {self.origin}: {problem}") from error
 
     async def aclose(self) -> None:
-        """Close the connections now; otherwise the end of the event loop closes them."""
+        """Close the connections now, instead of when the event loop shuts down."""
         opened, self._open = self._open, None
         if opened is not None:
             await opened.senders.aclose()
 
     async def _sender(self) -> _Sender:
-        """The sender of the running event loop: connections cannot change their loop."""
+        """Return the running event loop's sender, since loops cannot share connections."""
         loop = asyncio.get_running_loop()
         if self._open is None or self._open.loop is not loop:
             senders = self._senders()
@@ -183,7 +185,7 @@ class Connections:
         return self._open.sender
 
     async def _senders(self) -> AsyncGenerator[_Sender]:
-        """Yield one sender; `asyncio.run` ends generators, which closes the connections."""
+        """Yield one sender. `asyncio.run` finalizes this generator, closing the connections."""
         if self._given is None:
             async with aclosing(_Pool(self._url)) as pool:
                 yield pool.exchange
@@ -249,10 +251,10 @@ def _bypasses_proxy(host: str) -> bool:
 
 
 class _Pool:
-    """Transports of one connection each; a request takes the one that was used last.
+    """A pool of single-connection transports; a request takes the most recently used one.
 
-    A single transport would go through all its connections twice for each request. The setting
-    `outside_calls_max` limits their number.
+    One shared transport would scan all of its connections twice for each request. The setting
+    `outside_calls_max` limits the number of connections.
     """
 
     def __init__(self, url: str) -> None:
@@ -260,13 +262,13 @@ class _Pool:
 
         parts = urlsplit(url)
         proxy = None if _bypasses_proxy(parts.hostname or "") else configured_proxy() or None
-        # Loading the certificates takes a while, and http needs none
+        # Loading the certificates is slow, and plain HTTP does not need them.
         is_secure = parts.scheme == "https"
         tls = httpx2.create_ssl_context() if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         limits = httpx2.Limits(keepalive_expiry=IDLE_S_MAX)
         self._make = partial(httpx2.AsyncHTTPTransport, verify=tls, limits=limits, proxy=proxy)
         self._all: set[httpx2.AsyncBaseTransport] = set()
-        # With the time since which each is idle, the oldest first
+        # The idle transports, each with the time when it became idle, oldest first.
         self._idle: deque[tuple[float, httpx2.AsyncBaseTransport]] = deque()
 
     async def exchange(self, request: httpx2.Request) -> HttpAnswer:
@@ -280,7 +282,7 @@ class _Pool:
         try:
             return await _exchange(transport, request)
         finally:
-            # A transport replaces a connection that broke
+            # The transport is reusable even after an error, since it replaces a broken connection.
             self._idle.append((monotonic(), transport))
 
     async def aclose(self) -> None:
@@ -305,7 +307,7 @@ async def _exchange(transport: httpx2.AsyncBaseTransport, request: httpx2.Reques
 
 
 def _decompressed(content: bytes) -> bytes:
-    """Damaged content is returned as empty, since the status may be all that the caller needs."""
+    """Decompress the content. Damaged content becomes empty, since the status may be enough."""
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
             return file.read(RESULT_BYTES_MAX + 1)

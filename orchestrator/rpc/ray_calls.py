@@ -1,7 +1,7 @@
 """Calls to the actors of a deployment from a process that is connected to its Ray cluster.
 
-After ActorDiedError or ActorUnavailableError a call may have been executed, and so may one whose
-connection broke: see `raytx.orchestrator.rpc.transport`.
+A call may have been executed even if it raises ActorDiedError or ActorUnavailableError, or if its
+connection breaks. See `raytx.orchestrator.rpc.transport`.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ class RayPort:
         try:
             if self._bound is None:
                 self._bound = getattr(await self._lookup.result(), self._method)
-            # Cheaper than wait_for, which creates a task
+            # `asyncio.timeout` is cheaper than `wait_for`, which creates a task.
             async with asyncio.timeout(self.timeout_s):
                 return bytes(await self._bound.remote(payload))
         except (RayError, ValueError, TimeoutError, ConnectionError) as error:

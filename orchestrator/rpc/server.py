@@ -38,9 +38,9 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.address import ActorAddress
 
 HANDSHAKE_S_MAX = 5.0
-# Connections without a handshake at one time
+# The maximum number of connections that have not completed their handshake.
 UNAUTHENTICATED_MAX = 64
-# Pid, uid, gid: unix(7), SO_PEERCRED
+# The pid, uid and gid returned by SO_PEERCRED; see unix(7).
 _CREDENTIALS = struct.Struct("3i")
 
 
@@ -68,7 +68,7 @@ class Endpoint:
         self.incarnation, self.token = uuid.uuid4().hex, secrets.token_bytes(32)
         self.unauthenticated, self.closed = 0, False
         self.sessions: set[_Session] = set()
-        # One for this host, one for others
+        # There is one server for this host and one for other hosts.
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}
 
     async def address(self, host: str) -> bytes:
@@ -102,8 +102,8 @@ class Endpoint:
         for listening in list(self._servers.values()):
             with contextlib.suppress(OSError):
                 server = await listening
-                # asyncio leaks a socket that it has accepted if the server closes before the
-                # socket's transport exists, so stop accepting a few turns earlier
+                # asyncio leaks an accepted socket if the server closes before the socket's
+                # transport exists, so stop accepting a few loop iterations earlier.
                 for listener in server.sockets:
                     asyncio.get_running_loop().remove_reader(listener.fileno())
                 for _ in range(3):
@@ -112,7 +112,7 @@ class Endpoint:
         while self.sessions:
             for session in list(self.sessions):
                 session.end()
-            # A connection closes in one of the event loop's next turns
+            # A connection finishes closing in one of the next iterations of the event loop.
             await asyncio.sleep(0)
 
     def count(self, reason: str) -> None:
@@ -129,8 +129,8 @@ class Endpoint:
 
     @property
     def _path(self) -> str:
-        # An abstract address, not a file: it ends with the process, and only its network namespace
-        # sees it
+        # Use an abstract address rather than a file. It disappears with the process, and is visible
+        # only in its network namespace.
         return f"\0raytx-{self.incarnation}"
 
     async def _listen(self, *, same_host: bool) -> asyncio.Server:

@@ -60,7 +60,7 @@ class ActorPort(Protocol):
 
 
 class MakePort(Protocol):
-    """Makes the ports of one event loop, as Ray-, Gateway- and SocketTransport do."""
+    """A factory for the ports of one event loop, implemented by each transport."""
 
     def __call__(self, actor: str, method: str) -> ActorPort: ...
 
@@ -69,7 +69,7 @@ class MakePort(Protocol):
 
 
 class SharedCall(Generic[T]):
-    """Makes one call for all who wait for it at the same time; none of them can cancel it."""
+    """Shares one call among all concurrent callers, none of which can cancel it."""
 
     def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
         self._call = call
@@ -97,7 +97,7 @@ def retrieve_exception(future: asyncio.Future[Any]) -> None:
 
 
 class RemoteLog:
-    """The transaction log, as a shard calls it."""
+    """The shard's interface to the transaction log."""
 
     def __init__(self, make_port: MakePort) -> None:
         self._append = make_port(LOG_ACTOR, "append")
@@ -129,11 +129,11 @@ class RemoteLog:
         return await self._load_in_parts(LoadRequest(keys, transactions, is_brief=is_brief))
 
     async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
-        """Like `load`, but return only the id of a sleeper whose holds all stay."""
+        """Like `load`, but return only the id for a sleeper that keeps all of its holds."""
         return await self._load_in_parts(LoadRequest([], transactions, sleepers_by_id=True))
 
     async def _load_in_parts(self, request: LoadRequest) -> list[Any]:
-        """Halve a request for as long as the log finds its answer too large."""
+        """Load in parts, halving each request whose answer the log reports as too large."""
         found: list[Any] | None = _LOADED.decode(await self._load.call(encode(request)))
         if found is not None:
             return found
@@ -153,13 +153,13 @@ class RemoteLog:
         return (await self._waiting_for.call(b"")).decode()
 
     async def owner(self, partition: int) -> dict[str, Any]:
-        """Return who owns a partition: {shard, epoch, incarnation}."""
+        """Return a partition's owner as {shard, epoch, incarnation}."""
         found: dict[str, Any] = msgspec.msgpack.decode(await self._owner.call(partition))
         return found
 
 
 class RemoteOwners:
-    """The transaction log and the shards that own transactions, as a service calls them."""
+    """The service's interface to the transaction log and the shards that own transactions."""
 
     def __init__(self, make_port: MakePort) -> None:
         self._make_port = make_port
@@ -167,7 +167,7 @@ class RemoteOwners:
         self._position = make_port(LOG_ACTOR, "position")
         self._register = make_port(LOG_ACTOR, "register_store")
         self._shards: dict[int, ActorPort] = {}
-        # By partition, the shard that the log named last
+        # Each partition's owning shard, as last reported by the log.
         self._owners: dict[int, int] = {}
 
     async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
@@ -192,7 +192,7 @@ class RemoteOwners:
     async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Like `ask`, for the holders of contended locks, which is routine and frequent.
 
-        Owners are looked up only once, and silence is neither an error nor a warning. If an owner
+        Owners are looked up only once, and a missing answer causes no error or warning. If an owner
         has changed, `ask` finds out when the holder's row becomes overdue.
         """
         return (await self._ask(inquiries, self._known_shard_of))[0]
@@ -218,7 +218,7 @@ class RemoteOwners:
         )
         by_shard: dict[int, list[Inquiry]] = {}
         for partition, shard in owners.items():
-            # After a failover of the database it has no owner until its shard has restarted
+            # After a database failover, a partition has no owner until its shard has restarted.
             if shard >= 0:
                 by_shard.setdefault(shard, []).extend(by_partition[partition])
         answers = await _answered(

@@ -25,7 +25,8 @@ from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 
-# Python's own thresholds suit small programs: they would start hundreds of collections a second
+# Python's default thresholds suit small programs, and would trigger hundreds of collections per
+# second here.
 GC_THRESHOLDS = (100_000, 50, 100)
 # How often an actor whose data is on a server confirms that it is still the owner
 CONFIRM_EVERY_S = 2.0
@@ -35,7 +36,7 @@ T = TypeVar("T")
 
 
 class Process:
-    """The process that an actor runs in; a simulation has one with a simulated clock and disk."""
+    """The process that an actor runs in. Simulations supply one with a fake clock and disk."""
 
     def __init__(self) -> None:
         self.monotonic_s: Callable[[], float] = time.monotonic
@@ -97,14 +98,14 @@ class Actor:
         become_actor_of(deployment)
         self._settings = unpack_settings(settings)
         self._state, self._detail = "recovering", ""
-        # Set once the actor serves or refuses
+        # This event is set once the actor is serving, or has refused to serve.
         self._opened = asyncio.Event()
         self._endpoint = Endpoint(methods)
         self._watchdog = self._process.make_watchdog(self._settings.stuck_after_ms)
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def endpoint(self, host: str) -> bytes:
-        """Return the address at which processes on a host can connect: msgpack of `Address`."""
+        """Return the msgpack-encoded `Address` at which processes on a host can connect."""
         return await self._endpoint.address(host)
 
     def _status(
@@ -136,7 +137,7 @@ class Actor:
             self._spawn(export(self._name, self._deployment, self._metrics, every_ms))
 
     async def _serves(self) -> bool:
-        """Wait until the actor serves or refuses, but no longer than a call may be held."""
+        """Wait until the actor has opened its store, but no longer than a call may be held."""
         try:
             await asyncio.wait_for(self._opened.wait(), HOLD_S_MAX)
         except TimeoutError:
@@ -144,7 +145,7 @@ class Actor:
         return self._state == "serving"
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a task whose failure is the actor's failure."""
+        """Run a background task; if it fails, the actor fails too."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -165,7 +166,7 @@ class Actor:
         return store
 
     def _report_unavailable(self, failure: str, service: str = "") -> None:
-        """Show in the status why the database cannot be opened; only the first time is logged."""
+        """Report in the status why the database cannot be opened, and log the first failure."""
         if not self._detail:
             log_event("store_unavailable", level="ERROR", service=service, message=failure)
         self._detail = f"the database cannot be opened for now: {failure}"
@@ -184,7 +185,7 @@ class Actor:
         try:
             self._log_failure(f"{type(error).__name__}: {error}", error)
         finally:
-            # Also where the line cannot be written
+            # Exit even if the log line cannot be written.
             self._process.end(error)
 
     def _log_failure(self, message: str, error: BaseException) -> None:  # noqa: ARG002 - a shard logs its traceback
@@ -194,7 +195,7 @@ class Actor:
 def collect_garbage_rarely() -> None:
     """Exclude all existing objects from garbage collection, and collect new ones rarely.
 
-    The code of the actors makes next to no reference cycles.
+    The actors' code creates almost no reference cycles.
     """
     gc.collect()
     gc.freeze()

@@ -1,4 +1,4 @@
-"""An app: the services and sagas that a deployment runs, named by import path everywhere.
+"""`App`: the services and sagas that a deployment runs, always identified by an import path.
 
 An import path is `package.module:attribute`.
 """
@@ -31,10 +31,10 @@ class App:
 
     Args:
         services: the services.
-        sagas: sagas and flows; an app may have several versions of one. The totals of audit and
-            load count transactions of the first saga as orders.
-        opening: (saga name, input) of the transactions that write the seed data of the sagas'
-            examples, in order. `raytx.testing` and `raytx load --workload MODULE:SAGA` run them.
+        sagas: the sagas and flows, possibly in several versions. The audit and the load generator
+            count transactions of the first saga as orders.
+        opening: the transactions that create the seed data for the sagas' examples, in order, as
+            (saga name, input). `raytx.testing` and `raytx load --workload MODULE:SAGA` run them.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION, naming saga, step and service.
@@ -44,14 +44,14 @@ class App:
     sagas: Sequence[Saga]
     opening: Sequence[tuple[str, Any]] = ()
     by_service: Mapping[str, Participant] = field(init=False)
-    # Of the thread that imported the app's module
+    # The decimal context of the thread that imported the app's module.
     _decimal: decimal.Context = field(init=False, repr=False, default_factory=decimal.getcontext)
 
     def __post_init__(self) -> None:
         _check_members("services", "operations", self.services, ErrorCode.SERVICE_DEFINITION)
         _check_members("sagas", "steps", self.sagas, ErrorCode.SAGA_DEFINITION)
         for service in self.services:
-            # Raises where `__init__` of the service has not called `super().__init__()`
+            # This raises if the service's `__init__` has not called `super().__init__()`.
             service.operations()
         by_service = {service.name: service for service in self.services}
         if len(by_service) != len(self.services):
@@ -79,7 +79,7 @@ class App:
         return frozenset(one.name for one in self.services if one.is_serializable)
 
     def saga(self, name: str, version: int | None = None) -> Saga:
-        """Return the saga of that name: the version asked for, or the newest.
+        """Return the named saga in the given version, or in its newest version by default.
 
         Raises:
             DefiniteError: E_UNKNOWN_SAGA.
@@ -183,7 +183,7 @@ class App:
 
 
 def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
-    """Refuse anything but a list of instances with the attribute `part`, and say what to write.
+    """Require a list of instances that have the attribute `part`, and suggest a fix otherwise.
 
     Raises:
         DefiniteError: with the code given.
@@ -223,7 +223,7 @@ def load_app(path: str) -> App:
     try:
         found = call_with_app_loop(lambda: getattr(_module(module_name), attribute))
     except DefiniteError:
-        # The definition of a saga or a service says itself what is wrong
+        # Errors in saga and service definitions already explain the problem.
         raise
     except Exception as error:
         if failed_in_app(error):
@@ -244,7 +244,7 @@ def load_app(path: str) -> App:
 
 
 def app_module_being_loaded() -> str:
-    """Return the module that this thread is importing an app from, "" if it is not doing so."""
+    """Return the module from which this thread is importing an app, or "" if there is none."""
     return getattr(_loading, "module", "")
 
 
@@ -272,8 +272,7 @@ def _is_old_name(old: str, new: str) -> bool:
 def _module(name: str) -> ModuleType:
     """Import a module by its name.
 
-    Where a user's own `actors.py` hides the old name `actors.orders`, the module of raytx is
-    returned.
+    If a user's own `actors.py` shadows the old name `actors.orders`, raytx's module is returned.
     """
     try:
         return importlib.import_module(name)

@@ -20,9 +20,10 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 _lock = threading.RLock()
-# At most one
+# This list holds at most one loop.
 _loops: list[asyncio.AbstractEventLoop] = []
-# The loops of parent processes. Closing one here would unregister its sockets there too
+# The loops inherited from parent processes. Closing one would also unregister its sockets in the
+# parent.
 _inherited: list[asyncio.AbstractEventLoop] = []
 
 
@@ -72,7 +73,7 @@ def _app_loop() -> asyncio.AbstractEventLoop:
 
 @contextmanager
 def _as_current() -> Iterator[None]:
-    """A thread without a current loop keeps this one: with None, asyncio would not create one."""
+    """Make a loop current. It stays current if none was, as setting None stops loop creation."""
     before, loop = _current_loop(), _app_loop()
     asyncio.set_event_loop(loop)
     try:
@@ -110,7 +111,7 @@ def as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
 
 
 def _replace_after_fork() -> None:
-    """A loop that several processes share loses its wake-ups to whichever reads them first."""
+    """Replace the inherited loop, or the processes would consume each other's wake-ups."""
     if _loops:
         _inherited.append(_loops.pop())
         # Newer Pythons have already forgotten the parent's current loop

@@ -1,7 +1,7 @@
 """Compares the fields of a saga's input in this process with those in the deployment.
 
-One of the two may have been edited since. pydantic ignores fields that a model does not have, so
-such a field would be lost silently.
+The app may have been edited after one of the two imported it. pydantic ignores fields that a model
+does not have, so such a field would be lost silently.
 """
 
 import dataclasses
@@ -14,12 +14,12 @@ from pydantic import BaseModel, RootModel
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 
-# For each model or dict of an input: its fields, and the models or dicts that each may hold.
-# A graph, since the paths through models that contain each other are too many to list
+# Maps each model or dict in an input to its fields, and each field to the models or dicts that it
+# may hold. This is a graph, because mutually recursive models have too many paths to list.
 Shape = dict[str, dict[str, list[str]]]
 # The name of the entry that holds the input itself, and of its only field
 _ROOT = ""
-# As a field: every key of a dict
+# This field name matches every key of a dict.
 _ANY_KEY = "*"
 
 
@@ -46,12 +46,12 @@ class FieldCheck:
 
     def check(self, data: BaseModel | Mapping[str, Any]) -> None:
         """Raise E_INVALID_INPUT if one side would drop a field of the input."""
-        # Validation names an input that contains itself
+        # If the input contains itself, validation reports that later.
         with suppress(RecursionError):
             self._check(data, (), self._ours[_ROOT][_ROOT], self._theirs[_ROOT][_ROOT])
 
     def _check(self, data: Any, path: Sequence[str], ours: list[str], theirs: list[str]) -> None:
-        """Check a value that is one of these models here, and one of those in the deployment."""
+        """Check a value, given its possible models in this process and in the deployment."""
         if not ours or not theirs:
             return
         if isinstance(data, RootModel):
@@ -80,7 +80,7 @@ class FieldCheck:
 
 
 def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:
-    """Yield name and value of each member, and False for a model's field that has its default."""
+    """Yield each member's name and value, and a flag that is False if it has its default."""
     if isinstance(data, BaseModel):
         for name, value in BaseModel.__iter__(data):
             yield name, value, name in data.model_fields_set
@@ -91,7 +91,7 @@ def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:
 
 
 def _held(shape: Shape, models: list[str], key: str) -> list[str] | None:
-    """Return what a field of these models may hold; None where none of them has it."""
+    """Return the models that a field may hold, or None if none of these models has the field."""
     found = (shape[model].get(key, shape[model].get(_ANY_KEY)) for model in models)
     known = [held for held in found if held is not None]
     return list({name for held in known for name in held}) if known else None
@@ -120,7 +120,7 @@ def _fields(schema: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 def _objects(
     schema: Any, name: str, unvisited: dict[str, Any]
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the objects that a value or its items may be; `name` is that of an unnamed one."""
+    """Yield the possible object types of a value or its items; unnamed ones are called `name`."""
     if not isinstance(schema, dict):
         return
     model = str(schema.get("$ref", "")).rpartition("/")[2]

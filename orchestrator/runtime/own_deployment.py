@@ -1,4 +1,4 @@
-"""Remembers the deployment that this process is an actor of, for clients that its handlers open."""
+"""Remembers which deployment this actor belongs to, for clients that its handlers open."""
 
 _namespace = ""
 

@@ -1,6 +1,6 @@
-"""What a deployment, the audit and the tests need to know of a service.
+"""The interface through which deployments, the audit and tests use a service.
 
-`raytx.testing` drives a service in this process, without its actor, by `LocalParticipant`.
+`raytx.testing` uses `LocalParticipant` to run a service in this process, without its actor.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
-# Consequences for `refuse_own_tables`
+# These texts complete the error message of `refuse_own_tables`.
 NOT_ON_A_DIRECTORY = (
     "it cannot run on a data directory: name the database of these tables, --data postgresql://..."
 )
@@ -32,7 +32,7 @@ class Payloads(msgspec.Struct, frozen=True):
     result: bytes
 
     def __repr__(self) -> str:
-        # They may hold secrets
+        # Hide the payloads, because they may contain secrets.
         return "Payloads(...)"
 
 
@@ -42,19 +42,19 @@ class LedgerRow(msgspec.Struct, frozen=True):
     transaction: str
     step: str
     operation: str
-    # ASKED, PREPARED, REFUSED, COMMITTED, ROLLED_BACK, DONE
+    # One of ASKED, PREPARED, REFUSED, COMMITTED, ROLLED_BACK and DONE.
     state: str
     request: Any
-    # The stored vote: plain data, except in fields of several types
+    # The stored vote. It is plain data, except in fields that allow several types.
     result: Any
     code: str
     message: str
     attempts: int
-    # Unix ms of the first write, 0 if none
+    # The time of the first write in Unix ms, or 0.
     prepared_ms: int
-    # Unix ms of the last transition, 0 if none
+    # The time of the last transition in Unix ms, or 0.
     finished_ms: int
-    # Set only if plain data is not enough to make the models of request and result
+    # This is set only if the request and result models cannot be rebuilt from plain data.
     payloads: Payloads | None = None
 
 
@@ -73,14 +73,14 @@ class LockedStep(msgspec.Struct, frozen=True):
     The step has no ledger row yet, and its writes are not in the state.
     """
 
-    # As the ledger would have it, PREPARED
+    # The step in the form of a PREPARED ledger row.
     row: LedgerRow
     execution: int
-    # Orders the steps of one transaction at this service as they ran
+    # The order in which this step ran, among the transaction's steps at this service.
     position: int
-    # "shared", "exclusive" or "insert" by key; the key None is the set of all keys
+    # Maps each key to "shared", "exclusive" or "insert". None stands for the set of all keys.
     locks: dict[str | None, str]
-    # The keys that its commit writes or deletes
+    # The keys that the step's commit will write or delete.
     writes: list[str]
 
 
@@ -89,7 +89,7 @@ class ServiceAudit(msgspec.Struct):
 
     Attributes:
         totals: integers by name.
-        violations: texts for a person, the first violation first.
+        violations: human-readable descriptions, in the order in which they were found.
     """
 
     totals: dict[str, int]
@@ -98,7 +98,7 @@ class ServiceAudit(msgspec.Struct):
 
 @runtime_checkable
 class LedgerReader(Protocol):
-    """A read-only view of one service's database: a consistent snapshot, also beside its owner."""
+    """A consistent, read-only snapshot of a service's database, even while the service runs."""
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """Yield all rows, or one transaction's, in the order of ids."""
@@ -109,7 +109,7 @@ class LedgerReader(Protocol):
         This is much cheaper than `rows`, since it reads no request and no result.
 
         Raises:
-            DefiniteError: E_STORE_REFUSED where the ledger cannot be read to its end.
+            DefiniteError: E_STORE_REFUSED if the ledger cannot be read completely.
         """
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
@@ -124,12 +124,12 @@ class LedgerReader(Protocol):
 
 @runtime_checkable
 class Participant(Protocol):
-    """What a deployment needs to know of a service; `actors.Service` implements it."""
+    """The interface that a deployment needs from a service; `actors.Service` implements it."""
 
     name: str
-    # Whether its state is in the app's own tables in PostgreSQL, and not in its store
+    # Whether the state is in the app's own PostgreSQL tables instead of the service's store.
     has_own_tables: bool
-    # Whether it is a `SerializableService`: each of its steps is a locking step
+    # Whether this is a `SerializableService`, all of whose steps are locking steps.
     is_serializable: bool
 
     def operations(self) -> Mapping[str, bool]:
@@ -143,7 +143,7 @@ class Participant(Protocol):
         """Return the names of the operations that call other systems."""
 
     def check_settings(self) -> None:
-        """Raise a `DefiniteError` where the service lacks a setting, before anything is created."""
+        """Raise a `DefiniteError` if a setting is missing; called before anything is created."""
 
     def models_of_queries(self) -> Mapping[str, type[BaseModel]]:
         """Return the model of each query's request, by the query's name."""
@@ -152,10 +152,10 @@ class Participant(Protocol):
         """Return the class that runs as a Ray actor, constructed as `cls(ParticipantSpec)`."""
 
     def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
-        """Read a snapshot of the service's store; the reader closes it."""
+        """Return a reader for a snapshot of the service's store. The reader closes the snapshot."""
 
     def local(self, journal: Journal, watch: Watch | None = None) -> LocalParticipant:
-        """Run the service on a journal, in this process, without actor, thread or network."""
+        """Run the service in this process on a journal, without an actor, thread or network."""
 
     def local_reader(self, journal: Journal) -> LedgerReader:
         """Read the contents of a journal."""
@@ -165,7 +165,7 @@ class Participant(Protocol):
 
 
 def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None:
-    """Refuse a `SqlService` where its tables cannot be.
+    """Refuse a `SqlService` in a setting where its tables cannot exist.
 
     Raises:
         DefiniteError: E_CONFIG, naming the service; the message ends with the consequence.
@@ -179,25 +179,25 @@ def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None
 
 
 class ParticipantSpec(msgspec.Struct, frozen=True):
-    """What a service's actor is constructed with.
+    """The constructor argument of a service's actor.
 
-    It is plain data, so that a restarted actor gets the same.
+    It is plain data, so that a restarted actor receives the same values.
     """
 
     name: str
-    # Import path
+    # The app's import path.
     app: str
     data_dir: str
-    # Name of the deployment: the Ray namespace
+    # The deployment's name, which is also its Ray namespace.
     deployment: str
-    # Changes at every `up`
+    # The id of the run, which changes at every start.
     run: str
-    # Msgpack of `Settings`
+    # The `Settings`, encoded as msgpack.
     settings: bytes
 
 
 class Mail(NamedTuple):
-    """What one turn sends: an encoded `ReplyBatch` for one peer."""
+    """An encoded `ReplyBatch` that one call of `turn` sends to one peer."""
 
     peer: str
     payload: bytes
@@ -223,12 +223,12 @@ class HandlerCall(NamedTuple):
     result: BaseModel | None
 
 
-# Calls the handler, and returns or raises what the handler does
+# A wrapper that calls the handler, and passes on its result or exception.
 Watch = Callable[[HandlerCall, Callable[[], Any]], Any]
 
 
 class LocalParticipant(Protocol):
-    """One process of a service over its journal, with the real handlers, ledger and rules.
+    """A service running in this process on a journal, with the real handlers, ledger and rules.
 
     It has no threads: the test calls `turn` while it is `busy`, and `answer` for every key in
     `asked`.
@@ -240,14 +240,14 @@ class LocalParticipant(Protocol):
 
     @property
     def busy(self) -> bool:
-        """Whether messages wait for a turn."""
+        """Whether messages are waiting for the next call of `turn`."""
 
     def query(self, name: str, request: bytes) -> bytes:
-        """Ask a query; returns the encoded answer.
+        """Run a query, and return the encoded answer.
 
         Args:
-            name: of the query.
-            request: encoded.
+            name: the query's name.
+            request: the encoded request.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_SERVICE_ERROR, E_TOO_LARGE, or the code of a refusal.
@@ -268,9 +268,9 @@ class LocalParticipant(Protocol):
             now_ms: monotonic ms.
 
         Raises:
-            OSError: the outcome is unknown; this process must end.
+            OSError: the outcome is unknown, so this process must exit.
             SupersededError: nothing was done.
         """
 
     def answer(self, key: tuple[str, str]) -> None:
-        """Let an asynchronous part answer: the messages that wait for it are handled again."""
+        """Let an external call return, and handle the messages that were waiting for it."""

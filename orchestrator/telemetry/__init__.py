@@ -1,1 +1,1 @@
-"""Telemetry: event log, metrics, tracing, and the watchdog that ends stuck processes."""
+"""Telemetry: the event log, metrics, tracing, and the watchdog that kills stuck processes."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 FILE_BYTES_MAX = 50 * 1024 * 1024
 FILES_KEPT = 5
-# A search for tracebacks reads at most this much of each file's end, and of all files together.
+# A search for tracebacks reads at most this many bytes from the end of each file, and in total.
 FILE_READ_BYTES_MAX = 16 * 1024 * 1024
 READ_BYTES_MAX = 64 * 1024 * 1024
 _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
@@ -41,7 +41,8 @@ _FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
 _add_sink = partial(logger.add, backtrace=False, diagnose=False)
 
 
-# Every event, under its highest level. The manual's list is generated from this.
+# All events, grouped by the highest level at which they are logged. The manual's list is generated
+# from this table.
 EVENTS: Final = {
     "CRITICAL": {
         "unknown_to_log": "a service holds a step that the log does not know; stop the "
@@ -121,7 +122,7 @@ EVENTS: Final = {
 
 
 class _Sinks:
-    # The lowest level that is written; none before the process has been configured.
+    # The lowest level that is written. Nothing is written until logging is configured.
     threshold = _OFF
     role = ""
     handlers: tuple[int, ...] = ()
@@ -313,7 +314,7 @@ def _tracebacks(logs: Path, transaction: str, began_ms: int) -> Iterator[Traceba
             try:
                 event = msgspec.json.decode(line, type=_Event)
             except msgspec.DecodeError:
-                # The first line of a file's end may be cut
+                # The first line may be incomplete, because only the end of the file was read.
                 continue
             if event.transaction == transaction and event.traceback:
                 at_ms = round(event.time.timestamp() * 1_000)

@@ -28,9 +28,9 @@ from raytx.orchestrator.telemetry.metric_names import (
     described,
 )
 
-# So many series are exported before the event loop runs other work.
+# The exporter yields to the event loop after this many series.
 SERIES_AT_ONCE = 32
-# Of a histogram's buckets every second one is exported: each is a series in Ray's agent.
+# Only every second histogram bucket is exported, because each one is a series in Ray's agent.
 BUCKET_STEP = 2
 Labels = dict[str, str]
 
@@ -42,7 +42,7 @@ async def export(
 
     The actor's `namespace` is passed in because Ray's runtime context has the job's instead.
     """
-    # Not imported here, since that takes a second: an actor has imported it.
+    # Importing Ray takes a second, so use it only if it is already imported, as it is in an actor.
     ray = sys.modules.get("ray")
     if not every_ms or ray is None or not ray.is_initialized():
         return

@@ -7,16 +7,16 @@ from typing import NamedTuple
 PREFIX = "raytx_"
 # Ray adds this prefix to the name of every metric.
 RAY_PREFIX = "ray_"
-# A label of every series: the actor that counted.
+# Every series has this label, which names the actor that recorded it.
 ACTOR = "actor"
-# Another one: the data directory, the same at every start.
+# Every series also has this label, which identifies the data directory across restarts.
 DEPLOYMENT = "deployment"
 BUCKET, BUCKET_LABEL = "bucket", "le"
 HISTOGRAM_PARTS = (BUCKET, "sum", "count")
 
 
 class Type(StrEnum):
-    # Rises from 0 at the start of its process.
+    # A counter starts at 0 when its process starts, and only increases.
     COUNTER = "counter"
     GAUGE = "gauge"
     HISTOGRAM = "histogram"

@@ -21,9 +21,9 @@ from raytx.orchestrator.values.redaction import redact
 LABEL_LENGTH_MAX = 64
 QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 Series = dict[str, Any]
-# Metrics of one actor, as its status has them.
+# The metrics of one actor, as reported in its status.
 MetricValues = dict[str, Any]
-# An actor's earlier metrics, if it answered then, and its later ones.
+# Two readings of an actor's metrics. The earlier one is None if the actor did not answer.
 Readings = tuple[MetricValues | None, MetricValues]
 Status = Mapping[str, Any]
 
@@ -235,5 +235,5 @@ def _bytes(path: str) -> int:
     try:
         return os.stat(path).st_size  # noqa: PTH116 - called often, and a Path for each is slow
     except OSError:
-        # Deleted or renamed in the meantime.
+        # The file was deleted or renamed in the meantime.
         return 0

@@ -20,11 +20,11 @@ from raytx.orchestrator.telemetry.metric_names import (
     described,
 )
 
-# File in the data directory that lists the agents, while a deployment runs on its own Ray head.
+# This file in the data directory lists the agents while a deployment runs on its own Ray head.
 TARGETS = "prometheus.json"
 OWN = RAY_PREFIX + PREFIX
 _AGENTS_AT_ONCE = 64
-# Without the proxy of HTTP_PROXY, which may not reach the agents.
+# Ignore HTTP_PROXY, because the proxy may be unable to reach the agents.
 _WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _COMMENT = re.compile(r"^# (HELP|TYPE) ")
 _NAME = re.compile(r"\w+")
@@ -49,7 +49,7 @@ def of_deployment(scraped: str, namespace: str) -> str:
         if name is None:
             silent.append(line)
         elif line.startswith("#") or label in line:
-            # Every agent repeats the comments, which Prometheus' format allows only once
+            # Every agent repeats the comments, but Prometheus's format allows each only once.
             families.setdefault(name[0], {})[line] = None
     return "".join([*silent, *filter(has_samples, map("".join, families.values()))])
 

@@ -1,4 +1,4 @@
-"""Writes OpenTelemetry spans through the provider that the `tracing` setting's function creates."""
+"""Writes OpenTelemetry spans, using the provider that the `tracing` setting creates."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class Tracer:
             raise config_error(
                 f"tracing: a {type(provider).__name__} is no TracerProvider of OpenTelemetry's SDK"
             )
-        # Not at the top of the file: only the check above shows that the SDK is installed.
+        # Import this here, because the SDK is known to be installed only after the check above.
         from opentelemetry.sdk.trace.sampling import ALWAYS_ON  # noqa: PLC0415
 
         self._sampler = self._tracer.sampler
@@ -119,7 +119,7 @@ class Tracer:
         self._tracer.sampler = _DecidedRoots(self._sampler, ALWAYS_ON)
 
     def new_trace(self, name: str, attributes: Attributes) -> TraceParent:
-        """Start a trace for a transaction that has none; the provider's sampler decides on it."""
+        """Start a trace for a transaction that has none; the provider decides whether to sample."""
         trace_id = self._ids.generate_trace_id()
         result = self._sampler.should_sample(
             None, trace_id, name, SpanKind.INTERNAL, dict(attributes), ()
@@ -161,7 +161,7 @@ class Tracer:
 
 
 class _ChosenIds:
-    """An id generator that returns a chosen id once, and otherwise those of the original one."""
+    """An id generator that returns a chosen id once, and otherwise delegates to the original."""
 
     def __init__(self, own: Any) -> None:
         self._own = own

@@ -20,11 +20,12 @@ from dataclasses import dataclass
 
 from raytx.orchestrator.telemetry.event_log import log_event
 
-# Work is stuck after so many checks without progress, spread over `stuck_after_ms`.
+# Work counts as stuck after this many checks without progress, spread over `stuck_after_ms`.
 CHECKS = 30
-# A check is late when it comes after so many times the usual interval.
+# A check counts as late if it runs after this multiple of the usual interval.
 LATE_FACTOR = 2
-# How long a stuck process tries to log that: it may be stuck in logging.
+# How long a stuck process waits for its log message to be written, since logging itself may be
+# stuck.
 LOG_S_MAX = 5.0
 _STDERR = 2
 
@@ -78,7 +79,7 @@ class Watchdog:
                 self._end(watched.what, self._stuck_after_ms, _stack(watched.thread()))
 
     def _loop_progress(self) -> object:
-        """Return None while the loop runs callbacks; progress of work on the loop also counts."""
+        """Return None while the loop runs callbacks. Progress in work on the loop also counts."""
         sent = self._probe.progress()
         on_loop = [work for work in self._watched if work.thread() == self._loop_thread]
         return None if sent is None else (sent, *(work.progress() for work in on_loop))
@@ -127,7 +128,7 @@ class LoopProbe:
             try:
                 self._loop.call_soon_threadsafe(self._answer, self._sent)
             except RuntimeError:
-                # The loop is closed: the process is about to end.
+                # The loop is closed, so the process is about to exit.
                 self._answered = self._sent
             return None
         return self._sent
@@ -174,13 +175,13 @@ class _Guard:
 
 
 def _stack(thread: int) -> str:
-    # Documented, and the only way to another thread's stack.
+    # This function is documented, and is the only way to get another thread's stack.
     frame = sys._current_frames().get(thread)  # noqa: SLF001
     return "" if frame is None else "".join(traceback.format_stack(frame))
 
 
 def _end(what: str, stuck_ms: int, stack: str) -> None:
-    # In a thread of its own: what is stuck may hold the lock of the log.
+    # Log from a separate thread, because the stuck code may hold the logger's lock.
     log_thread = threading.Thread(target=_log_stuck, args=(what, stuck_ms, stack), daemon=True)
     log_thread.start()
     log_thread.join(LOG_S_MAX)

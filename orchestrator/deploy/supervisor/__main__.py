@@ -48,13 +48,14 @@ if TYPE_CHECKING:
 
 EXIT_REFUSED, EXIT_FAILED = 2, 3
 BACKOFF_S_MAX = 30.0
-# While the database is unavailable, the pause between starts stays that after this many failures
+# While the database is unavailable, the delay between starts stops growing after this many
+# failures.
 AWAY_FAILURES = 2
-# How long to wait until the services have applied what is decided; the next start finishes the rest
+# How long to wait for the services to apply decided transactions. The next start finishes the rest.
 FINISH_S_MAX = 5.0
 # A head that ran this long does not count as a failed start
 STABLE_S = 60.0
-# Events that the supervisor waits for, beside the end of its head's servers
+# The events that the supervisor waits for, in addition to the exit of a Ray server.
 UNUSED, RELOAD = "unused", "reload"
 
 
@@ -68,8 +69,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             time.sleep(min(2.0**options.failures, BACKOFF_S_MAX))
         place = place_at(options.data)
         place.prepare()
-        # Before anything slow, so that of several supervisors that start at once all but one fail
-        # at once
+        # Take the lock before doing anything slow. If several supervisors start together, all but
+        # one then fail immediately.
         lock = place.lock(options.lock_fd)
         if place.is_shared and options.address and not options.embedded:
             from raytx.orchestrator.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
@@ -144,7 +145,7 @@ def _supervise(
 
 
 class Stopped(BaseException):
-    """SIGTERM or SIGINT arrived."""
+    """Raised when SIGTERM or SIGINT arrives."""
 
 
 def _retry_start(
@@ -154,10 +155,10 @@ def _retry_start(
     code: DeployedCode,
     error: RaytxError,
 ) -> None:
-    """Restart after a failed start if the deployment has served before and can again."""
+    """Retry a failed start if the deployment has served before and may be able to recover."""
     if options.code_before:
         _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
-    # Its database is unavailable
+    # The start failed because the database is unavailable.
     if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
         why = options.reload_error
         _restart(options, lock.pass_on(), code.digest, failures=AWAY_FAILURES, reload_error=why)
@@ -170,7 +171,7 @@ def _reload(
     code: DeployedCode,
     lock: int,
 ) -> NoReturn:
-    """Restart everything with the code that was asked for, or else with the old code."""
+    """Restart everything with the requested code, falling back to the old code."""
     asked_to_end = threading.Event()
     _on_stop_signals(lambda *_: asked_to_end.set())
     log_event("reloading", message=f"the deployed code {code.digest} is replaced")
@@ -197,7 +198,7 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
 
 
 def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
-    """Wait until a server ends or an event's file descriptor is readable; returns its name."""
+    """Wait until a server exits or an event's descriptor is readable, and return its name."""
     with ExitStack() as stack:
         names = {}
         for name, pid in servers.items():

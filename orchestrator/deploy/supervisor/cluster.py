@@ -1,8 +1,8 @@
 """The supervisor of a deployment in PostgreSQL on a joined Ray cluster; it keeps no state.
 
-The record in the database says what must run. The supervisor with the lease serves the gateway, and
-either adopts the actors that Ray has or begins a new run. Other supervisors stand by. The actors
-outlive their supervisor: only `raytx down` stops the deployment.
+The record in the database says what must run. The supervisor that holds the lease serves the
+gateway, and either adopts the existing Ray actors or begins a new run. Other supervisors stand by.
+The actors outlive their supervisor: only `raytx down` stops the deployment.
 
 Ray terminates a driver that loses its GCS, so the work is done in a restartable child process.
 """
@@ -72,15 +72,17 @@ from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, 
 from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 
-# Exit codes of the child: start it again at once; the supervisor ends. Ray uses 0 and 1.
+# The child exits with _AGAIN to be restarted at once, or with _DONE to stop the supervisor. Ray
+# itself uses the exit codes 0 and 1.
 _AGAIN, _DONE = 75, 76
 RETRY_S = 1.0
-# Between two polls of the cluster and its actors: Ray has no events for them
+# The interval between polls of the cluster and its actors, for which Ray provides no events.
 LOOK_S = 1.0
 END_S_MAX = 5.0
-# A new run waits this long for nodes that return, since actors stay where they are placed
+# A new run waits this long for nodes to rejoin, since actors stay on the node where they start.
 NODES_S_MAX = 5.0
-# An actor waits this long for the database before the nodes are asked whether they reach it
+# After an actor has waited this long for the database, the supervisor checks which nodes can reach
+# it.
 CUT_OFF_S = 5.0
 STATUS_S = 2.0
 CHECK_S_MAX = 20.0
@@ -97,7 +99,8 @@ def supervise_cluster(
     `failed` reports an error and returns its exit code.
     """
     assert isinstance(place, PostgresPlace)
-    # Shared with the children: once one has served or stood by, no error ends the supervisor
+    # This flag is shared with the children. Once a child has served or stood by, errors no longer
+    # stop the supervisor.
     has_started = mmap.mmap(-1, 1)
     while True:
         child = os.fork()
@@ -118,7 +121,8 @@ def _wait_for_child(child: int) -> int:
         wait_for_end([pidfd])
     finally:
         os.kill(child, signal.SIGTERM)
-        # A call to a GCS that is unavailable does not end at a signal
+        # A signal does not interrupt a call to an unavailable GCS, so the child may have to be
+        # killed.
         if not wait_for_end([pidfd], END_S_MAX):
             os.kill(child, signal.SIGKILL)
         os.close(pidfd)
@@ -162,7 +166,7 @@ class _Supervisor:
         running = self._wanted(self._read_patiently())
         self._code = self._choose_code(running)
         if running is not None and not (self._has_started[0] or self._code.working_dir):
-            # Another installed app must be refused now, not when the other supervisors are gone
+            # Reject an incompatible installed app now, rather than when this supervisor takes over.
             check_deploy(self._place, running.app, self._code, import_path(), self._progress)
         entries = entries_of(self._place.path, self._code)
         os.environ[CODE_PATH] = os.pathsep.join(entries)
@@ -211,14 +215,14 @@ class _Supervisor:
         code = fetch_code(place, wanted.code if wanted else options.code)
         if code is not None and (self._has_started[0] or code.working_dir):
             return code
-        # Also for a standby, which shows that this machine can import the app
+        # A standby makes a copy too, which proves that this machine can import the app.
         copier = CodeCopier(place.path, options.app, import_path(), options.working_dir)
         with closing(copier):
             copied = copier.wait()
         return code if wanted and code else copied
 
     def _stand_by(self) -> DeploymentRecord | None:
-        """Wait for the lease; returns what has to run."""
+        """Wait for the lease, and return the record of what must run."""
         while True:
             with suppress(*([IndefiniteError] if self._has_started[0] else [])):
                 state = read_lease(self._place.url)
@@ -234,7 +238,7 @@ class _Supervisor:
             self._pause(POLL_S)
 
     def _start(self) -> Launcher:
-        """Start a deployment that was stopped; if that fails, it is stopped again."""
+        """Start a stopped deployment, and mark it as stopped again if the start fails."""
         last = clean_up(self._place) or self._place.record()
         launcher = self._plan(self._options.app, self._settings)
         launcher.check_nodes(self._progress)
@@ -248,7 +252,7 @@ class _Supervisor:
         return launcher
 
     def _resume(self, wanted: DeploymentRecord) -> Launcher:
-        """Adopt the run that Ray has, or begin a new one."""
+        """Adopt the run whose actors exist in Ray, or begin a new run."""
         if wanted.code_before:
             return self._try_new_code(wanted)
         launcher = self._plan(wanted.app, Settings.model_validate(wanted.all_settings))
@@ -270,7 +274,7 @@ class _Supervisor:
             until_s = time.monotonic() + NODES_S_MAX
             while _count_nodes(launcher.settings) < wanted.nodes and time.monotonic() < until_s:
                 self._pause(POLL_S)
-            # Nobody waits for the actors: their nodes may join later
+            # Do not wait for the actors, because their nodes may join later.
             self._begin(launcher, wanted)
         return launcher
 
@@ -311,7 +315,7 @@ class _Supervisor:
         )
 
     def _end_run(self, record: DeploymentRecord) -> None:
-        """No transaction can begin afterwards, not even at an actor that is cut off from Ray."""
+        """End a run, so that even an actor that is cut off from Ray cannot begin transactions."""
         kill_actors(record.namespace, actor_names(record))
         self._place.end_run(record.services)
 
@@ -377,7 +381,7 @@ class _Supervisor:
         log_event("stopped", status="stopped")
 
     def _watch_head(self, joined: bytes) -> None:
-        """Runs in a thread, since calls to Ray block while its GCS is unavailable."""
+        """Watch Ray's head from a thread, since Ray calls block while the GCS is unavailable."""
         while not self._lease.is_lost:
             self._pause(LOOK_S)
             with suppress(IndefiniteError):
@@ -387,7 +391,7 @@ class _Supervisor:
                     )
                     self._exit(_AGAIN)
         log_event("superseded", level="WARNING", message="this supervisor has lost the lease")
-        # A first start that `raytx down` has interrupted must not begin again
+        # Do not retry a first start, which `raytx down` may have interrupted.
         self._exit(_AGAIN if self._has_started[0] else 1)
 
     def _check_node(self) -> None:
@@ -423,7 +427,7 @@ def refuse_other_options(
     """Raise E_CONFIG if an additional supervisor asks for another app or other settings."""
     has = Settings.model_validate(running.all_settings)
     other = [] if same_app(app_path, running.app) else ["app"]
-    # Simulated failures are no default of a later start
+    # Simulated failures are not inherited by later starts.
     other += [
         name
         for name, value in settings
@@ -445,7 +449,7 @@ class ActorRepair:
     def __init__(self, launcher: Launcher, may_act: Callable[[], bool]) -> None:
         self._launcher, self._record, self._may_act = launcher, launcher.record, may_act
         self._waiting_since_s: dict[str, float] = {}
-        # The node that was chosen for an actor that moves
+        # The target node of each actor that is being moved.
         self._targets: dict[str, str] = {}
 
     def repair(self) -> None:
@@ -467,7 +471,7 @@ class ActorRepair:
                     log_event("actor_replaced", level="WARNING", service=name)
 
     def _move(self, names: list[str]) -> None:
-        """Move actors whose node cannot log in while another can; a slow server moves none."""
+        """Move actors whose node cannot reach the database while another node can."""
         nodes = nodes_with(self._launcher.settings.store_resource)
         problems = node_problems(self._launcher.place.data, "", nodes, nodes, CHECK_S_MAX)
         healthy = [node for node, problem in problems.items() if not problem]
@@ -482,7 +486,7 @@ class ActorRepair:
 
 
 def has_actor(namespace: str, name: str) -> bool:
-    """Return whether Ray runs an actor, or is going to start it again."""
+    """Return whether an actor is running in Ray, or will be restarted by it."""
     try:
         find_actor(namespace, name)
     except IndefiniteError:

@@ -84,13 +84,15 @@ from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
 from raytx.orchestrator.user_code import describe_failure
 
-# Between two status calls to an actor that starts: Ray has no event for it
+# The interval between status calls to a starting actor, for which Ray provides no event.
 _POLL_S = 0.05
-# Calls of `exchange` wait inside an actor, so it needs many at a time
+# Calls to `exchange` block inside the actor, so it must allow many concurrent calls.
 _CONCURRENCY = 10_000
-# The share that an actor takes of a node's resource: it names the node and limits nothing
+# The fraction of a node's resource that an actor requests. The resource only selects the node, and
+# is not meant as a limit.
 _RESOURCE_SHARE = 0.001
-# Ray places an actor that asks for no resource at random, whatever its strategy
+# Request some memory, because Ray ignores the strategy and picks a random node for an actor that
+# requests no resources.
 _SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
 _T = TypeVar("_T")
 # An entry of `ray.nodes()`
@@ -152,7 +154,7 @@ class HostedDeployment:
             lock.release()
 
     def start_dashboard(self) -> None:
-        """Start the dashboard, if any; if that fails, the deployment serves without it."""
+        """Start the dashboard, if enabled. If it fails, the deployment serves without it."""
         if not self.record.dashboard:
             return
         dashboard = ""
@@ -191,10 +193,10 @@ def start_deployment(
 ) -> HostedDeployment:
     """Run a deployment for as long as this process lives, creating its databases if needed.
 
-    `settings` default to those of the last start, without simulated failures. If the caller passes
-    the directory's `lock`, it keeps it when the start fails. Without the `address` of a cluster
-    that includes this machine, a private head is started. `dashboard` only reserves an address for
-    `start_dashboard`. After an error, nothing is left running.
+    `settings` default to those of the last start, without simulated failures. A caller that passes
+    the directory's `lock` still holds it if the start fails. `address` names a cluster that
+    includes this machine; without it, a private head is started. `dashboard` only reserves an
+    address for `start_dashboard`. After an error, nothing is left running.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -243,7 +245,8 @@ def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -
     if last is not None and not last.own_head:
         kill_actors(last.namespace, actor_names(last))
     if last is not None and last.address:
-        # The actors of a killed supervisor could begin transactions until now
+        # Check again, because the actors of a killed supervisor may have begun transactions until
+        # now.
         check()
 
 
@@ -257,7 +260,7 @@ def _prepare(place: Place, app: App) -> list[str]:
 
 
 def checked_app(app_path: str, settings: Settings | None) -> App:
-    """Import an app and check its settings, and those that name its services (E_CONFIG)."""
+    """Import an app and validate its settings and the per-service options, or raise E_CONFIG."""
     app = load_app(app_path)
     for service in app.services:
         service.check_settings()
@@ -316,7 +319,7 @@ def node_problems(
 def run_on_nodes(
     work: Callable[[], _T], nodes: list[Node], timeout_s: float, **options: Any
 ) -> dict[str, _T | RayError]:
-    """Call a function on some nodes at once; returns its results or errors by their ids."""
+    """Call a function on several nodes concurrently; return the results or errors by node id."""
     task = ray.remote(lambda: work())  # noqa: PLW0108 - Ray takes only plain functions
     asked = {
         node["NodeID"]: task.options(
@@ -362,7 +365,7 @@ def new_record(
     *,
     supervision: Supervision,
 ) -> DeploymentRecord:
-    """Return the record of a new run; raises E_CONFIG where its tracing cannot be loaded."""
+    """Return the record of a new run, or raise E_CONFIG if its tracing cannot be loaded."""
     check_tracing(settings.tracing)
     run = uuid.uuid4().hex[:12]
     return DeploymentRecord(
@@ -382,7 +385,7 @@ def new_record(
         services=[service.name for service in app.services],
         shards=settings.shards,
         input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
-        # Until the new run serves
+        # Keep the previous definitions until the new run is serving.
         definitions=stored_definitions(place),
     )
 
@@ -476,7 +479,7 @@ class Launcher:
     def _ask_waiting(
         self, waiting: dict[str, Any], progress: Callable[[str], None]
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the statuses of the actors that do not serve yet, and remove the others."""
+        """Yield the statuses of actors that are not serving yet, and stop waiting for the rest."""
         for name, status in _ask(waiting, STATUS_S):
             if status["state"] == "refused":
                 raise _refusal(name, _describe(status))
@@ -503,7 +506,8 @@ class Launcher:
     def _options(self, actor_class: type) -> dict[str, Any]:
         """Return the options that put an actor on a node with the configured resource.
 
-        Without a resource, it runs on any node with PostgreSQL, and on this node with SQLite.
+        If no resource is configured, the actor runs on any node when the data is in PostgreSQL, and
+        on this node when it is in SQLite.
         """
         options = {"num_cpus": 0, **self._environment()}
         if self._head.own:
@@ -513,12 +517,12 @@ class Launcher:
         if self.place.is_shared:
             options |= _SPREAD
         elif not resource:
-            # A node has this resource again after its raylet died
+            # Unlike the node id, this resource stays valid when the node's raylet is restarted.
             resource = f"node:{own_address()}"
         return options | ({"resources": {resource: _RESOURCE_SHARE}} if resource else {})
 
     def _environment(self) -> dict[str, Any]:
-        """Ray shows a runtime environment to all its users: it never has a password."""
+        """Return the runtime environment. All Ray users can see it, so it has no passwords."""
         if self._head.own or self.record.on_cluster:
             return {}
         variables = {
@@ -529,7 +533,7 @@ class Launcher:
 
 
 def _refusal(name: str, detail: str) -> DefiniteError:
-    """The detail of an actor that refuses to serve is an error's code and message."""
+    """Rebuild the error of an actor that refuses to serve from the detail in its status."""
     code, _, message = detail.partition(": ")
     if message.startswith("app: "):
         return _fails_in_actor(message)
@@ -539,7 +543,7 @@ def _refusal(name: str, detail: str) -> DefiniteError:
 
 
 def _import_problem(answer: Any) -> str:
-    """Return the answer of an `ImportProbe`; "" while there is none."""
+    """Return the answer of an `ImportProbe`, or "" if it has not answered yet."""
     try:
         return str(ray.get(answer, timeout=0))
     except GetTimeoutError:
@@ -582,7 +586,7 @@ def _last_line(error: Exception) -> str:
 
 
 def nodes_with(*resources: str | None) -> list[Node]:
-    """Return the living nodes that have one of these resources; every node has an unnamed one."""
+    """Return the live nodes that have any of these resources; an empty name matches all nodes."""
     return [
         node
         for node in ray.nodes()
@@ -604,14 +608,14 @@ def check_own_address(address: str) -> None:
 
 
 def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> str:
-    """Return what an actor would lack on this node, or ""; runs as a Ray task.
+    """Return why an actor could not run on this node, or ""; runs as a Ray task.
 
     The app is checked unless `app_path` is empty, and the database only on the `store_nodes`.
     """
     try:
         services = load_app(app_path).services if app_path else ()
     except RaytxError as error:
-        # The app's own code has raised
+        # The exception came from the app's own code.
         if error.__cause__ is not None:
             return (
                 f"cannot import the app ({error.message}): install its packages there, and set "
@@ -655,7 +659,7 @@ class ImportProbe:
     """
 
     async def problem(self, app_path: str) -> str:
-        """Return why the import fails, with the app's line; "" if it succeeds."""
+        """Return why the import fails, naming the line in the app, or "" if it succeeds."""
         try:
             load_app(app_path)
         except RaytxError as error:

@@ -1,11 +1,12 @@
 """The fork server of a raytx head: it imports Ray and raytx once, and forks every worker.
 
-Imports take four fifths of the CPU time in which a worker starts, and most of its memory. A forked
-worker has them, and shares their memory with the others. The app is imported by each worker: it
-may open connections or start threads when it is imported, and neither survives a fork.
+Imports account for four fifths of a worker's startup CPU time and most of its memory. A forked
+worker inherits the imported modules and shares their memory with the other workers. Each worker
+imports the app itself, because the app may open connections or start threads on import, and neither
+survives a fork.
 
-`ray_worker` sends a request for each worker. If this process has ended, or cannot fork, workers
-start by themselves.
+`ray_worker` sends a request for each worker. If this process has exited or cannot fork, workers
+start without it.
 """
 
 import gc
@@ -24,12 +25,13 @@ from typing import Any
 
 from raytx.orchestrator.deploy.supervisor import ray_worker
 
-# Variables that are read when a process starts: a worker that has others is not forked
+# Variables with these prefixes are read at process startup, so a worker that needs different values
+# cannot be forked.
 _READ_AT_START = ("PYTHON", "LD_", "MALLOC_")
-# As in workers that Ray starts before it has a job for them. Ray reads this variable, and the
-# raylet's pid, once for all: when it is imported.
+# The job id of a worker that Ray starts before it has a job. Ray reads this id and the raylet's pid
+# only once, on import.
 _NO_JOB = "ffffffff"
-# The longest queue of workers that start at once
+# The socket's backlog, which limits how many workers can be waiting to start.
 _QUEUE = 128
 # How long the rest of a request may take to arrive
 _REQUEST_S_MAX = 5.0
@@ -52,7 +54,7 @@ class ForkServer:
     def start(self, raylet: int, modules: Sequence[str]) -> None:
         """Start the process for the raylet with this pid; it imports only raytx's `modules`."""
         own = [name for name in modules if name.partition(".")[0] == "raytx"]
-        # An open file in this directory is what marks the head's processes
+        # A process counts as part of the head only if it has a file open in this directory.
         with self._listener, (self._head_dir / "fork_server.log").open("wb") as log:
             self._process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
                 [sys.executable, "-m", __name__, str(self._listener.fileno()), *own],
@@ -61,7 +63,7 @@ class ForkServer:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                # The terminal's Ctrl-C is meant for the process that runs the head
+                # Use a new session, so that Ctrl-C reaches only the process that runs the head.
                 start_new_session=True,
             )
 
@@ -76,20 +78,22 @@ class ForkServer:
 def main() -> None:
     """Fork workers until standard input is closed; every worker returns from here, too."""
     descriptor, *modules = sys.argv[1:]
-    # Before Ray is imported, which puts folders of its own first
+    # Do this before importing Ray, which puts its own folders first on the import path.
     worker = ray_worker.find_worker()
     import_module("ray._private.workers.default_worker")
-    # Ray imports it in each worker that gets an actor: a restart would wait for that
+    # Ray imports this module in each worker that gets an actor, which would slow down restarts.
     import_module("pydantic.v1")
     for name in modules:
         import_module(name)
-    # Ray 2.52 can set a worker's title only if that was done once before the environment changes.
-    # Without titles nobody sees which workers are idle
+    # Ray 2.52 can set a worker's title only if a title was set once before the environment changed.
+    # The titles show which workers are idle.
     import_module("ray._raylet").setproctitle("raytx fork_server")
-    # The collector would write to every object, and so copy the memory that workers share
+    # Freeze the existing objects. Otherwise the garbage collector would write to them, and so copy
+    # the memory that the workers share.
     gc.collect()
     gc.freeze()
-    # Threads do not survive a fork: something starts them at every start of Python here
+    # Threads do not survive a fork, so give up if something has started one during Python's
+    # startup.
     if len(os.listdir("/proc/self/task")) > 1:  # noqa: PTH208 - only their number is asked for
         return
     with socket.socket(fileno=int(descriptor)) as listener:
@@ -99,10 +103,11 @@ def main() -> None:
 
 
 def _fork_workers(listener: socket.socket) -> bool:
-    """Fork a process for each request; returns True there, and False once this one must end."""
-    # The kernel removes workers that have ended
+    """Fork a worker per request. Return True in workers, and False when the server must exit."""
+    # Let the kernel reap workers that have exited.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    # Not select(2): the listener has the number that it had in the parent, which may exceed 1,023
+    # Avoid select(2), because the listener keeps its descriptor number from the parent, which may
+    # exceed 1,023.
     poll = select.poll()
     for descriptor in (listener.fileno(), 0):
         poll.register(descriptor, select.POLLIN)
@@ -116,7 +121,7 @@ def _fork_workers(listener: socket.socket) -> bool:
 
 
 def _is_fork(connection: socket.socket) -> bool:
-    """Fork the requested worker and return True in it; an unanswered worker starts by itself."""
+    """Fork the requested worker, and return True in it. If this fails, it starts on its own."""
     connection.settimeout(_REQUEST_S_MAX)
     with ExitStack() as received, suppress(OSError, ValueError):
         _, files, _, _ = socket.recv_fds(connection, 1, 3)
@@ -143,7 +148,7 @@ def _take_over(request: Any, files: Sequence[int], connection: socket.socket) ->
     sys.argv = request["arguments"]
     os.environ.clear()
     os.environ.update(request["environment"])
-    # Ray has read most variables when it was imported, so have them read again
+    # Ray read most environment variables on import, so make it read them again.
     Config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
     try:
@@ -153,7 +158,7 @@ def _take_over(request: Any, files: Sequence[int], connection: socket.socket) ->
         ray_worker.OOM_SCORE.write_text(request["oom_score"])
         connection.sendall(b" ")
     except OSError:
-        # It does not wait any more, and starts by itself
+        # The requester has stopped waiting and will become the worker itself.
         os._exit(1)
 
 

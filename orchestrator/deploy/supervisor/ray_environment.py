@@ -8,7 +8,7 @@ be launched with `supervisor_environment`.
 from collections.abc import Mapping
 
 PREFIX = "RAY_"
-# The import path of the app that `preload_app` imports
+# This variable holds the import path of the app that `preload_app` imports.
 PRELOADED_APP = "RAYTX_PRELOADED_APP"
 KEPT = (
     # Where Ray's dashboard finds Grafana and Prometheus
@@ -16,26 +16,27 @@ KEPT = (
     "RAY_PROMETHEUS_",
     # How often Ray exports metrics
     "RAY_metrics_report_interval_ms",
-    # Simulated failures
+    # Ray's simulated failures.
     "RAY_testing_",
 )
 _UV = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 SETTINGS = {
-    # On Linux too, the head's own processes then keep 127.0.0.1 as this machine's address
+    # This setting makes the head's processes use 127.0.0.1 as the machine's address, on Linux too.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-    # Ray gives workers a lower priority than the driver, but here they are the service
+    # By default Ray gives workers a lower priority than the driver, but here they do the real work.
     "RAY_worker_niceness": "0",
-    # Callers learn of a death and of the restart in 0.3 s instead of 2 s
+    # With these settings, callers notice an actor's death and restart in 0.3 s instead of 2 s.
     "RAY_timeout_ms_task_wait_for_death_info": "50",
     "RAY_core_worker_internal_heartbeat_ms": "50",
-    # Ray would kill the largest workers when 95 % of the machine's memory is used, by any program
+    # Ray would otherwise kill the largest workers when 95 % of the machine's memory is in use, even
+    # by other programs.
     "RAY_memory_monitor_refresh_ms": "0",
     # Under `uv run` Ray would copy the working directory, databases included, to every worker
     _UV: "0",
-    # Up to Ray 2.5x its newer exporter of metrics has no token for its own agent; later ones append
-    # _1 to the name of a gauge
+    # Ray's OpenTelemetry exporter has no token for its own agent up to Ray 2.5x, and in later
+    # versions it appends _1 to the names of gauges.
     "RAY_enable_open_telemetry": "0",
-    # Ray would drop log lines that differ in digits only, such as ids and amounts
+    # Ray would otherwise drop log lines that differ only in their digits, such as ids and amounts.
     "RAY_DEDUP_LOGS": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
@@ -43,7 +44,7 @@ SETTINGS = {
 
 
 def changes_for_head(environment: Mapping[str, str]) -> dict[str, str | None]:
-    """Return what to set, and to remove (None), in an environment before a head is started."""
+    """Return the environment changes needed to start a head; None means to remove the variable."""
     foreign = [
         name for name in environment if name.startswith(PREFIX) and not name.startswith(KEPT)
     ]

@@ -51,17 +51,17 @@ from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
 
-# How many ports are tried, from the preferred one on
+# How many consecutive ports to try, starting at the preferred port.
 _TRIES = 100
 # The object store stays empty, since Ray inlines every message
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 PROBE_S_MAX = 10.0
-# Ray's default; if it is taken, the next free one
+# Ray's default port. If it is taken, the next free port is used.
 DASHBOARD_PORT = 8265
 
 # Longest path of a socket, see unix(7)
 _SOCKET_PATH_MAX = 107
-# /session_<date>_<time>_<microseconds>_<pid>/sockets/plasma_store
+# The length of /session_<date>_<time>_<microseconds>_<pid>/sockets/plasma_store.
 _SESSION_SOCKET_LENGTH = 62
 _BASE_LENGTH_MAX = (
     _SOCKET_PATH_MAX - _SESSION_SOCKET_LENGTH - len(f"/{ray_worker.HEAD_PREFIX}12345678")
@@ -70,10 +70,10 @@ _PRELOAD_APP = "raytx.orchestrator.deploy.supervisor.preload_app"
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 # With any other address, even one on loopback, Ray's servers listen on all interfaces
 _LOOPBACK = "127.0.0.1"
-# The same address for those who connect. `ray.init` and Ray's commands would replace the plain one
-# by the address of the default route, where a private head does not listen.
+# The form of that address that clients use. `ray.init` and Ray's commands would replace the plain
+# form with the default route's address, on which a private head does not listen.
 _LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
-# As in Ray's own processes: HTTP_PROXY is not meant for them
+# Ignore HTTP_PROXY, as Ray's own processes do.
 _CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
 
 
@@ -86,17 +86,19 @@ class ReservedPorts:
     def reserve_any(self) -> int:
         """Return a free port that the kernel gives to no other server or connection.
 
-        A server with SO_REUSEADDR can still listen there, since the reserving socket does not.
+        A server with SO_REUSEADDR can still listen on the port, since the reserving socket does not
+        listen.
         """
         holder = self._held.enter_context(_reusing_socket())
         holder.bind(("", 0))
         return int(holder.getsockname()[1])
 
     def reserve_from(self, preferred: int) -> int:
-        """Return the first free port from this one on that no other head has reserved, or 0."""
+        """Return the first free port at or above this one that no head has reserved, or 0."""
         for port in range(preferred, preferred + _TRIES):
             with ExitStack() as attempt, _reusing_socket() as probe, suppress(OSError):
-                # Two heads could both bind the port, but not this abstract name, see unix(7)
+                # Two heads could both bind the port, but only one can bind this abstract name; see
+                # unix(7).
                 attempt.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0raytx-port-{port}")
                 probe.bind(("127.0.0.1", port))
                 self._held.push(attempt.pop_all())
@@ -130,8 +132,9 @@ class Head:
 class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
     """The servers of a private head: those that ray.init starts, minus unneeded ones.
 
-    Autoscaler, log monitor and API server take a third of a start's time. The API server is the
-    dashboard, which takes longer than all the rest: it is started last, if at all.
+    The autoscaler, log monitor and API server take a third of the startup time. The API server is
+    the dashboard, which takes longer to start than everything else, so it is started last, if at
+    all.
     """
 
     def __init__(self, temp_dir: Path, ports: ReservedPorts, dashboard_port: int) -> None:
@@ -140,7 +143,8 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
             # This is also how many workers start at once
             num_cpus=min(max(os.cpu_count() or 1, 2), 4),
             node_ip_address=_LOOPBACK,
-            # Ray takes any VFIO device for a TPU, and asks Google's metadata server about it
+            # Ray would mistake any VFIO device for a TPU and query Google's metadata server about
+            # it.
             resources={"TPU": 0},
             worker_path=ray_worker.__file__,
             object_store_memory=OBJECT_STORE_BYTES,
@@ -160,14 +164,14 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
     def start_dashboard(self) -> None:
         """Start the API server now and wait until it listens.
 
-        Even with usage statistics off, it asks the metadata addresses of cloud providers where it
-        runs, unless it finds `~/ray_bootstrap_config.yaml`. So that process alone gets a home
-        directory with this file. Ray has no argument for its environment.
+        Even with usage statistics off, the API server queries cloud metadata addresses to find out
+        where it runs, unless `~/ray_bootstrap_config.yaml` exists. That process therefore gets its
+        own home directory with this file. Ray offers no argument for setting its environment.
         """
         home = Path(self.get_session_dir_path(), "dashboard_home")
         home.mkdir(exist_ok=True)
         (home / "ray_bootstrap_config.yaml").write_text("{}")
-        # Packages from `pip install --user` are found by the real home
+        # Packages from `pip install --user` must still be found in the real home directory.
         variables = {"HOME": str(home), "PYTHONUSERBASE": site.getuserbase()}
         start_process = services.start_ray_process
         services.start_ray_process = partial(start_process, env_updates=variables)
@@ -177,7 +181,7 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
             services.start_ray_process = start_process
 
     def _get_unused_port(self, _allocated_ports: object = None) -> int:
-        """Reserve the port: Ray 2.52 does not, and runs without metrics if it is taken later."""
+        """Reserve the port, because Ray 2.52 does not, and loses its metrics if it is taken."""
         return self._ports.reserve_any()
 
 
@@ -248,7 +252,7 @@ def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
 
 
 def leave() -> None:
-    """Release the connection; the last user closes it, and a private head, if raytx opened it."""
+    """Release the connection. If raytx opened it, the last user closes it and any private head."""
     with _Connection.lock:
         _Connection.users -= 1
         if _Connection.users <= 0:
@@ -335,7 +339,8 @@ def _start(
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
     try:
         with ExitStack() as stack, warnings.catch_warnings():
-            # The head and all its workers inherit it, but no other child of this program
+            # The head and its workers inherit PYTHONPATH. Restore it afterwards, so that other
+            # child processes do not.
             stack.callback(_set_variables, {"PYTHONPATH": os.environ.get("PYTHONPATH")})
             os.environ["PYTHONPATH"] = python_path(entries)
             # Up to Ray 2.5x the head leaves a file open
@@ -362,7 +367,7 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
         changes_for_head(os.environ) | _authentication(token_path) if token_path else {}
     )
     try:
-        # First, since for any failure `ray.init` retries for minutes
+        # Check the address first, because `ray.init` retries for minutes after any failure.
         cluster_id(address)
         context = _init(address, {"working_dir": working_dir} if working_dir else None)
     except Exception as error:
@@ -412,7 +417,7 @@ def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
             address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=runtime_env
         )
     if main and callable(before):
-        # Ray replaces the handler; give the program its own back
+        # Ray replaces the SIGTERM handler, so restore the program's handler.
         signal.signal(signal.SIGTERM, before)
     return context
 
@@ -437,7 +442,7 @@ def _set_variables(settings: dict[str, str | None]) -> None:
 
 def _apply(settings: dict[str, str | None]) -> None:
     _set_variables(settings)
-    # Ray reads the environment when it is imported, so have it read again
+    # Ray read the environment on import, so make it read the environment again.
     Config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
 
@@ -460,7 +465,7 @@ def first_line(error: Exception) -> str:
 
 def find_actor(namespace: str, name: str) -> Any:
     """Return the Ray handle of an actor; raises E_UNREACHABLE if it is not running."""
-    # Otherwise Ray would start a cluster of its own to look in
+    # Without a connection, Ray would start a new cluster just to look for the actor.
     if not ray.is_initialized():
         raise unreachable_error(f"actor {name}: this process is not connected to Ray any more")
     try:

@@ -1,11 +1,12 @@
 """Starts a worker of a raytx head: Ray runs this file for every worker (`worker_path`).
 
-It asks the head's fork server for a process that has imported everything already (`fork_server`).
-Without an answer this process becomes the worker, as Ray's own script does.
+It asks the head's fork server for a process that has already imported everything (see
+`fork_server`). If there is no answer, this process becomes the worker, as it would with Ray's own
+script.
 
-Every Ray process that opens a session makes its directories writable for everybody (0777), so that
-users can share a cluster; a worker of raytx keeps them private. This file imports nothing of raytx,
-since a worker finds raytx only later.
+Every Ray process that opens a session makes its directories world-writable (0777), so that users
+can share a cluster. A raytx worker keeps them private. This file imports nothing from raytx, which
+is not yet on the worker's import path.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ import os
 import sys
 from pathlib import Path
 
-# Begins the names of the heads' directories
+# The prefix of the name of a head's directory.
 HEAD_PREFIX = "raytx-"
 # The fork server's socket in that directory
 FORK_SOCKET = "fork"
 # How long a worker waits for the fork server, which may still be importing
 FORK_S_MAX = 20.0
-# Ray has the kernel end workers first when memory runs out
+# Ray sets this score so that the kernel kills workers first when memory runs out.
 OOM_SCORE = Path("/proc/self/oom_score_adj")
 _TEMP_DIR = "--temp-dir="
 
 
 def keep_heads_private() -> None:
-    """Have this process's Ray create the directories of raytx heads private (0700)."""
+    """Make Ray in this process create the directories of raytx heads with mode 0700."""
     import ray._common.utils as shared  # noqa: PLC0415 - sys.path is put in order before it
 
     make_shared = shared.try_make_directory_shared
@@ -45,8 +46,8 @@ def keep_heads_private() -> None:
 def find_worker() -> Path:
     """Return Ray's script for a worker, and import from its folder as if Python had started it.
 
-    Otherwise the first place would be the folder of another file, or the working directory, whose
-    modules may have the same names as an app's.
+    Otherwise the import path would start with another file's folder or the working directory, whose
+    modules could shadow the app's.
     """
     from importlib.util import find_spec  # noqa: PLC0415 - not needed if the worker is forked
 
@@ -82,7 +83,7 @@ def _is_forked() -> bool:
         with socket.socket(socket.AF_UNIX) as server:
             server.settimeout(FORK_S_MAX)
             server.connect(f"{head.removeprefix(_TEMP_DIR)}/{FORK_SOCKET}")
-            # The worker has this process's standard input, output and error
+            # The forked worker takes over this process's standard input, output and error.
             socket.send_fds(server, [b" "], [0, 1, 2])
             server.sendall(json.dumps(request).encode())
             server.shutdown(socket.SHUT_WR)
