@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 OLD_NAMES = frozenset({"actors", "loadgen", "orchestrator"})
 # Old module names without `raytx.`, and where each has moved; submodules move with their package.
-# A module that has moved again has a second entry.
 MOVED = {
     "actors.bank_accounts": "actors.bank.accounts",
     "actors.fields": "actors.models",
@@ -38,7 +37,7 @@ MOVED = {
     "loadgen.result": "loadgen.results.schema",
     "orchestrator.app": "old_app",
     "orchestrator.audit": "orchestrator.admin.audit",
-    "orchestrator.config": "orchestrator.core.settings",
+    "orchestrator.config": "orchestrator.definitions.settings",
     "orchestrator.deployment": "orchestrator.storage.data_directory",
     "orchestrator.drain": "orchestrator.deploy.drain",
     "orchestrator.log": "orchestrator.transaction_log",
@@ -50,12 +49,12 @@ MOVED = {
     "orchestrator.outcome": "orchestrator.client.handle",
     "orchestrator.processes": "orchestrator.storage.processes",
     "orchestrator.protocol": "orchestrator.core",
-    "orchestrator.saga": "orchestrator.core.saga",
-    "orchestrator.testing.catalogue": "orchestrator.testing.simulation.failure_catalogue",
-    "orchestrator.testing.disk.storage": "orchestrator.testing.disk.simulated_disk",
-    "orchestrator.testing.simulation.options": "orchestrator.testing.simulation.fault_options",
-    "orchestrator.testing.simulation.story": "orchestrator.testing.simulation.simulator",
-    "orchestrator.testing.simulation.sweep": "orchestrator.testing.simulation.crash_sweep",
+    "orchestrator.saga": "orchestrator.definitions.saga",
+    "orchestrator.testing.catalogue": "testing.simulation.failure_catalogue",
+    "orchestrator.testing.disk.storage": "testing.disk.simulated_disk",
+    "orchestrator.testing.simulation.options": "testing.simulation.fault_options",
+    "orchestrator.testing.simulation.story": "testing.simulation.simulator",
+    "orchestrator.testing.simulation.sweep": "testing.simulation.crash_sweep",
     # After commit 2762885
     "actors.testing": "testing.benches",
     "loadgen.cli": "cli.main",
@@ -63,7 +62,7 @@ MOVED = {
     "orchestrator.cli": "cli",
     "orchestrator.console": "console",
     "orchestrator.core.flow": "orchestrator.definitions.flow",
-    "orchestrator.core.service_limits": "orchestrator.core.service_limits",
+    "orchestrator.core.flow_control": "orchestrator.core.service_limits",
     "orchestrator.core.flow_progress": "orchestrator.core.flows.progress",
     "orchestrator.core.flow_run": "orchestrator.core.flows.run",
     "orchestrator.core.flow_stages": "orchestrator.core.flows.stages",

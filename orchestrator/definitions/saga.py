@@ -213,9 +213,9 @@ class Step:
         try:
             return run(encode_request, built, self.targets)
         except Exception as error:
+            problem = error if type(error) is ValueError else describe_failure(error)
             raise BuilderError(
-                f"returned what cannot be sent: {describe_failure(error)}"
-                f"{location_of(self.request)}"
+                f"returned a request that cannot be sent: {problem}{location_of(self.request)}"
             ) from error
 
 

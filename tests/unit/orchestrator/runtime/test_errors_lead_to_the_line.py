@@ -21,7 +21,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.cli.main import cli
-from raytx.orchestrator.definitions.saga import Context, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.saga import Context, Saga, Step, decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import LogLevel, make_settings
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.runtime.app import App, load_app
@@ -104,7 +104,7 @@ def test_a_request_that_is_no_plain_data_names_its_builder():
     effects = CoreBench(saga_of(fails_later)).begun()
     (decided,) = [record for record in effects.records if isinstance(record, Decided)]
     assert decided.message == (
-        "step 'hold': its request builder returned what cannot be sent: TypeError: "
+        "step 'hold': its request builder returned a request that cannot be sent: TypeError: sku: "
         "a object is not plain data: use numbers, text, lists, maps or pydantic models "
         f"({__file__}, line {fails_later.__code__.co_firstlineno}, fails_later)"
     )
@@ -528,4 +528,5 @@ def test_a_business_key_tells_its_line():
 
 
 def test_the_context_is_all_that_a_builder_gets():
-    assert saga_of(buys).steps[0].build(Context("0" * 32, Order(), {})) == b"\x81\xa3sku\xa1a"
+    request = saga_of(buys).steps[0].build(Context("0" * 32, Order(), {}))
+    assert decode_plain(request) == {"sku": "a"}

@@ -90,7 +90,7 @@ def test_a_moved_module_can_be_imported_from_its_old_package(tmp_path: Path) -> 
         for package, _, last in (old.rpartition(".") for old in MOVED)
     ]
     found = run("\n".join(codes), tmp_path).splitlines()
-    assert found == [f"raytx.{MOVED.get(now, now)}" for now in MOVED.values()]
+    assert found == [f"raytx.{now}" for now in MOVED.values()]
 
 
 def test_a_class_imported_by_both_names_is_one(tmp_path: Path) -> None:
