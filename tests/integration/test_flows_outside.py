@@ -56,7 +56,8 @@ def test_a_flow_on_the_command_line(client: Client) -> None:
         ("cli", '{"isApproved": 7}', "E_INVALID_INPUT: event approval: isApproved"),
     ]:
         result = raytx(client, "signal", name, "approval", body)
-        assert (result.exit_code, error in result.stderr) == (2, True), result.output
+        assert result.exit_code == 2, result.output
+        assert error in result.stderr, result.output
     body = '{"isApproved": true, "fee": 0.12345678901234567890}'
     for name in ("cli", found["transaction"]):
         result = raytx(client, "signal", name, "approval", body, "--who", "ann", "--json")

@@ -57,7 +57,8 @@ def another_schema(database: Database) -> str:
 
 def test_a_backup_names_what_it_leaves_out(database, tmp_path):
     code, text = raytx("backup", tmp_path / "one", "--data", database.data)
-    assert (code, f"left out: {LEFT_OUT}" in text) == (0, True)
+    assert code == 0
+    assert f"left out: {LEFT_OUT}" in text
     assert json.loads((tmp_path / "one" / "backup.json").read_text())["left_out"] == [LEFT_OUT]
 
     for path, left_out in [
@@ -73,7 +74,9 @@ def test_a_backup_returns_to_postgresql_only_with_the_flag(database, tmp_path):
     target = another_schema(database)
     assert raytx("backup", tmp_path / "backup", "--data", database.data)[0] == 0
     code, text = raytx("copy", tmp_path / "backup", target)
-    assert (code > 0, LEFT_OUT in text, "--tables-match" in text) == (True, True, True)
+    assert code > 0
+    assert LEFT_OUT in text
+    assert "--tables-match" in text
     assert not place_at(target).exists()
 
     code, text = raytx("copy", tmp_path / "backup", target, "--tables-match", "--json")
@@ -82,7 +85,8 @@ def test_a_backup_returns_to_postgresql_only_with_the_flag(database, tmp_path):
 
 def test_a_copy_beside_its_tables_needs_no_flag_while_nothing_is_open(database):
     code, text = raytx("copy", database.data, another_schema(database))
-    assert (code, f"left out: {LEFT_OUT}" in text) == (0, True)
+    assert code == 0
+    assert f"left out: {LEFT_OUT}" in text
 
 
 def test_a_copy_with_open_transactions_needs_the_flag(database):

@@ -69,7 +69,8 @@ def test_transaction_mode_is_refused_and_no_session_changes(pooler, size, in_tur
     with pooler(pool_mode="transaction", default_pool_size=size, server_round_robin=in_turn) as url:
         before = sessions(url, size)
         (finding,) = examine_database(url)
-        assert (finding.health, REFUSAL in finding.found) == ("bad", True)
+        assert finding.health == "bad"
+        assert REFUSAL in finding.found
         assert sessions(url, size) == before
 
 
@@ -87,7 +88,8 @@ def test_every_way_in_refuses_a_shared_session(pooler, postgres_url, tmp_path, m
                 way_in()
         for command in ("doctor --no-ray", "up", "status", "list", "audit", f"backup {tmp_path}/b"):
             ended = CliRunner().invoke(cli, [*command.split(), "--data", url, "--json"])
-            assert (ended.exit_code > 0, REFUSAL in ended.output) == (True, True), command
+            assert ended.exit_code > 0, command
+            assert REFUSAL in ended.output, command
 
 
 def test_session_mode_works_up_to_the_last_session_of_the_pool(pooler):

@@ -79,7 +79,8 @@ def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_install
 )
 def test_a_loss_is_shown_for_a_week(loss, days, severity, text):
     (advice,) = advise(Observed(actors=[], losses=[loss], now_ms=days * DAY_MS + 9))
-    assert (advice.severity, text in advice.what) == (severity, True)
+    assert advice.severity == severity
+    assert text in advice.what
     assert advise(Observed(actors=[], losses=[loss], now_ms=8 * DAY_MS)) == []
 
 
@@ -127,7 +128,8 @@ def test_each_check_finds_its_problem(postgres_url, facts, expected):
 )
 def test_chaos_refuses_what_it_cannot_do_to_a_database(postgres_url, words, text):
     ended = raytx(*words.split(), "--data", postgres_url)
-    assert (ended.exit_code, text in " ".join(ended.output.split())) == (2, True)
+    assert ended.exit_code == 2
+    assert text in " ".join(ended.output.split())
     assert not place_at(postgres_url).exists()
 
 

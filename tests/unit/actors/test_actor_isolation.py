@@ -318,7 +318,8 @@ async def test_a_view_that_cannot_be_built_says_why(start, monkeypatch) -> None:
     await rig.send(hold(1, "a"), hold(2, "broken"))
     failed = await rig.reply(Position(0, "", []))
     assert f"rollback_run failed on the open step 's' of {txn(2)}" in failed.message
-    assert (failed.code, "it cannot be undone" in failed.message) == (ErrorCode.SERVICE_ERROR, True)
+    assert failed.code == ErrorCode.SERVICE_ERROR
+    assert "it cannot be undone" in failed.message
     monkeypatch.setattr(views, "HOLDS_MAX", 1)
     assert await rig.read(0) == ErrorCode.OVERLOADED
 
@@ -347,7 +348,8 @@ async def test_a_read_that_the_store_fails_is_not_blamed_on_the_app(start, error
     await rig.send(hold(1, "a"))
     rig.actor._store.value_for_query = fail
     reply = await rig.reply(position, "get held")
-    assert (reply.code, "the connection is lost" in reply.message) == (ErrorCode.NOT_READY, True)
+    assert reply.code == ErrorCode.NOT_READY
+    assert "the connection is lost" in reply.message
 
 
 async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, events) -> None:

@@ -216,7 +216,8 @@ def test_only_younger_holders_are_wounded_and_all_are_asked_about(rig) -> None:
 def test_a_key_is_reported_short_and_without_secrets(rig) -> None:
     key = "tok_4242abcd/" + "x" * 1_000
     _, (_, _, shown, _) = rig.send(prepare(2, f"put {key} 1"), prepare(1, f"get {key}"))
-    assert ("4242" in shown, len(shown)) == (False, 256)
+    assert "4242" not in shown
+    assert len(shown) == 256
     assert rig.runner.new_wounds()[0].key == rig.runner.waits(1)[0]["key"] == shown
 
 

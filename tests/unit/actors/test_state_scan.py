@@ -88,7 +88,8 @@ def test_every_state_scans_like_a_sorted_dictionary(states) -> None:
 
 def test_every_state_iterates_in_key_order(states) -> None:
     for name, state in states.items():
-        assert (list(state), len(state), bool(state)) == (sorted(KEYS), len(KEYS), True), name
+        assert (list(state), len(state)) == (sorted(KEYS), len(KEYS)), name
+        assert bool(state), name
 
 
 @pytest.mark.parametrize(

@@ -57,10 +57,12 @@ def test_wrong_use_is_refused(run, data: Path, tmp_path: Path) -> None:
     assert inside.exit_code == 2
     assert inside.stderr.startswith(f"error E_DATA_DIR: backup {data}/copy: it lies inside")
     nothing = run(tmp_path / "copy", "--data", tmp_path / "other")
-    assert (nothing.exit_code, "no deployment ever ran" in nothing.stderr) == (2, True)
+    assert nothing.exit_code == 2
+    assert "no deployment ever ran" in nothing.stderr
     DataDirectory(data).service_path("payment").unlink()
     lost = run(tmp_path / "copy", "--data", data)
-    assert (lost.exit_code, "payment.sqlite: it is missing" in lost.stderr) == (2, True)
+    assert lost.exit_code == 2
+    assert "payment.sqlite: it is missing" in lost.stderr
     assert [path.name for path in tmp_path.iterdir()] == ["data"]
 
 

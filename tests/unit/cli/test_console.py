@@ -98,20 +98,21 @@ def test_with_a_certificate_cookies_are_for_tls_only(run, tmp_path, monkeypatch)
 
 def test_errors_say_what_to_do(run, tmp_path, monkeypatch):
     result = run(to=tmp_path / "absent")
-    assert (result.exit_code, result.stderr.startswith("error E_DATA_DIR: ")) == (2, True)
+    assert result.exit_code == 2
+    assert result.stderr.startswith("error E_DATA_DIR: ")
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         result = run("--port", str(taken.getsockname()[1]))
     assert result.exit_code == 2
     assert "choose another port" in result.stderr
     result = run("--host", "192.0.2.7")
-    assert (result.exit_code, result.stderr.startswith("error E_CONFIG: --host 192.0.2.7")) == (
-        2,
-        True,
-    )
+    assert result.exit_code == 2
+    assert result.stderr.startswith("error E_CONFIG: --host 192.0.2.7")
     result = run("--private-key", str(tmp_path / "k.pem"))
-    assert (result.exit_code, "give its --certificate too" in result.stderr) == (2, True)
+    assert result.exit_code == 2
+    assert "give its --certificate too" in result.stderr
     result = run("--certificate", str(tmp_path / "c.pem"))
-    assert (result.exit_code, "they cannot be used" in result.stderr) == (2, True)
+    assert result.exit_code == 2
+    assert "they cannot be used" in result.stderr
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     result = run()
     assert result.exit_code == 2

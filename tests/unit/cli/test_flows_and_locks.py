@@ -258,7 +258,8 @@ def test_a_sleeper_can_be_cancelled_but_not_retried_or_resolved(data: Path) -> N
     operator = Operator(client)
     for dry_run in (False, True):
         (retried,) = operator.retry([SLEEPING], who="ann", dry_run=dry_run)
-        assert (retried.done, "raytx signal" in retried.message) == ("refused", True)
+        assert retried.done == "refused"
+        assert "raytx signal" in retried.message
     resolved = operator.resolve(SLEEPING, "book", who="ann", reason="by hand")
     assert (resolved.done, resolved.code, client.acts) == ("refused", "E_NOT_RESOLVABLE", [])
     assert operator.cancel([SLEEPING], who="ann")[0].done == "done"

@@ -113,7 +113,8 @@ def test_wrong_use_is_reported_before_anything_is_sent(
     data: Path, arguments: list[str], said: str
 ) -> None:
     result = run(*arguments, "--data", data)
-    assert (result.exit_code, said in result.stderr) == (2, True), result.stderr
+    assert result.exit_code == 2, result.stderr
+    assert said in result.stderr, result.stderr
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,8 @@ def test_the_answer_is_printed_as_json_without_secrets() -> None:
 )
 def test_errors(arguments: list[str], code: int, says: str) -> None:
     result = run(*arguments)
-    assert (result.exit_code, says in result.stderr) == (code, True), result.stderr
+    assert result.exit_code == code, result.stderr
+    assert says in result.stderr, result.stderr
 
 
 @pytest.mark.parametrize("amount", ["1.234567890123456789", "19.90", "20000000000000000000", "7"])

@@ -181,7 +181,8 @@ def test_of_keys_that_look_alike_only_the_one_in_the_log_is_submitted(
         refused = submit_file(deployment, [known, new])
         assert submit_file(deployment, [known]).exit_code == 0
     error = json.loads(refused.stderr)["error"]
-    assert (error["code"], "line 2: key: " in error["message"]) == ("E_INVALID_KEY", True)
+    assert error["code"] == "E_INVALID_KEY"
+    assert "line 2: key: " in error["message"]
     assert deployment.ways.shards["shard-0"].submitted == [known]
 
 
@@ -217,7 +218,8 @@ def test_ctrl_c_or_an_error_keeps_known_outcomes_and_counts_the_others(
 
     with Outcomes(keep_all=False) as outcomes:
         missing, reason = submitting._collect(told(), 10, outcomes, lambda *_: None)
-    assert (missing, why in reason) == (10 - before, True)
+    assert missing == 10 - before
+    assert why in reason
     assert outcomes.counts["committed"] == before
 
 

@@ -143,11 +143,9 @@ def test_an_input_alone_or_with_more() -> None:
 )
 def test_a_misspelt_member_is_named_with_the_right_one(written: Any, told: str) -> None:
     code, message = refused(f'{{"guest": "Zoe"}}\n{json.dumps(written)}')
-    assert (code, message.startswith("line 2: "), told in message) == (
-        "E_INVALID_INPUT",
-        True,
-        True,
-    ), message
+    assert code == "E_INVALID_INPUT", message
+    assert message.startswith("line 2: "), message
+    assert told in message, message
 
 
 def test_unknown_members_that_are_not_misspelt_are_ignored() -> None:
@@ -176,7 +174,9 @@ def test_unknown_members_that_are_not_misspelt_are_ignored() -> None:
 )
 def test_what_is_wrong_names_the_line(written: Any, code: str, told: str) -> None:
     found, message = refused(f"\n{written if isinstance(written, str) else json.dumps(written)}")
-    assert (found, message.startswith("line 2: "), told in message) == (code, True, True), message
+    assert found == code, message
+    assert message.startswith("line 2: "), message
+    assert told in message, message
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,8 @@ def test_what_is_wrong_names_the_line(written: Any, code: str, told: str) -> Non
 def test_a_new_key_that_looks_like_another_is_refused(key: str) -> None:
     written = {"key": key, "input": {"guest": "Ann"}}
     code, message = refused(written)
-    assert (code, message.startswith("line 1: key: ")) == ("E_INVALID_KEY", True)
+    assert code == "E_INVALID_KEY"
+    assert message.startswith("line 1: key: ")
     assert read(written, known=(key,))[0][3] == key
 
 

@@ -216,7 +216,8 @@ def test_every_command_with_filters_reports_an_unknown_name(
     running: Path, command: str, option: str, exit_code: int, told: str
 ) -> None:
     result = run(*command.split(), option, "--data", running)
-    assert (result.exit_code, told in result.stderr) == (exit_code, True), result.stderr
+    assert result.exit_code == exit_code, result.stderr
+    assert told in result.stderr, result.stderr
 
 
 @pytest.mark.parametrize("command", WITH_FILTERS)

@@ -59,7 +59,8 @@ def test_only_the_first_start_names_the_example_shop(
 
 def test_the_note_stays_out_of_the_json(up: Callable[..., Any]) -> None:
     result = up("--json")
-    assert (json.loads(result.stdout)["app"], NOTE in result.stderr) == (DEFAULT_APP, True)
+    assert json.loads(result.stdout)["app"] == DEFAULT_APP
+    assert NOTE in result.stderr
 
 
 @pytest.mark.parametrize("app", [DEFAULT_APP, "integration.bank_app:app"])

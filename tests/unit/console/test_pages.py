@@ -360,15 +360,18 @@ def test_lists_work_without_the_app(directory):
     assert rows(site.browser().get("/transactions?saga=open_books"))
     assert site.browser().get("/services").status_code == 200
     answer = site.browser().get(f"/transactions/{transaction_id(0)}")
-    assert (answer.status_code, "no.such.module:app" in answer.text) == (400, True)
+    assert answer.status_code == 400
+    assert "no.such.module:app" in answer.text
 
 
 def test_a_missing_log_and_a_bug_have_a_page(site, tmp_path):
     answer = ConsoleSite(DataDirectory(tmp_path), Access()).browser().get("/transactions")
-    assert (answer.status_code, "E_STORE_REFUSED" in answer.text) == (503, True)
+    assert answer.status_code == 503
+    assert "E_STORE_REFUSED" in answer.text
     site.link.latest = lambda: 1 / 0
     answer = site.browser(raises=False).get("/services")
-    assert (answer.status_code, "a bug in the console" in answer.text) == (500, True)
+    assert answer.status_code == 500
+    assert "a bug in the console" in answer.text
 
 
 def send(site, path, reason="fixed", **changes):

@@ -128,7 +128,8 @@ def test_how_many_a_closed_loop_places_in_a_time_is_not_known(tmp_path):
 )
 def test_what_would_be_ignored_is_refused(tmp_path, options, message):
     ended = tell(tmp_path, *options)
-    assert (ended.exit_code, message in ended.stderr) == (2, True)
+    assert ended.exit_code == 2
+    assert message in ended.stderr
 
 
 @pytest.mark.parametrize(

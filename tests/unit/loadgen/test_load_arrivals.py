@@ -27,7 +27,8 @@ def test_rows_are_arrivals_at_their_times_from_the_first_one(tmp_path):
     path = trace(tmp_path, "time\n10.5\n11\n11\n14.5\n")
     found = read_arrivals(path)
     assert seconds(found) == [0.0, 0.5, 0.5, 4.0]
-    assert (found.duration_s, found.rate_per_s, found.expected >= 4) == (4.0, 1.0, True)
+    assert (found.duration_s, found.rate_per_s) == (4.0, 1.0)
+    assert found.expected >= 4
 
 
 def test_times_may_be_iso_with_any_number_of_decimals_and_further_columns_are_ignored(tmp_path):

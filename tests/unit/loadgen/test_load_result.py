@@ -404,7 +404,8 @@ def test_a_report_without_its_library_is_refused_before_anything_is_placed(tmp_p
     ended = CliRunner().invoke(
         cli, ["load", "--data", str(tmp_path / "data"), "--report", str(tmp_path / "r.html")]
     )
-    assert (ended.exit_code, "raytx[report]" in ended.output) == (2, True)
+    assert ended.exit_code == 2
+    assert "raytx[report]" in ended.output
     assert not (tmp_path / "data").exists()
 
 
@@ -417,10 +418,8 @@ def test_a_file_that_cannot_be_written_is_refused_before_anything_is_placed(
     ended = CliRunner().invoke(
         cli, ["load", "--data", str(tmp_path / "data"), option, str(tmp_path / place)]
     )
-    assert (ended.exit_code, f"{option}: {tmp_path / place} cannot be written" in ended.output) == (
-        2,
-        True,
-    )
+    assert ended.exit_code == 2
+    assert f"{option}: {tmp_path / place} cannot be written" in ended.output
 
 
 def test_a_file_in_a_data_directory_that_is_still_to_be_made_is_taken(tmp_path, monkeypatch):
@@ -479,7 +478,8 @@ def test_results_that_were_kept_are_compared_and_drawn_by_commands(tmp_path):
     assert CliRunner().invoke(cli, ["load", "report", str(first), str(page)]).exit_code == 0
     assert "<svg" in page.read_text()
     wrong = CliRunner().invoke(cli, ["load", "compare", str(first), str(page)])
-    assert (wrong.exit_code, "not a result of raytx load" in wrong.output) == (2, True)
+    assert wrong.exit_code == 2
+    assert "not a result of raytx load" in wrong.output
 
 
 @pytest.mark.parametrize("code", ["PAY_$5_OR_$10", r"$\frac$", r"A\$B", "在庫切れ", "<b>&"])

@@ -104,6 +104,7 @@ def ends(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int, str]]
 def test_a_script_ends_after_its_last_line(ends: dict[str, tuple[int, str]], script: str) -> None:
     code, errors = ends[script]
     if script == "uncaught exception":
-        assert (code, errors.count("Traceback"), "E_PENDING" in errors) == (1, 1, True)
+        assert (code, errors.count("Traceback")) == (1, 1)
+        assert "E_PENDING" in errors
     else:
         assert (code, errors) == (0, "")

@@ -438,7 +438,8 @@ def test_a_validator_that_raises_anything_means_invalid_input() -> None:
     effects = bench.submit()
     (lookup,) = effects.lookups
     (outcome,) = outcomes(bench.core.loaded(lookup, None, NOW_MS))
-    assert (outcome.code, "ZeroDivisionError" in outcome.message) == ("E_INVALID_INPUT", True)
+    assert outcome.code == "E_INVALID_INPUT"
+    assert "ZeroDivisionError" in outcome.message
 
 
 @pytest.mark.parametrize(

@@ -221,7 +221,8 @@ def test_a_deep_input_is_refused_by_client_and_shard(levels: int) -> None:
     # As a client without these checks would send it
     payload = b"\x81\xa4data" + b"\x91" * levels + b"\x01"
     code, message = refused(saga_of(Loose).decode_input, payload)
-    assert (code, f"deeper than {NESTING_MAX}" in message) == ("E_INVALID_INPUT", True)
+    assert code == "E_INVALID_INPUT"
+    assert f"deeper than {NESTING_MAX}" in message
 
 
 def test_an_input_of_the_greatest_allowed_depth() -> None:
@@ -255,14 +256,16 @@ def test_a_deep_file_of_transactions_is_refused() -> None:
     for levels in (NESTING_MAX, 100_000):
         text = f'{{"saga": "sample", "input": {{"data": {"[" * levels}1{"]" * levels}}}}}'
         code, message = refused(submissions, text, app)
-        assert (code, "nested" in message) == ("E_INVALID_INPUT", True)
+        assert code == "E_INVALID_INPUT"
+        assert "nested" in message
     assert len(submissions(json.dumps({"saga": "sample", "input": {"data": nested(60)}}), app)) == 1
 
 
 def test_the_number_of_steps_of_a_saga_is_limited() -> None:
     assert len(saga_of(Typed, STEPS_MAX).steps) == STEPS_MAX
     code, message = refused(saga_of, Typed, STEPS_MAX + 1)
-    assert (code, "129 steps, at most 128" in message) == ("E_SAGA_DEFINITION", True)
+    assert code == "E_SAGA_DEFINITION"
+    assert "129 steps, at most 128" in message
 
 
 def test_a_request_that_is_too_long_counts_as_a_failed_builder() -> None:

@@ -313,7 +313,8 @@ def test_a_pause_refuses_new_submits_and_answers_repeated_ones(paused: tuple[str
     (lookup,) = bench.submit(2, "new").lookups
     refused = lookup.default
     assert refused is not None
-    assert (refused.code, refused.retry_after_ms > 0) == (ErrorCode.PAUSED, True)
+    assert refused.code == ErrorCode.PAUSED
+    assert refused.retry_after_ms > 0
     assert "ann" in refused.message
     # Joins
     assert bench.submit(3, "old").lookups == []

@@ -111,14 +111,16 @@ def test_a_mark_that_cannot_be_opened_is_not_called_lost(path: Path) -> None:
         return os_error(errno.EACCES) if asked == mark_path(path) else None
 
     reported = refusal(path, Odd(open=closed))
-    assert (str(mark_path(path)) in reported, "nothing is lost" in reported) == (True, True)
+    assert str(mark_path(path)) in reported
+    assert "nothing is lost" in reported
 
 
 def test_a_connection_that_cannot_be_made_is_no_damage(path: Path) -> None:
     reported = refusal(
         path, Odd(connect_rw=sqlite3.OperationalError("unable to open database file"))
     )
-    assert ("unable to open" in reported, "nothing is lost" in reported) == (True, True)
+    assert "unable to open" in reported
+    assert "nothing is lost" in reported
 
 
 def test_sqlites_own_check_is_left_out_for_a_big_file(path: Path) -> None:

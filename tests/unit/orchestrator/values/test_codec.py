@@ -128,7 +128,8 @@ def test_an_excluded_field_is_never_stored():
         number: str = Field("", exclude=True)
 
     payload, back = codec_of(Card).encode(Card(last_digits="11", number="4111"))
-    assert (b"4111" in payload, back) == (False, Card(last_digits="11"))
+    assert b"4111" not in payload
+    assert back == Card(last_digits="11")
 
 
 def test_a_cached_property_is_no_field():

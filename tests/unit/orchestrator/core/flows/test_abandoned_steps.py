@@ -81,7 +81,8 @@ def test_a_later_step_waits_until_a_known_hold_is_gone(status: Status) -> None:
     bench = with_silent_rollback(same_service)
     bench.reply(rollback_of(bench, "seat"), status)
     bench.tick(11_000)
-    assert ("again" in bench.steps(PREPARE), bench.marks()) == (False, [])
+    assert "again" not in bench.steps(PREPARE)
+    assert bench.marks() == []
     bench.reply(rollback_of(bench, "seat"), Status.ACK)
     assert bench.said(1) == COMMITTED
 

@@ -136,7 +136,8 @@ def test_a_step_cannot_take_the_name_of_a_step_after_the_abort() -> None:
     bench = FlowBench(flow_of(aborts, steps=[sorry]))
     bench.submit()
     assert bench.steps(PERFORM) == ["sorry"]
-    assert (bench.said(1), "name=" in bench.answers[1].message) == (FAILED, True)
+    assert bench.said(1) == FAILED
+    assert "name=" in bench.answers[1].message
 
 
 async def spins(tx, _) -> None:
@@ -213,7 +214,8 @@ def test_a_step_in_the_finally_clause_of_an_abandoned_branch_is_named() -> None:
 
     bench = FlowBench(function)
     outcome = bench.answers[bench.submit()]
-    assert (outcome.code, "`finally`" in outcome.message) == ("E_FLOW_FAILED", True)
+    assert outcome.code == "E_FLOW_FAILED"
+    assert "`finally`" in outcome.message
     assert re.search(r"line \d+, in tidy", outcome.message)
 
 

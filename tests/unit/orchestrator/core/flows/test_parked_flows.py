@@ -48,7 +48,8 @@ def test_a_handler_that_raises_parks_the_flow_without_its_locks_until_it_works(s
     bench.signal()
     bench.tick(6_000)
     (mark,) = bench.stored().parked
-    assert (bench.marks(), "KeyError: 'oops'" in mark.message) == (PARKED, True)
+    assert bench.marks() == PARKED
+    assert "KeyError: 'oops'" in mark.message
     assert mark.service == ("stock" if step is take else "wallet")
     assert "lock" in bench.steps(ROLLBACK)
     bench.tick(60_000)
@@ -77,10 +78,8 @@ def test_a_request_that_the_service_cannot_run_parks_the_flow(step, code) -> Non
     assert bench.stored().parked[0].message.endswith(f"{code}: carrier: Field required")
     bench.silent = set()
     assert bench.said(bench.cancel()) == ("ABORTED", "E_CANCELLED")
-    assert (bench.stored().state, "hold" in bench.steps(ROLLBACK)) == (
-        TransactionState.ABORTED,
-        True,
-    )
+    assert bench.stored().state == TransactionState.ABORTED
+    assert "hold" in bench.steps(ROLLBACK)
 
 
 @pytest.mark.parametrize("options", LIMITS[1:])
@@ -114,7 +113,8 @@ def test_a_rollback_that_raises_and_holds_up_a_step_parks_the_flow() -> None:
     bench.submit()
     bench.signal()
     bench.tick(30_000)
-    assert (bench.marks(), "again" in bench.steps(PREPARE)) == (PARKED, False)
+    assert bench.marks() == PARKED
+    assert "again" not in bench.steps(PREPARE)
     bench.failing = failing = set()
     bench.tick(63_000)
     assert bench.stored().state is TransactionState.COMMITTED

@@ -264,7 +264,8 @@ def test_a_retry_of_a_parked_flow_uses_a_new_execution_and_a_cancel_ends_it() ->
     bench.signal()
     bench.act(ActKind.RETRY)
     first, second = (c.execution for c in bench.sent if (c.step, c.kind) == ("add", PREPARE))
-    assert (first < second, bench.marks()) == (True, [("", "E_FLOW_FAILED")])
+    assert first < second
+    assert bench.marks() == [("", "E_FLOW_FAILED")]
     assert bench.said(bench.cancel()) == CANCELLED
     assert (bench.steps(ROLLBACK)[-1], bench.stored().state) == ("hold", TransactionState.ABORTED)
 
