@@ -1,4 +1,4 @@
-"""raytx: transactions across services for Ray. These are the public names."""
+"""The public names of raytx, which runs transactions across services on Ray."""
 
 from typing import TYPE_CHECKING
 
@@ -71,7 +71,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """The client's names, on first use: they take time to import that `raytx list` need not pay."""
+    """Import the client on first use, so that commands such as `raytx list` start quickly."""
     if name in {"Client", "connect"}:
         from raytx.orchestrator.client import client  # noqa: PLC0415
 
@@ -91,7 +91,7 @@ def __getattr__(name: str) -> object:
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-# Imported under the first release's name: share the modules of the package in raytx
+# If imported under the first release's name, share the modules of the package in `raytx`.
 if __name__ == "orchestrator":
     from raytx.old_names import alias
 

@@ -1,4 +1,4 @@
-"""Runs an app's coroutine by hand, under a time limit and out of reach of any event loop."""
+"""Drives an app's coroutine directly, with a time limit and without access to an event loop."""
 
 import asyncio
 import sys
@@ -22,7 +22,7 @@ ASYNCIO_IN_A_FLOW = (
 
 class CallSite(msgspec.Struct, frozen=True, gc=False):
     code: CodeType
-    # Of the instruction; its line is looked up only for an error
+    # The bytecode offset of the call. The line number is looked up only to report an error.
     offset: int
 
     def __str__(self) -> str:
@@ -31,7 +31,7 @@ class CallSite(msgspec.Struct, frozen=True, gc=False):
 
 
 def caller_site() -> CallSite:
-    """Where the function that calls this one was called."""
+    """Return the call site of the function that calls `caller_site`."""
     frame = sys._getframe(2)  # noqa: SLF001 - `inspect` would create an object for each frame
     return CallSite(frame.f_code, frame.f_lasti)
 
@@ -41,7 +41,7 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
 
 
 def interrupt() -> None:
-    """End the code that `NoEventLoop` is running in this thread, as if its time were up."""
+    """Interrupt the code that `NoEventLoop` is running in this thread, as a timeout would."""
     thread_limit().interrupt()
 
 
@@ -83,7 +83,7 @@ class NoEventLoop:
             sys.set_asyncgen_hooks(*hooks)
 
     def create_task(self, coroutine: Any, **_: Any) -> NoReturn:
-        # Otherwise Python would warn that it was never awaited
+        # Close the coroutine, or Python would warn that it was never awaited.
         coroutine.close()
         self._refuse(ASYNCIO_IN_A_FLOW)
 

@@ -5,11 +5,11 @@ from typing import Any, NamedTuple
 
 
 class RaytxError(Exception):
-    """Base of the errors that callers can meet.
+    """The base class of all errors that callers may encounter.
 
     Attributes:
-        code: stable, for programs.
-        message: for people; it names the field that is wrong and what to do.
+        code: a stable identifier for programs.
+        message: a human-readable text that names the invalid field and says what to do.
     """
 
     def __init__(self, code: str, message: str) -> None:
@@ -17,7 +17,7 @@ class RaytxError(Exception):
         self.code = code
         self.message = message
 
-    # The inherited one would call the class with the text as its only argument
+    # The inherited `__reduce__` would call the class with the text as its only argument.
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.code, self.message), self.__dict__
 
@@ -52,18 +52,18 @@ class OverloadedError(RefusedForNowError):
 
 
 class MissingResultsError(KeyError):
-    """The transaction has no such result: it was aborted, or its results are no longer stored."""
+    """The result does not exist: the transaction aborted, or its results have been purged."""
 
     def __str__(self) -> str:
         return str(self.args[0])
 
 
 class InvariantViolation(BaseException):
-    """A state that the protocol forbids: the process must end, not go on."""
+    """A state that the protocol forbids was reached, so the process must exit."""
 
 
 class OutsideCall(BaseException):
-    """A service under test called another process or machine: simulated time does not allow it."""
+    """A service under test called another process or machine, which simulated time forbids."""
 
 
 class ErrorCode(StrEnum):
@@ -119,7 +119,7 @@ class CatalogueEntry(NamedTuple):
 
     meaning: str
     remedy: str
-    # Whether it is certain that nothing happened, or what did
+    # Whether the effect of the request is known for certain.
     definite: bool = True
 
 

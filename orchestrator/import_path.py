@@ -10,17 +10,17 @@ from pathlib import Path
 # The list of files at the top of a deployment's copy of the app's code
 CODE_MANIFEST = "code.json"
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
-# Environment variable of a deployment's processes: where that copy is
+# The environment variable that gives a deployment's processes the path of the code copy.
 CODE_PATH = "RAYTX_CODE_PATH"
 
 
 def code_path() -> list[str]:
-    """The folders with the app's code that this process's deployment runs; none outside of one."""
+    """Return the folders of the deployed code copy; empty outside a deployment."""
     return [entry for entry in os.environ.get(CODE_PATH, "").split(os.pathsep) if entry]
 
 
 def import_deployed_first() -> None:
-    """Import from the deployment's copy first: Ray puts the driver's folder before it."""
+    """Put the deployed copy first on the import path, ahead of the driver folder Ray adds."""
     entries = code_path()
     if sys.path[: len(entries)] != entries:
         sys.path[:] = [*entries, *(entry for entry in sys.path if entry not in entries)]

@@ -1,4 +1,4 @@
-"""Limits for data from outside: the inputs of callers and the answers of services."""
+"""Limits on untrusted data: callers' inputs and services' replies."""
 
 import re
 from collections.abc import Mapping
@@ -7,38 +7,38 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.errors import PydanticUserError
 
-# Levels of lists and maps in an input or a result
+# The maximum nesting of lists and maps in an input or result.
 NESTING_MAX = 64
-# Steps of a saga
+# The maximum number of steps in a saga.
 STEPS_MAX = 128
-# Of a flow: its steps, its waits, and its encoded results and events together
+# Limits on a flow's steps, its waits, and the total size of its encoded results and events.
 FLOW_STEPS_MAX = 1_024
 FLOW_WAITS_MAX = 1_024
 FLOW_BYTES_MAX = 16 * 1024 * 1024
-# Encoded body of an event, and the item that tells events of one name apart
+# Limits on an event's encoded body, and on the item that distinguishes events with one name.
 EVENT_BYTES_MAX = 64 * 1024
 ITEM_CHARS_MAX = 256
-# One wait of a flow
+# The maximum duration of one wait of a flow.
 FLOW_WAIT_MS_MAX = 90 * 24 * 3_600_000
-# The keys that one locking step may lock, and the size of its lock row
+# Limits on the number of keys that one locking step may lock, and on the size of its lock row.
 LOCK_KEYS_MAX = 10_000
 LOCK_ROW_BYTES_MAX = 4 * 1024 * 1024
 # How long an undecided transaction may hold locks
 LOCK_MS_MAX = 60_000
-# Encoded result of one step
+# The maximum size of one step's encoded result.
 RESULT_BYTES_MAX = 4 * 1024 * 1024
-# Encoded request of one step: it may contain the input and several results
+# The maximum size of one step's encoded request, which may hold the input and several results.
 REQUEST_BYTES_MAX = 16 * 1024 * 1024
-# The code of a refusal
+# The maximum length of a refusal's code.
 CODE_CHARS_MAX = 64
-# The message of a refusal, or of an error that a service's code raised
+# The maximum length of a refusal's message, or of an error raised by a service's code.
 MESSAGE_CHARS_MAX = 1_000
 BUSINESS_KEY_CHARS_MAX = 256
-# How much of a wrong value its refusal repeats
+# How many characters of an invalid value an error message quotes.
 ECHO_CHARS_MAX = 80
 
-# C0 and C1, line and paragraph separators, those that change the direction of text, and lone
-# surrogates, which no message or database takes
+# Matches C0 and C1 controls, line and paragraph separators, text direction controls, and lone
+# surrogates, which no message or database accepts.
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 _SHOWN_AS_IS = "\n\t"
 
@@ -51,7 +51,7 @@ def has_control_characters(text: str) -> bool:
 def is_encodable(text: str) -> bool:
     """Whether a text can be encoded as UTF-8: it has no lone surrogates.
 
-    Python puts those into a text that it decodes from bytes that are not UTF-8.
+    Python produces lone surrogates when it decodes bytes that are not valid UTF-8.
     """
     return not any("\ud800" <= character <= "\udfff" for character in text)
 
@@ -66,7 +66,7 @@ def escape_control_characters(text: str) -> str:
 
 
 def clipped(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
-    """Cut a text to a length; the end then gives the whole length."""
+    """Truncate a text, ending it with a note of its original length."""
     if len(text) <= chars_max:
         return text
     note = f"... ({len(text)} characters)"
@@ -95,7 +95,7 @@ def is_open_ended(model: type[BaseModel]) -> bool:
     try:
         schema = model.model_json_schema()
     except (PydanticUserError, RecursionError):
-        # It has a type without a JSON schema, so it may
+        # The model has a type without a JSON schema, so assume that it is unbounded.
         return True
     return not _is_bounded(schema, schema.get("$defs", {}), {})
 
@@ -105,7 +105,8 @@ def _is_bounded(node: Any, definitions: Mapping[str, Any], known: dict[str, bool
         return False
     if "$ref" in node:
         name = node["$ref"].rpartition("/")[2]
-        # Each model is examined once; one that is met again meanwhile contains itself
+        # Each model is examined once. A model that is reached again during its own check is
+        # recursive.
         if name not in known:
             known[name] = False
             known[name] = _is_bounded(definitions.get(name), definitions, known)
@@ -114,7 +115,7 @@ def _is_bounded(node: Any, definitions: Mapping[str, Any], known: dict[str, bool
     if alternatives:
         return all(_is_bounded(one, definitions, known) for one in alternatives)
     if node.get("type") == "object":
-        # A map without a schema for its values takes any
+        # A map without a schema for its values accepts any value.
         others = node.get("additionalProperties", "properties" not in node)
         parts = [*node.get("properties", {}).values(), *([] if others is False else [others])]
         return all(_is_bounded(one, definitions, known) for one in parts)

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 
 BUDGET_TOKENS_MAX = 1_000
 BUDGET_PER_S = 100
-# Tokens for a hundred first attempts
+# The retry tokens earned per hundred first attempts.
 BUDGET_PERCENT = 10
 BUDGET_PER_ANSWER_MILLI = 2_000
-# When a command that the service works on is sent again, or after the time of an attempt if that is
-# longer: the service then makes another external call
+# A command that the service is working on is resent after this time, or after the attempt timeout
+# if that is longer. The service then makes another external call.
 CALL_AGAIN_MS = 10_000
-# When a service gives up an external call
+# A service gives up on an external call after this time.
 CALL_MS_MAX = 60_000
 # The longest pause that a "not yet" may ask for
 RETRY_AFTER_MS_MAX = 3_600_000
@@ -29,13 +29,13 @@ class RetryPolicy:
     """How one step is retried: exponential backoff with a cap and full jitter.
 
     Args:
-        attempt_timeout_ms: when an attempt without an answer is retried.
+        attempt_timeout_ms: how long to wait for a reply before retrying.
         backoff_ms: the longest delay after the first transient answer; it doubles with every
             attempt.
-        backoff_ms_max: the cap of that.
-        attempts_max: after so many, a prepare is given up (abort), and a commit, rollback or
-            perform is parked and repeated every `backoff_ms_max`. 0 = no limit (the deadline still
-            limits a prepare).
+        backoff_ms_max: the upper limit of the delay.
+        attempts_max: after this many attempts, a prepare is given up (abort), and a commit,
+            rollback or perform is parked and retried every `backoff_ms_max`. 0 means no limit,
+            although the deadline still limits a prepare.
 
     Source of the jitter rule: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog,
     2015 ("full jitter").
@@ -59,13 +59,13 @@ class RetryPolicy:
             )
 
     def delay_ms(self, attempt: int, salt: str) -> int:
-        """How long to wait after this attempt (from 1); the jitter follows from `salt`."""
+        """Return the delay after this attempt (counted from 1), with jitter derived from `salt`."""
         return 1 + _random(f"{salt}/{attempt}") % min(
             self.backoff_ms_max, self.backoff_ms << min(attempt - 1, 20)
         )
 
     def postponed_ms(self, now_ms: int, salt: str) -> int:
-        """How long to wait if the retry budget is used up: about the time of an attempt."""
+        """Return the delay to use when the retry budget is exhausted: about one attempt timeout."""
         return spread_ms(self.attempt_timeout_ms, now_ms, salt)
 
     def exhausted(self, attempt: int) -> bool:
@@ -76,9 +76,9 @@ class RetryPolicy:
 class RetryBudget:
     """A token bucket that limits the retries to one service.
 
-    Without it, a service that does not answer would get every open step again each second, and
-    become even slower. `per_s` tokens come with each second, and `percent` with each hundred first
-    attempts. Two come with every retry that gets its final answer, so the backlog drains quickly
+    Without a budget, an unresponsive service would be sent every open step again each second, and
+    become even slower. The bucket gains `per_s` tokens per second, and `percent` tokens per hundred
+    first attempts. Every retry that gets a final reply adds two more, so the backlog drains quickly
     once the service is back.
 
     Sources: Google SRE Book, "Handling Overload"; the "standard" retry mode of the AWS SDKs.
@@ -94,7 +94,7 @@ class RetryBudget:
         self.firsts = 0
 
     def answered(self) -> None:
-        """A retry got its final answer, so retrying helps."""
+        """Add tokens for a retry that got a final reply, which shows that retrying helps."""
         self._add(BUDGET_PER_ANSWER_MILLI)
 
     def take(self, now_ms: int) -> bool:
@@ -116,10 +116,10 @@ FINISH_RETRY = RetryPolicy(backoff_ms_max=5_000, attempts_max=20)
 
 
 def spread_ms(around_ms: int, now_ms: int, salt: str) -> int:
-    """A time between half and one and a half of `around_ms`, which differs by salt and time."""
+    """Return 0.5 to 1.5 times `around_ms`, varying with the salt and the time."""
     return around_ms // 2 + 1 + _random(f"{salt}/{now_ms}") % around_ms
 
 
 def _random(salt: str) -> int:
-    """A number that looks random and is always the same for one salt."""
+    """Return a pseudorandom number that depends only on the salt."""
     return int.from_bytes(hashlib.blake2b(salt.encode(), digest_size=4).digest(), "big")

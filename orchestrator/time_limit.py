@@ -24,10 +24,11 @@ T = TypeVar("T")
 # A call is interrupted after this many checks in a row have found it running. Checks are counted
 # instead of time, so that a process that was suspended does not blame the call.
 CHECKS = 10
-# The limit of `thread_limit`
+# The time limit that `thread_limit` enforces.
 CALL_S_MAX = 1.0
 _ROUNDS = 100
-# With one of these modules on the stack, the call is stopped in a debugger or is importing
+# A call is not interrupted while one of these modules is on its stack, because it is then stopped
+# in a debugger or importing.
 _EXCUSED = ("bdb", "pydevd", "_pydevd_bundle", "importlib._bootstrap")
 _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
@@ -43,7 +44,7 @@ class TookTooLongError(BaseException):
 
 
 class _UncatchableError(TookTooLongError):
-    """Follows an interruption that was caught: every further line of the app's code raises too."""
+    """Raised at every further line of the app's code once it has caught an interruption."""
 
     def __init__(self) -> None:
         # The interpreter creates the exception in the interrupted thread, before a handler runs
@@ -63,7 +64,7 @@ class TimeLimit:
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self._thread = 0
-        # Counts the calls; `_running` is the number of the current one, or 0
+        # `_calls` counts the calls, and `_running` is the number of the current call, or 0.
         self._calls = self._running = 0
         self._checked = self._checks = 0
         self._is_interrupting = self._was_interrupted = False
@@ -74,15 +75,16 @@ class TimeLimit:
     def run(self, work: Callable[[], T]) -> T | None:
         """Call a function; returns its result, or None if it was interrupted."""
         try:
-            # Raising at the start of a handler leaves its exception "being handled". Like a flow's
-            # coroutine, a generator keeps that state from the rest of the thread.
+            # An exception raised at the start of a handler leaves the original one marked as "being
+            # handled". Running in a generator, as in a flow's coroutine, keeps that state from
+            # leaking into the rest of the thread.
             results = (one() for one in (work,))
             return self.call(results.__next__)
         except TookTooLongError:
             return None
 
     def call(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Call a function; raises `TookTooLongError` if it was interrupted, even if it went on."""
+        """Call a function; raise `TookTooLongError` if it was interrupted, even if it continued."""
         self._thread, self._was_interrupted = threading.get_ident(), False
         self._calls += 1
         try:
@@ -98,9 +100,9 @@ class TimeLimit:
                 self._end_interrupted()
 
     def check(self) -> float:
-        """Interrupt the call if its time is over; returns after how many seconds to check again.
+        """Interrupt the call if it has timed out; return the seconds until the next check.
 
-        Another thread calls this while there may be calls.
+        Another thread must call this regularly while calls may be running.
         """
         running = self._running
         self._checks = self._checks + 1 if running and running == self._checked else 0
@@ -108,7 +110,7 @@ class TimeLimit:
         if self._checks >= CHECKS and not self._is_excused():
             self._note_line()
             self._is_interrupting = True
-            # It may have ended since, and another one may have begun
+            # The call may have ended in the meantime, and another call may have begun.
             if self._running == running:
                 error = _UncatchableError if self._was_interrupted else TookTooLongError
                 self._was_interrupted = True
@@ -117,7 +119,7 @@ class TimeLimit:
         return self.seconds / CHECKS
 
     def interrupt(self) -> None:
-        """Interrupt the current call, if there is one, from its own thread and for good."""
+        """Irrevocably interrupt the current call, if any, from the call's own thread."""
         if self._running:
             self._note_line()
             self._was_interrupted = True
@@ -151,8 +153,9 @@ class TimeLimit:
 
     def _end_interrupted(self) -> NoReturn:
         try:
-            # An exception that is set but not raised yet arrives here, because the interpreter
-            # looks for one after every round. Withdrawing it would make Python 3.11 look for ever.
+            # An exception that is pending but not yet raised is delivered here, because the
+            # interpreter checks for one after every iteration. Withdrawing it instead would make
+            # Python 3.11 keep checking forever.
             for _ in range(_ROUNDS):
                 pass
         except TookTooLongError:
@@ -173,13 +176,14 @@ class TimeLimit:
 class _Trap:
     """A frame's trace function that raises at every line.
 
-    Python removes a trace function that has raised. Being deleted then, this one sets the next.
+    Python removes a trace function after it raises. When this object is deleted as a result, it
+    installs the next one.
     """
 
     def __init__(self, trapped: set[FrameType], frame: FrameType) -> None:
         self._trapped, self._frame = trapped, frame
 
-    # Without `self`, which the traceback would keep alive
+    # This is static because the traceback would keep `self` alive.
     @staticmethod
     def __call__(_frame: FrameType, event: str, _argument: Any) -> None:
         if event == "line":
@@ -222,7 +226,7 @@ class _Checker:
 
 
 def thread_limit() -> TimeLimit:
-    """The calling thread's limit of `CALL_S_MAX`, which needs nobody to check it."""
+    """Return the calling thread's limit of `CALL_S_MAX`, which is checked automatically."""
     try:
         limit: TimeLimit = _CHECKER.local.limit
     except AttributeError:
@@ -231,5 +235,5 @@ def thread_limit() -> TimeLimit:
 
 
 _CHECKER = _Checker()
-# Threads do not survive a fork
+# Threads do not survive a fork, so the child needs a new checker.
 os.register_at_fork(after_in_child=_CHECKER.__init__)  # type: ignore[misc]

@@ -24,34 +24,35 @@ from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from raytx.orchestrator.values.value_types import Secret
 
-# How much of an exception's text is shown: file and line still fit into a message of 1,000
-# characters
+# How much of an exception's text is shown, leaving room for the file and line in a message of 1,000
+# characters.
 SHOWN_CHARS_MAX = 600
-# How much of it is searched for secrets. That comes before it is cut, so that no half of a secret
-# is left
+# How much of the text is searched for secrets. The search precedes truncation, so that no partial
+# secret remains.
 READ_CHARS_MAX = 20_000
-# How much is shown of the source line that failed
+# How much of the failing source line is shown.
 SOURCE_CHARS_MAX = 120
 TRACEBACK_CHARS_MAX = 4_000
 # Lines of the traceback that are shown for each exception
 FRAMES_MAX = 12
-# Exceptions that are shown, each the cause of the one after it
+# How many exceptions of a chain of causes are shown.
 CHAIN_MAX = 4
-# Errors, and values in all their frames together, that are searched for secrets
+# Limits on the errors, and on the total values in their frames, that are searched for secrets.
 _RELATED_MAX = 100
 _VALUES_MAX = 2_000
-# Shorter secrets are not removed: they are part of many texts
+# Shorter secrets are not removed, because they would match too much ordinary text.
 _SECRET_CHARS_MIN = 3
 
 _ROOT = Path(__file__).parents[1]
 _OWN = f"{_ROOT}/"
-# These also hold example apps
+# These raytx packages also contain example apps.
 _WITH_APPS = (f"{_OWN}actors/", f"{_OWN}loadgen/")
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
 ContextMaker = Callable[[], Context]
-# The end of a traceback for each failure that differs in its type or in the lines that led to it
+# Holds the end of one traceback per distinct failure, keyed by its type and the lines that led to
+# it.
 Tracebacks = dict[tuple[str, ...], str]
 _collected: ContextVar[Tracebacks | None] = ContextVar("collected", default=None)
 
@@ -63,7 +64,8 @@ def _variable_of_decimal() -> ContextVar[decimal.Context]:
 
 
 _DECIMAL = _variable_of_decimal()
-# The decimal context of the app that was loaded last, and whether a new thread gets another one
+# The decimal context of the most recently loaded app, and whether it differs from a new thread's
+# default.
 _app_decimal: decimal.Context | None = None
 _is_customised = False
 
@@ -72,18 +74,19 @@ def use_decimal_context(context: decimal.Context) -> None:
     global _app_decimal, _is_customised  # noqa: PLW0603 - read for every call of the app's code
     _app_decimal, default = context.copy(), decimal.DefaultContext.copy()
     _app_decimal.clear_flags()
-    # Contexts are compared by identity
+    # Compare the reprs, because contexts compare by identity.
     _is_customised = repr(_app_decimal) != repr(default)
 
 
 def fresh_context() -> Context:
     """A context for one call of the app's code, with the app's decimal context.
 
-    Variables that the call sets, and its changes to the decimal context, end with it.
+    Context variables that the call sets, and its changes to the decimal context, are discarded
+    afterwards.
     """
     context = copy_context()
-    # To copy a decimal context takes longer than all the rest. Where the variable is absent,
-    # `decimal` copies its default on first use, so code without decimals does not pay for it.
+    # Copying a decimal context is the slowest part. If the variable is unset, `decimal` copies its
+    # default on first use, so code that uses no decimals does not pay for the copy.
     if not _is_customised:
         if _DECIMAL not in context:
             return context
@@ -96,7 +99,7 @@ def fresh_context() -> Context:
 def context_maker() -> ContextMaker:
     """Like `fresh_context`, but cheaper for many calls in a row in the current context."""
     template = fresh_context()
-    # Copies would share its decimal context, which is mutable
+    # Copies of the template would share its decimal context, which is mutable.
     return fresh_context if _DECIMAL in template else template.copy
 
 
@@ -111,8 +114,8 @@ def branch_context() -> Context:
 def is_app_error(error: BaseException) -> bool:
     """Return whether an error affects only one call of the app's code, not the process.
 
-    That includes `sys.exit()` and panics in Rust libraries. If they ended the process, the retry of
-    the call would end the next process too.
+    That includes `sys.exit()` and panics in Rust libraries. If they terminated the process, the
+    retried call would terminate the next process too.
     """
     return isinstance(error, (Exception, SystemExit)) or type(error).__module__ == "pyo3_runtime"
 
@@ -127,10 +130,10 @@ def describe_failure(error: BaseException) -> str:
     _collect(error, cause)
     secrets = _secrets(error)
     text = clipped(_without(secrets, _text_of(cause)), SHOWN_CHARS_MAX)
-    # Its message has the line
+    # A syntax error's message already names the line.
     if isinstance(cause, SyntaxError):
         return text
-    # An exception from a library's task has no line of the app, but a group around it may
+    # An exception from a library's task has no frame of the app, but its enclosing group may.
     raised = max((cause, *groups), key=lambda one: (_has_own_line(one), failed_in_app(one)))
     return text + app_line(traceback.extract_tb(raised.__traceback__), secrets)
 
@@ -140,7 +143,7 @@ def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:
     if not steps:
         return ""
     at = steps[_own_step([step.filename for step in steps])]
-    # There is no line of the app
+    # The stack has no frame of the app.
     if _is_raytx(at.filename) and not at.filename.startswith(_WITH_APPS):
         return ""
     source = f": {clipped(_without(secrets, at.line), SOURCE_CHARS_MAX)}" if at.line else ""
@@ -180,7 +183,7 @@ def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) ->
 
 @contextmanager
 def tracebacks_collected() -> Iterator[Tracebacks]:
-    """Collect the tracebacks of the failures that are described in the block, for lack of a log."""
+    """Collect the tracebacks of failures described in the block, for callers without a log."""
     found: Tracebacks = {}
     token = _collected.set(found)
     try:
@@ -191,7 +194,7 @@ def tracebacks_collected() -> Iterator[Tracebacks]:
 
 def _collect(error: BaseException, cause: BaseException) -> None:
     found = _collected.get()
-    # Their messages say it all
+    # The messages of these errors are sufficient without a traceback.
     if found is None or isinstance(cause, RaytxError | SyntaxError) or not is_app_error(cause):
         return
     lines = [
@@ -213,7 +216,7 @@ def _trace(error: BaseException) -> str:
 
 
 def _text_of(error: BaseException) -> str:
-    """Type and message; pydantic's errors without the values that they quote."""
+    """Return an error's type and message, omitting the values that pydantic's errors quote."""
     try:
         message = describe(error) if isinstance(error, ValidationError) else str(error)
     except Exception as failed:  # noqa: BLE001 - a broken __str__ of the app's own exception
@@ -224,7 +227,7 @@ def _text_of(error: BaseException) -> str:
 
 
 def _members(error: BaseException) -> list[BaseException]:
-    """The first error in an exception group, as `asyncio.TaskGroup` raises it, then its groups."""
+    """Return the first error of an exception group, followed by its enclosing groups."""
     found = [error]
     while isinstance(found[0], BaseExceptionGroup):
         found.insert(0, found[0].exceptions[0])
@@ -238,11 +241,11 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _own_step(files: Sequence[str]) -> int:
-    """The index of the traceback's last step in the app's own code; -1 if there is none."""
+    """Return the index of the traceback's last frame in the app's own code, or -1."""
     own = [number for number, file in enumerate(files) if _is_own(file)]
     if own:
         return own[-1]
-    # The app may be an installed package: that of the first code that raytx called
+    # The app may be an installed package, in which case it is the package that raytx called first.
     called = next(filter(is_app_file, files), "")
     package = _package(called)
     return max(
@@ -257,7 +260,7 @@ def _has_own_line(error: BaseException) -> bool:
 
 
 def _is_own(file: str) -> bool:
-    """Whether it is the app's: neither of raytx nor installed."""
+    """Whether a file belongs to the app, and not to raytx or an installed package."""
     return not _is_raytx(file) and not _is_library(file)
 
 
@@ -291,7 +294,7 @@ def _without(secrets: Iterable[str], text: str) -> str:
 
 
 def _secrets(error: BaseException) -> set[str]:
-    """The secrets in the variables of the app's code when it failed: the text may contain one.
+    """Collect the secrets in the failed code's variables, which the error text may quote.
 
     An error may quote a secret that only the frames of its cause, context or group have.
     """
@@ -322,9 +325,10 @@ def _secrets(error: BaseException) -> set[str]:
 
 
 def _locals(frame: FrameType) -> list[Any]:
-    """The variables of a frame, except one of raytx.
+    """Return a frame's variables, unless the frame belongs to raytx.
 
-    Reading them makes the frame keep them, and the error that is being handled may be one.
+    Reading the variables makes the frame keep references to them, and one of them may be the error
+    that is being handled.
     """
     return [] if _is_raytx(frame.f_code.co_filename) else list(frame.f_locals.values())
 

@@ -1,10 +1,10 @@
 """The engine of a shard as plain code: no clock, no I/O, no randomness.
 
-`docs/explanation/protocol.md` explains the protocol. To read the code, begin with
+`docs/explanation/protocol.md` explains the protocol. Start reading the code with these modules:
 
-- `coordinator`: every event of a shard and what follows from it, as `effects`;
-- `states` and `transaction`: the state machines, and an open transaction with its steps;
-- `two_phase_commit`, with `prepares`, `decisions` and `finishing`: what a transaction does next.
+- `coordinator` handles every event of a shard and returns the resulting `effects`.
+- `states` has the state machines, and `transaction` an open transaction with its steps.
+- `two_phase_commit`, `prepares`, `decisions` and `finishing` choose a transaction's next action.
 
 Locking steps are in `executions`, and `flows` connects flows to the same protocol.
 

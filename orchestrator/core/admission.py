@@ -1,4 +1,4 @@
-"""Checks before a transaction begins: its key, saga, deadline and input, and what is paused."""
+"""Checks the key, saga, deadline and input of a new transaction, and applies pauses."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.orchestrator.wire.messages import SubmitRequest
 from raytx.orchestrator.wire.records import Pause, Pauses
 
-# Nobody knows when an operator resumes what is paused
+# This is only a guess, because an operator may end a pause at any time.
 PAUSED_RETRY_MS = 5_000
 
 
 class Needs(NamedTuple):
     """The services on which the admission of a saga depends, in the order of its steps."""
 
-    # A pause of one refuses it
+    # The saga is refused if any of these services is paused.
     services: tuple[str, ...] = ()
-    # (service, operation): a full bulkhead refuses it
+    # The saga is refused if the bulkhead of any of these (service, operation) pairs is full.
     operations: tuple[tuple[str, str], ...] = ()
-    # An open circuit breaker refuses it. A flow has none, since it may have a fallback
+    # The saga is refused if the circuit breaker of any of these services is open. This is empty for
+    # a flow, which may have a fallback.
     required: tuple[str, ...] = ()
 
 
@@ -79,7 +80,7 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
 
 
 def check_key(key: object) -> str | None:
-    """What is wrong with an idempotency key, as a message; None if it is valid."""
+    """Return an error message if the idempotency key is invalid, or None if it is valid."""
     if not isinstance(key, str):
         return f"key: must be text, got {type(key).__name__}"
     try:
@@ -106,9 +107,10 @@ def check_deadline(duration_ms: object) -> None:
 
 
 def retry_after_ms(open_count: int) -> int:
-    """When an overloaded caller should try again, ms.
+    """Return how many ms a caller should wait before retrying after an overload.
 
-    That is the time in which a slow shard (500 transactions/s) ends a tenth of what is open.
+    This is the time that a slow shard (500 transactions/s) needs to finish a tenth of its open
+    transactions.
     """
     return max(10, open_count // 5)
 
@@ -124,7 +126,7 @@ class Paused:
         return bool(self.pauses.paused)
 
     def refusal_of(self, saga: str, services: Iterable[str]) -> str:
-        """Why a new transaction of this saga, at these services, is refused; "" if it is not."""
+        """Return the message of a pause that blocks this saga or its services, or "" if none."""
         needed = set(services)
         for pause in self.pauses.paused:
             if pause.saga == saga or pause.service in needed:

@@ -1,4 +1,4 @@
-"""What prepares and finishes have in common: replies that are not final, and failed builders."""
+"""Handles non-final replies and failed request builders for both phases of the protocol."""
 
 from __future__ import annotations
 
@@ -31,14 +31,15 @@ class Attempts:
             self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
         progress.waits = False
-        # A commit or rollback has to succeed: if it cannot be done yet, it is parked in the end
+        # A commit or rollback must succeed, so it is eventually parked if it keeps getting
+        # `NotYet`.
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
             note_wait(txn, progress, reply.message, self._call.wall_ms)
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """The service works on the step: repeat the message only if an external call hangs."""
+        """Note that the step is in progress; resend only in case an external call hangs."""
         progress.answered_attempt, progress.working = progress.attempt, True
         progress.outside_calls = reply.calls
         self._service_limits.on_working(progress, self._call.now_ms)
@@ -47,7 +48,7 @@ class Attempts:
             if progress.phase is Phase.SENT
             else progress.step.finish_retry
         )
-        # Two calls for one step are enough: a slow system outside must not get more and more calls
+        # Limit each step to two calls, so that calls do not pile up at a slow external system.
         again_ms = CALL_MS_MAX if reply.calls >= CALLS_MAX else CALL_AGAIN_MS
         self._delivery.retry_at(txn, progress, max(policy.attempt_timeout_ms, again_ms))
 

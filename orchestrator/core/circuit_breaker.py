@@ -1,17 +1,17 @@
 """The circuit breaker of one service: it stops new work for a service that does not answer.
 
-It is `CLOSED` while the service answers, and opens for one of two reasons. *Silent*: attempts of
-several transactions timed out, and nothing at all came from the service for a while. *Failing*: the
-service answers that it does not serve, for example since its database is refused. Errors of its
-handlers do not count, nor does what they wait for: they concern one transaction.
+The breaker is `CLOSED` while the service answers, and opens for one of two reasons. The service is
+*silent* if attempts of several transactions have timed out and it has sent nothing for a while. It
+is *failing* if it replies "not serving", for example because its database is unusable. Errors and
+waits in its handlers do not count, because they affect only one transaction.
 
-While the breaker is open, the shard holds back new work (prepare, perform) and, if the service is
-silent, commits and rollbacks too. A few messages leave at intervals as probes; those that end a
-transaction go first. One answer closes the breaker of a silent service, a few good ones in a row
-that of a failing one.
+While the breaker is open, the shard holds back new work (prepares and performs). If the service is
+silent, it also holds back commits and rollbacks. A few messages are sent at intervals as probes,
+preferably commits and rollbacks. One reply closes the breaker of a silent service. A failing
+service needs several good replies in a row.
 
-The breaker limits traffic and nothing else: no vote, decision or acknowledgement depends on it, and
-a shard that starts begins with closed ones.
+The breaker only limits traffic. No vote, decision or acknowledgement depends on it, and all
+breakers are closed when a shard starts.
 
 Source of the pattern: M. Nygard, "Release It!", 2007, "Circuit Breaker".
 """
@@ -25,13 +25,13 @@ from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 
 # Answers of a failing service are counted in windows of this length
 WINDOW_MS = 5_000
-# A single batch that fails does not make a failing service
+# A single failed batch must not be enough to open the breaker.
 WINDOW_MS_MIN = 1_000
-# It opens if at most one answer in five was good
+# The breaker opens if at most one reply in five was good.
 FAILURES_PER_GOOD_MIN = 4
-# Messages that may leave in every `probe_ms`, and good answers in a row that close it
+# The number of probes per `probe_ms`, and of consecutive good replies that close the breaker.
 PROBES = 3
-# After this many `probe_ms` without a message to send, a new transaction may be the probe
+# If there was no message to send for this many `probe_ms`, a new transaction may act as the probe.
 QUIET_PROBES = 2
 NEVER_MS = -(1 << 62)
 
@@ -39,7 +39,7 @@ NEVER_MS = -(1 << 62)
 class BreakerState(StrEnum):
     CLOSED = "closed"
     OPEN = "open"
-    # Probes are on their way
+    # Probes are in flight.
     HALF_OPEN = "half_open"
 
 
@@ -82,30 +82,31 @@ class Breaker:
         self._policy, self._on_change = policy, on_change
         self.state = BreakerState.CLOSED
         self.has_failures = False
-        # Why it is open, or was open last
+        # Why the breaker last opened.
         self.cause = Cause.SILENT
-        # When it opened or closed last
+        # When the breaker last opened or closed.
         self.since_ms = 0
         self.last_error = ""
-        # When the window of the counters began
+        # The start of the current counting window.
         self._window_ms = 0
-        # Answers to new work in the window
+        # Replies to prepares and performs in the current window.
         self._errors = self._good = 0
-        # Transactions that got "not serving", and those that timed out; at most `policy.failures`
+        # The transactions that got "not serving" and those that timed out, up to `policy.failures`.
         self._failing: set[str] = set()
         self._silent: set[str] = set()
         self._silent_since_ms = 0
-        # When a message was held back last, and when a commit or rollback was
+        # When the breaker last held back any message, and when it last held back a commit or
+        # rollback.
         self._blocked_ms = 0
         self._finish_blocked_ms = NEVER_MS
-        # Messages that may still leave as probes in the interval that began then
+        # The start of the current probe interval, and the number of probes left in it.
         self._probes_since_ms = self._probes_left = 0
-        # The same for new transactions
+        # The interval and remaining allowance for new transactions that act as probes.
         self._new_since_ms = self._new_left = 0
         self._good_in_row = 0
 
     def on_good_answer(self, now_ms: int) -> None:
-        """The service answered new work, with anything but "not serving"."""
+        """Record any reply to a prepare or perform other than "not serving"."""
         if not self.has_failures:
             return
         self._silent.clear()
@@ -118,9 +119,9 @@ class Breaker:
             self._reset(now_ms)
 
     def on_sign_of_life(self, now_ms: int) -> None:
-        """The service answered a commit or rollback, or works on something: it is not silent.
+        """Record a reply to a commit or rollback, or a report of work in progress.
 
-        That does not show that it can do new work.
+        Such a reply shows that the service is not silent, but not that it can take new work.
         """
         if not self.has_failures:
             return
@@ -129,7 +130,7 @@ class Breaker:
             self._close(now_ms)
 
     def on_not_serving(self, transaction: str, error: str, now_ms: int) -> None:
-        """The service answered new work with "not serving"."""
+        """Record a "not serving" reply to a prepare or perform."""
         if not self._policy.failures:
             return
         self._note_failure(now_ms)
@@ -182,7 +183,7 @@ class Breaker:
             return True
         if now_ms - self._probes_since_ms >= self._policy.probe_ms:
             self._probes_since_ms, self._probes_left = now_ms, PROBES
-        # New work is a probe only if no commit or rollback was held back lately
+        # New work may act as a probe only if no commit or rollback was held back recently.
         quiet_ms = QUIET_PROBES * self._policy.probe_ms
         if self._probes_left and (finishing or now_ms - self._finish_blocked_ms >= quiet_ms):
             self._probes_left -= 1
@@ -196,7 +197,8 @@ class Breaker:
     def may_begin(self, now_ms: int) -> bool:
         """Whether a new transaction that needs the service may begin.
 
-        While the breaker is not closed, a few may, as probes, if no message waits to be one.
+        While the breaker is not closed, a few transactions may begin as probes, provided that no
+        existing message is waiting to be sent.
         """
         if self.state is BreakerState.CLOSED:
             return True
@@ -211,7 +213,7 @@ class Breaker:
 
     def _open(self, cause: Cause, why: str, now_ms: int) -> None:
         self.state, self.cause, self.since_ms = BreakerState.OPEN, cause, now_ms
-        # The first probe leaves after `probe_ms`
+        # The first probe is sent after `probe_ms`.
         self._probes_since_ms = self._blocked_ms = now_ms
         self._probes_left = self._good_in_row = 0
         self._finish_blocked_ms = NEVER_MS
@@ -228,7 +230,7 @@ class Breaker:
         if not self.has_failures or (
             self.state is BreakerState.CLOSED and now_ms - self._window_ms >= WINDOW_MS
         ):
-            # A silence may last longer than a window
+            # Keep the timeouts, because a service may stay silent for longer than one window.
             silent = self._silent
             self._reset(now_ms)
             self._silent, self.has_failures = silent, True

@@ -1,9 +1,9 @@
 """The core of a shard: every method takes an event and the time, and returns `Effects`.
 
-The coordinator keeps the shard's open transactions in memory and decides what happens next in them.
-Its parts do the work: `TwoPhaseCommit` moves a transaction forward, `Recovery` handles what comes
-from the log, and `OperatorActions` what operators ask for. `FlowStages` runs flows, `Sleepers` puts
-them to sleep and wakes them, and `Signals` takes their events.
+The coordinator keeps the shard's open transactions in memory and delegates the work on them.
+`TwoPhaseCommit` advances a transaction, `Recovery` handles transactions loaded from the log, and
+`OperatorActions` handles operators' requests. `FlowStages` runs flows, `Sleepers` puts them to
+sleep and wakes them, and `Signals` accepts their events.
 
 There is no clock, randomness, I/O or logging in here. `now_ms` is Unix time that never runs
 backwards within a process: the shell adds monotonic time to a wall clock that it reads once.
@@ -82,7 +82,7 @@ from raytx.orchestrator.wire.records import (
     Woken,
 )
 
-# Bound once: see `two_phase_commit`
+# Enum members are bound to globals for speed; see `two_phase_commit`.
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
 _SHARD_IS_FULL = "the shard admits no more open transactions"
 
@@ -96,7 +96,7 @@ class Coordinator:
 
     Attributes:
         watermark_ms: the log's retention watermark.
-        clock_step_ms: how far the wall clock has been set since the start.
+        clock_step_ms: how far the wall clock has been adjusted since the process started.
         drain_until_ms: no transaction begins, and no sleeper wakes, before this time.
         log_waits_for: why the log cannot reach its database, or "".
     """
@@ -122,13 +122,13 @@ class Coordinator:
         self._open_max = open_max
         # How many steps may wait for one service
         self._waiting_max = max(1, open_max // 2)
-        # How many may wait for the external calls of one operation
+        # How many steps may wait for the external calls of one operation.
         self._outside_max = max(1, open_max // 4)
-        # Results of `_overload_of` by saga, for one call of `submit`: it sends nothing, so they
-        # do not change
+        # Caches `_overload_of` by saga during one call of `submit`. That call sends nothing, so the
+        # results cannot change.
         self._overloads: dict[str, Overload | None] = {}
         self._counter = 0
-        # By the id of the CancelledKey record that is on its way to the log
+        # The callers waiting for a CancelledKey record to be appended, by the record's id.
         self._cancelling: dict[str, Subscriber] = {}
         self._timers = Timers()
         self._open = OpenTransactions()
@@ -164,7 +164,7 @@ class Coordinator:
         return effects
 
     def appended(self, results: Iterable[tuple[Record, AppendResult]], now_ms: int) -> Effects:
-        """The log has answered an append: each record is durable or was refused."""
+        """Handle the log's reply to an append, in which each record was stored or refused."""
         effects = self._start_call(now_ms)
         for record, result in results:
             if result.status is _FENCED:
@@ -179,7 +179,7 @@ class Coordinator:
         return effects
 
     def receive(self, replies: Iterable[Reply], now_ms: int) -> Effects:
-        """Handle votes and acknowledgements; those of transactions that are not open are stale."""
+        """Handle votes and acknowledgements, ignoring those for transactions no longer open."""
         effects = self._start_call(now_ms)
         open_by_id, protocol = self._open.by_id, self._protocol
         for reply in replies:
@@ -203,7 +203,7 @@ class Coordinator:
     def cancel(self, caller: ReplyTo, key: str, transaction: str, now_ms: int) -> Effects:
         """Propose ABORT for a transaction, by id or, if that is empty, by key.
 
-        A key that is not bound yet is bound to an aborted transaction.
+        If the key is still unused, it is bound to an aborted transaction.
         """
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
@@ -232,7 +232,7 @@ class Coordinator:
         fingerprint: bytes = b"",
         until: Until = Until.OUTCOME,
     ) -> Effects:
-        """Report the outcome of a transaction when there is one; by id or, if empty, by key."""
+        """Report a transaction's outcome once known; find it by key if the id is empty."""
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
         subscriber = Subscriber(caller, fingerprint or None, until_accepted=until is Until.ACCEPTED)
@@ -257,7 +257,7 @@ class Coordinator:
         return effects
 
     def loaded(self, lookup: Lookup, stored: StoredTransaction | None, now_ms: int) -> Effects:
-        """The log has answered a `Lookup`; `stored` is None if it does not know the transaction."""
+        """Handle the log's reply to a `Lookup`; `stored` is None for an unknown transaction."""
         effects = self._start_call(now_ms)
         caller, request = lookup.subscriber.caller, lookup.request
         if stored is None:
@@ -285,14 +285,14 @@ class Coordinator:
         return effects
 
     def wake(self, due: Sequence[DueSleeper], now_ms: int) -> Effects:
-        """The log has answered `Effects.due`."""
+        """Wake the sleepers that the log returned in reply to `Effects.due`."""
         effects = self._start_call(now_ms)
         self._sleepers.on_due(due if now_ms >= self.drain_until_ms else ())
         self._ask_for_sleepers()
         return effects
 
     def wound(self, asked: Iterable[Inquiry], now_ms: int) -> Effects:
-        """Act on inquiries about lock rows before they are answered; a wound may restart one."""
+        """Process lock inquiries before answering them; a wound may restart a transaction."""
         effects = self._start_call(now_ms)
         for inquiry in asked:
             if inquiry.execution and (txn := self._open.by_id.get(inquiry.transaction)):
@@ -303,8 +303,8 @@ class Coordinator:
         """Answer participants that hold prepared steps or lock rows; see `inquiries`.
 
         Returns:
-            The commands to send, and the inquiries about transactions that are not open here: look
-            those up in the log.
+            The commands to send, and the inquiries about transactions that are not open in this
+            shard. The caller must look those up in the log.
         """
         commands: list[Command] = []
         absent: list[Inquiry] = []
@@ -319,7 +319,7 @@ class Coordinator:
     def answer_loaded(
         self, inquiry: Inquiry, stored: StoredTransaction | None, watermark_ms: int
     ) -> Command | None:
-        """Answer an inquiry with the log's copy of its transaction, or the lack of one."""
+        """Answer an inquiry from the log's copy of its transaction, which may be missing."""
         if (txn := self._open.by_id.get(inquiry.transaction)) is not None:
             return inquiries.answer_open(txn, inquiry)
         epoch = self._open.epochs.get(partition_of(inquiry.transaction), 0)
@@ -389,7 +389,7 @@ class Coordinator:
 
     @property
     def open_count(self) -> int:
-        """Transactions that have not ended; one that is kept only for a resolved step has ended."""
+        """The number of open transactions, excluding those kept only for a resolved step."""
         return sum(not txn.ended for txn in self._open.by_id.values())
 
     @property
@@ -432,9 +432,10 @@ class Coordinator:
 
     @property
     def full_ms(self) -> dict[str, int]:
-        """The sagas that are refused as overloaded, with the time after which to try again, ms.
+        """The sagas that are refused as overloaded, each with its retry delay in ms.
 
-        One that needs a service which is down is not among them: that is refused with another code.
+        A saga that needs an unavailable service is not included, because it is refused with a
+        different code.
         """
         return {saga: admission.retry_after_ms(len(self._open)) for saga in self.overloaded}
 
@@ -469,13 +470,13 @@ class Coordinator:
         elif admitted.status is OutcomeStatus.RETRY or admitted.code == ErrorCode.INVALID_KEY:
             self._call.answer(caller, admitted)
         else:
-            # This may repeat a submit that was accepted before: the log knows, and the refusal is
-            # the answer if it was not
+            # This may be a retry of an accepted submit. Ask the log, and refuse only if it does not
+            # know the key.
             subscriber = Subscriber(caller, input_fingerprint(request.saga, request.input))
             self._call.look_up(Lookup(subscriber, request.key, "", admitted))
 
     def _admit(self, caller: ReplyTo, request: SubmitRequest) -> Transaction | OutcomeMessage:
-        """A new transaction, or why there is none.
+        """Create a new transaction, or return the reason for refusing it.
 
         The input is decoded last, so that a refusal for lack of capacity costs little.
         """
@@ -507,7 +508,7 @@ class Coordinator:
         return txn
 
     def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
-        """Why this saga cannot begin now, regardless of room: database, drain, breaker or pause."""
+        """Return any refusal not caused by load: database outage, drain, breaker or pause."""
         if self.log_waits_for:
             return database_away(caller.number, self.log_waits_for)
         if self._call.now_ms < self.drain_until_ms:
@@ -531,7 +532,7 @@ class Coordinator:
         return None
 
     def _overload_of(self, saga: str) -> Overload | None:
-        """Why new transactions of this saga are refused: too many of them, or of others, wait."""
+        """Return the overload that blocks this saga, if too many transactions are waiting."""
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
         return self._protocol.service_limits.find_overload(
@@ -573,14 +574,14 @@ class Coordinator:
     def _new_id(self, partition: int) -> str:
         """A new transaction id, unique by partition, epoch and counter.
 
-        Its time is the wall clock's, but always above the watermark.
+        The id's timestamp comes from the wall clock, but is always above the watermark.
         """
         at_ms = max(self._call.wall_ms, self.watermark_ms + 1)
         self._counter += 1
         return make_id(at_ms, partition, self._open.epochs[partition], self._counter)
 
     def _join(self, txn: Transaction, subscriber: Subscriber) -> None:
-        """Have another caller wait for a transaction's outcome, or cancel it."""
+        """Add a caller that waits for a transaction's outcome or cancels the transaction."""
         if txn.run_state is RunState.NEW:
             # The log may still bind the key to another transaction
             txn.subscribers.append(subscriber)
@@ -671,7 +672,7 @@ class Coordinator:
             txn.flow.records.events.append(record)
 
     def _on_decided(self, record: Decided | Staged, result: AppendResult) -> None:
-        """The log has answered a decision, or refused a stage, with the decision that it has."""
+        """Handle the stored decision that the log returned for a decision or refused stage."""
         txn = self._open.by_id.get(record.transaction)
         if isinstance(record, Decided) and record.flow is not None:
             self._sleepers.on_decided(record, result.decided)
@@ -679,7 +680,8 @@ class Coordinator:
         if txn is None:
             return
         if result.decided is None:
-            # A lost or foreign log: Begun was durable before anything was decided
+            # Begun is durable before any decision, so the log has lost data or belongs to another
+            # deployment.
             self._call.log(
                 LogEvent(
                     "unknown_to_log",
@@ -715,7 +717,7 @@ class Coordinator:
         )
 
     def _on_fenced(self, record: Record) -> None:
-        """The log refused a stale epoch: have the shell find the partition's owner."""
+        """Ask the shell to find the partition's owner after the log refused a stale epoch."""
         partition = partition_of(record.transaction)
         self._call.effects.fenced.add(partition)
         self._hand_over_requests({partition})
@@ -731,10 +733,11 @@ class Coordinator:
             part.hand_over(partitions)
 
     def _hand_over(self, txn: Transaction) -> None:
-        """Forget a transaction that another shard owns, and have its callers ask there."""
+        """Forget a transaction that another shard owns, and redirect its callers there."""
         self._protocol.finishing.forget(txn)
         if txn.trust is Trust.SUSPECT:
-            # It may be on trial, and the next trial begins in a tick
+            # The transaction may have been a suspect on trial, and only a tick starts the next
+            # trial.
             self._delivery.arm_tick(self._call.now_ms)
         for caller in (*txn.callers, *(subscriber.caller for subscriber in txn.subscribers)):
             self._call.ask_to_retry(caller)

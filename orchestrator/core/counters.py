@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 
-# For milliseconds and for sizes
+# Bucket bounds, used for both milliseconds and sizes.
 BOUNDS = (
     1,
     2,
@@ -59,13 +59,14 @@ BOUNDS_OF_COMMITS_MS = (
     5_000,
     30_000,
 )
-# Codes of one saga. Services choose the codes of their refusals, and each makes a time series
+# Limits the codes per saga, because services choose their own refusal codes and each code creates a
+# time series.
 CODES_MAX = 64
 OTHER = "OTHER"
 
 
 class Histogram:
-    """Counts values by bucket; a bound is inclusive, and the last bucket has none."""
+    """Counts values by bucket. Upper bounds are inclusive, and the last bucket is unbounded."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -99,13 +100,13 @@ class Counts:
         self._codes: dict[str, set[str]] = {}
 
     def decide(self, saga: str, code: str, took_ms: int) -> None:
-        """Count a decision that became durable so many ms after the transaction was accepted."""
+        """Count a decision that became durable `took_ms` after the transaction was accepted."""
         found = self.decided.get((saga, code)) or self._series(self.decided, saga, code)
-        # Another process took the first time, and its clock may have been ahead
+        # The start time may come from another process, whose clock may have been ahead.
         found.observe(max(took_ms, 0))
 
     def end(self, saga: str, code: str, took_ms: int) -> None:
-        """Count a transaction that ended so many ms after its decision."""
+        """Count an ended transaction, with the time in ms since its decision."""
         found = self.ended.get((saga, code)) or self._series(self.ended, saga, code)
         found.observe(max(took_ms, 0))
 

@@ -1,7 +1,7 @@
-"""Proposes the decision of a transaction, obeys the stored one, or holds the transaction back.
+"""Proposes a transaction's decision, applies the stored decision, or parks the transaction.
 
-An undecided transaction is held, which parks it as a whole, if aborting it would do harm: it is a
-flow that has slept and meets a fault in the app's code, or the log may have lost its decision.
+An undecided transaction is held (parked as a whole) if aborting it would do harm. This applies when
+a flow that has slept hits a fault in the app's code, and when the log may have lost the decision.
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision, Parked
 
-# A flow that has slept is parked when a handler has raised at this attempt, after a few seconds
+# A flow that has slept is parked if a handler still raises at this attempt, a few seconds after the
+# first.
 FAULT_ATTEMPTS = 8
-# It is then retried after a pause that doubles each time
+# The parked flow is then retried with exponential backoff.
 FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
 # The codes of a step that failed without having been refused
 STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
-# Bound once: see `two_phase_commit`
+# Enum members are bound to globals for speed; see `two_phase_commit`.
 _HELD = RunState.HELD
 _ABORT = Decision.ABORT
 
@@ -50,7 +51,7 @@ class Decisions:
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
         txn.deciding = decided
-        # For a COMMIT this is not needed: no step is due when all have answered
+        # A COMMIT does not need this, because every step has voted and has no timer left.
         if decided.decision is _ABORT:
             txn.stop_preparing()
             if txn.decision_may_be_lost:
@@ -90,12 +91,12 @@ class Decisions:
         )
 
     def on_decided(self, txn: Transaction, decided: Decided) -> None:
-        """The log has stored this decision: finish every step, and report the outcome."""
+        """Apply the stored decision: finish every step, and report the outcome."""
         if txn.decided is not None:
             if txn.decided.decision is not decided.decision:
                 raise InvariantViolation(f"{txn!r}: the log answered two decisions")
             return
-        # Otherwise an earlier incarnation has counted it
+        # If this process did not propose the decision, an earlier incarnation has counted it.
         if txn.deciding is not None:
             wakes = txn.flow.records.wakes if txn.flow else None
             began_ms = wakes[-1].at_ms if wakes else txn.begun.began_ms
@@ -105,7 +106,7 @@ class Decisions:
         txn.deciding = None
         txn.decided = decided
         if txn.run_state is _HELD:
-            # The cancel of a sleeper has crossed its wake
+            # The sleeper was cancelled while it was waking.
             txn.move_run(RunEvent.RELEASE)
         txn.move(durable_event(decided.decision))
         if not txn.may_be_parked or not txn.has_parked_finish:
@@ -130,10 +131,10 @@ class Decisions:
         self._finishing.finish(txn)
 
     def on_fault(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
-        """The app's code fails for an undecided transaction: abort it, unless it has slept.
+        """Handle a fault in the app's code by aborting the transaction, unless it has slept.
 
-        A flow that has slept is parked with its holds, so that a bad release cannot abort weeks of
-        transactions.
+        A flow that has slept is parked and keeps its holds, so that a bad release cannot abort
+        flows that have been running for weeks.
         """
         if txn.flow is None or not parks_on_fault(txn):
             self.decide_abort(txn, code, message)
@@ -145,13 +146,14 @@ class Decisions:
     def hold_if_failing(self, txn: Transaction, progress: StepProgress) -> bool:
         """Park a flow that has slept if this step's handler keeps raising; returns whether it did.
 
-        A step with a limit of its own is left to reach it, since the flow may have a fallback.
+        A step with its own attempt limit is allowed to reach that limit, since the flow may have a
+        fallback.
         """
         if progress.error_code != ErrorCode.SERVICE_ERROR or not _is_parked_by(txn, progress):
             return False
         assert txn.flow is not None
         has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
-        # A retry gives its locks back at once if the same step fails again
+        # If the same step fails again during a retry, park the flow at once to release its locks.
         attempts_min = 1 if progress.step.name in txn.flow.attempts else FAULT_ATTEMPTS
         if has_limit or progress.attempt - progress.polls < attempts_min:
             return False
@@ -159,7 +161,7 @@ class Decisions:
         return True
 
     def hold_for_service(self, txn: Transaction, progress: StepProgress, why: str) -> None:
-        """Park a flow whose step cannot run, and retry it regularly: the error may pass."""
+        """Park a flow whose step cannot run, and keep retrying in case the error is transient."""
         step, flow = progress.step, txn.flow
         assert flow is not None
         message = clipped(f"step {step.name!r} failed at {step.service}: {why}")
@@ -187,9 +189,9 @@ class Decisions:
         self._open.update_slot(txn)
 
     def unmark_flow(self, txn: Transaction) -> None:
-        """Record that a parked flow has got past its fault: it is decided, or about to sleep.
+        """Clear a parked flow's mark in the log once the flow is decided or about to sleep.
 
-        Until then the mark stays, because it keeps a recovery from applying the old deadline.
+        The mark must stay until then, because it keeps recovery from applying the old deadline.
         """
         if txn.flow is not None and txn.flow.is_marked:
             txn.flow.is_marked = False
@@ -201,7 +203,7 @@ class Decisions:
         for progress in txn.steps.values():
             progress.waits = False
             if progress.phase is Phase.SENT:
-                # Nothing is left that could take its vote
+                # The flow can no longer receive this step's vote.
                 txn.move_step(progress, StepEvent.FAIL)
             if progress.awaits_service or progress.awaits_outside:
                 self._service_limits.stop_waiting(progress)
@@ -224,14 +226,16 @@ def parks_on_fault(txn: Transaction) -> bool:
 def _is_parked_by(txn: Transaction, progress: StepProgress) -> bool:
     """Whether a step that gets no vote parks its flow instead of aborting it.
 
-    It does if its handler has raised at the last attempt. If the flow is being retried after a
-    fault, silence is enough, because deploying the fix may take the service down.
+    The flow is parked if the step's handler raised on the last attempt. While the flow is being
+    retried after a fault, a timeout also parks it, because deploying the fix may take the service
+    down.
     """
     flow = txn.flow
     if flow is None or not parks_on_fault(txn):
         return False
     if progress.phase >= Phase.FINISHING:
-        # The flow has gone on without this step, so its rollback matters only to an unsent one
+        # The flow has abandoned this step, so its rollback matters only if an unsent step is
+        # waiting for it.
         awaited = map(txn.steps.get, flow.answers)
         if not any(one and one.phase is Phase.WAITING for one in awaited):
             return False

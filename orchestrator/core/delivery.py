@@ -16,9 +16,9 @@ from raytx.orchestrator.wire.records import TransactionState
 
 # The id of a timer that concerns no transaction
 NO_TRANSACTION = ""
-# How often a message to a paused service is looked at again
+# How often to check whether a message to a paused service can be sent.
 PAUSED_CHECK_MS = 1_000
-# Bound once: see `two_phase_commit`
+# Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARE = Kind.PREPARE
 
 
@@ -27,7 +27,7 @@ class Delivery:
 
     def __init__(self, call: CoreCall, timers: Timers, policy: ServiceLimitsPolicy) -> None:
         self.service_limits = ServiceLimits(policy, call.log)
-        # Services that get no prepare and no perform, since an operator paused them
+        # The services that an operator has paused. They get no prepares or performs.
         self.paused: frozenset[str] = frozenset()
         self._call, self._timers = call, timers
 
@@ -84,7 +84,7 @@ class Delivery:
         self.send(txn, progress)
 
     def withdraw(self, txn: Transaction, progress: StepProgress) -> None:
-        """Stop sending a step's message; the shell may keep it for its next connection."""
+        """Stop sending a step's message, which the shell may have queued for a reconnect."""
         progress.due_ms = progress.timeout_ms = NEVER_MS
         self.service_limits.stop_waiting(progress)
         self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
@@ -104,9 +104,9 @@ class Delivery:
         self._timers.arm(NO_TRANSACTION, due_ms)
 
     def blocked_by_pause(self, txn: Transaction, progress: StepProgress, kind: Kind) -> bool:
-        """Whether to look at the message later, since an operator paused the service.
+        """Return whether to postpone the message because an operator has paused the service.
 
-        Commits and rollbacks are sent all the same: they release what is held.
+        Commits and rollbacks are still sent, because they release holds.
         """
         if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
             return False
@@ -118,7 +118,7 @@ class Delivery:
         return True
 
     def blocked_by_breaker(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Whether to look at the message later, since the service's circuit breaker is open."""
+        """Return whether to postpone the message because the circuit breaker is open."""
         wait_ms = self.service_limits.breaker_wait_ms(txn.id, progress, self._call.now_ms)
         if not wait_ms:
             return False
@@ -155,6 +155,6 @@ class Delivery:
         if not progress.attempt or self.service_limits.may_retry(progress, now_ms):
             return False
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
-        # Spread, so that postponed messages do not all come back at the same time
+        # Add jitter, so that postponed messages do not all become due at the same time.
         self.retry_at(txn, progress, policy.postponed_ms(now_ms, f"{txn.id}/{step.name}"))
         return True

@@ -1,8 +1,9 @@
-"""What the core asks its shell to do, and the answers to a client that are not an outcome.
+"""The effects that the core asks its shell to perform, and non-outcome replies to clients.
 
-Nothing in one `Effects` waits for anything else in it. A command or an outcome is in it only after
-the log has confirmed what it depends on (`Coordinator.appended`), so a shell may append the
-records, send the commands and report the outcomes in any order and at once.
+The items of one `Effects` are independent of each other. A command or outcome is included only
+after the log has confirmed the records that it depends on (`Coordinator.appended`). A shell may
+therefore append the records, send the commands and report the outcomes concurrently and in any
+order.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import DueRequest, Record
 
-# A successor serves some seconds later
+# The next deployment usually takes over within seconds.
 DRAINING_RETRY_MS = 1_000
 DATABASE_RETRY_MS = 1_000
 NOT_THE_OWNER = "this shard does not own the partition (yet)"
@@ -38,7 +39,7 @@ class Effects:
         urgent: services whose commits and rollbacks must not be deferred.
         outcomes: already durable.
         fenced: partitions whose epoch was refused as stale: ask the log who owns them.
-        withdrawn: (service, transaction, step) of commands to drop if they have not left yet.
+        withdrawn: (service, transaction, step) of commands to drop if they have not been sent yet.
         due: to ask the log which sleepers are due; the answer goes to `Coordinator.wake`.
     """
 
@@ -67,13 +68,14 @@ class Effects:
 
 
 class CoreCall:
-    """The call of the core that is under way: its time, and the effects that it has so far.
+    """The time of the current call into the core, and the effects collected so far.
 
-    The coordinator and its parts share one, so that none of them needs another's attributes.
+    The coordinator and its parts share one instance, so that they need not access each other's
+    attributes.
 
     Attributes:
         now_ms: for timers; it never runs backwards.
-        wall_ms: for ids and records; it follows the wall clock when that is set.
+        wall_ms: for ids and records; it follows adjustments of the wall clock.
         new_context: makes the context for one call of a request builder.
     """
 
@@ -132,14 +134,15 @@ class Subscriber(NamedTuple):
     """A caller that waits for the outcome of a transaction, which it named by key or by id."""
 
     caller: ReplyTo
-    # Of the input that was submitted; None (a lookup, a cancel) fits any transaction
+    # The fingerprint of the submitted input. A lookup or cancel has None, which matches any
+    # transaction.
     fingerprint: bytes | None
     cancel: bool = False
-    # It waits only until the transaction is durable
+    # If true, the caller waits only until the transaction is durable.
     until_accepted: bool = False
 
     def fits(self, fingerprint: bytes) -> bool:
-        """Whether the caller means the transaction with this fingerprint; an empty one fits any."""
+        """Whether the caller's fingerprint matches; an empty fingerprint matches any other."""
         return self.fingerprint is None or not fingerprint or self.fingerprint == fingerprint
 
 
@@ -148,13 +151,13 @@ class Lookup(NamedTuple):
 
     subscriber: Subscriber
     key: str
-    # Empty: look up by key
+    # If this is empty, the transaction is looked up by key.
     transaction: str
     # The answer if the log does not know the transaction; by default E_UNKNOWN
     default: OutcomeMessage | None = None
-    # What the caller wants done, if it does not only wait for the outcome
+    # The caller's action or event; None if the caller only waits for the outcome.
     request: ActRequest | SignalRequest | None = None
-    # As in `LoadRequest`
+    # See `LoadRequest.is_brief`.
     is_brief: bool = False
 
 
@@ -192,8 +195,8 @@ def rejection(
 def database_away(number: int, waiting_for: str) -> OutcomeMessage:
     """The answer to a submit while the log waits for its database.
 
-    It is no rejection, since only the log knows whether an earlier copy of the request has begun a
-    transaction. A client that has sent no other copy makes it one.
+    This is not a rejection, because only the log knows whether an earlier copy of the request began
+    a transaction. A client that has sent only one copy treats it as a rejection.
     """
     return OutcomeMessage(
         number,
@@ -218,5 +221,5 @@ def draining_rejection(caller: ReplyTo) -> OutcomeMessage:
 
 
 def retry_message(number: int, why: str = NOT_THE_OWNER) -> OutcomeMessage:
-    """The request to ask again: this shard, or the one that owns the partition by then."""
+    """Build a reply that tells the client to retry with the partition's current owner."""
     return OutcomeMessage(number, "", OutcomeStatus.RETRY, [], ErrorCode.NOT_READY, why)

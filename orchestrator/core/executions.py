@@ -35,7 +35,8 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import Decided
 
-# A flow leaves memory when it sleeps. After each wake, its executions begin this much higher
+# A sleeping flow loses its execution counter, so each wake raises the first execution number by
+# this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
 
 
@@ -78,10 +79,10 @@ class Executions:
         self._plans: dict[Saga, LockPlan] = {}
 
     def unblocked(self, txn: Transaction) -> Iterator[Step]:
-        """The unsent steps of a saga that its locks do not hold back.
+        """Return the unsent steps of a saga that are not waiting for its locking steps.
 
-        A compensating step that follows a locking step waits until all of those have voted yes, so
-        that a restart never has to undo it.
+        A compensating step that follows a locking step waits until all locking steps have voted
+        yes, so that a restart never has to undo it.
         """
         saga, execution = txn.saga, execution_of(txn)
         assert saga is not None
@@ -99,12 +100,12 @@ class Executions:
                 yield step
 
     def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
-        """A locking step has its locks."""
+        """Record that a locking step has acquired its locks."""
         execution_of(txn).waiters.pop(progress.step.name, None)
         self._limit_hold(txn)
 
     def on_wait(self, txn: Transaction, progress: StepProgress, lock: LockWait) -> None:
-        """A step waits for a lock. Its service votes by itself as soon as it gets the lock."""
+        """Record that a step waits for a lock. Its service votes once the lock is granted."""
         waiters, step = execution_of(txn).waiters, progress.step
         if step.name not in waiters:
             self.waits[step.service] += 1
@@ -116,14 +117,14 @@ class Executions:
         self._give_way_if_due(txn)
 
     def remind(self, txn: Transaction, progress: StepProgress) -> None:
-        """Repeat a waiter's prepare in case its vote was lost, as the same attempt."""
+        """Resend a waiting step's prepare as the same attempt, in case its vote was lost."""
         first_sent_ms = progress.first_sent_ms
         progress.answered_attempt = progress.attempt = progress.attempt - 1
         self._delivery.send(txn, progress)
         progress.first_sent_ms = first_sent_ms
 
     def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
-        """A service has asked about a lock row, perhaps to wound its transaction."""
+        """Handle a service's inquiry about a lock row, which may wound the transaction."""
         # Once the decision is on its way to the log, the locks must stay
         if txn.deciding is not None or txn.decided is not None:
             return
@@ -132,14 +133,14 @@ class Executions:
         execution = execution_of(txn)
         if inquiry.key is not None and (inquiry.wound or execution.held is None):
             execution.held = inquiry.step, inquiry.key
-        # The row may be left from before a crash
+        # The lock row may be left over from before a crash.
         self._limit_hold(txn)
         if inquiry.wound and inquiry.execution == execution.number:
             execution.is_wounded = True
             self._give_way_if_due(txn)
 
     def on_released(self, txn: Transaction, progress: StepProgress) -> bool:
-        """A step of the previous execution is rolled back; returns whether it was the last."""
+        """Record the rollback of a previous execution's step; return whether it was the last."""
         execution, step = execution_of(txn), progress.step
         if txn.flow is None:
             txn.add_step(step)
@@ -150,7 +151,7 @@ class Executions:
         return not execution.releasing
 
     def release_idle(self, txn: Transaction) -> None:
-        """Give up the locks of a parked transaction; inquiries make up for a lost rollback."""
+        """Release a parked transaction's locks. If a rollback is lost, an inquiry repeats it."""
         if txn.execution is None:
             return
         number = txn.execution.number
@@ -203,7 +204,7 @@ def execution_of(txn: Transaction) -> Execution:
 
 
 def finishing_execution(decided: Decided, kind: Kind) -> int:
-    """A commit applies the decided execution, and a rollback drops all of them."""
+    """Return the execution to finish: the decided one on commit, or all on rollback."""
     return decided.execution if kind is Kind.COMMIT else ALL_EXECUTIONS
 
 

@@ -1,7 +1,7 @@
-"""Two decisions of a shard: whether it still owns a partition, and whether the log has lost data.
+"""Determines whether a shard still owns a partition, and whether the log has lost data.
 
-The first follows when a service or the log refuses the shard's epoch as stale, the second when a
-service asks about a transaction that the log does not know.
+Ownership is checked when a service or the log refuses the shard's epoch as stale. Data loss is
+suspected when a service asks about a transaction that the log does not know.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from enum import Enum
 from raytx.orchestrator.wire.messages import Inquiry
 
 UNKNOWN_MAX = 10_000
-# Longer than any message is late; a participant repeats its inquiry at least once a minute
+# This exceeds any message delay. A participant repeats its inquiry at least once a minute.
 ALARM_AFTER_MS = 120_000
 
 
@@ -33,7 +33,7 @@ def ownership_of(
     raises the epoch. So the log can name this very incarnation under a higher epoch.
     """
     owning_shard, owning_epoch, owning_incarnation = owner
-    # After a failover of the database nobody owns it, and this shard's successor has to take it
+    # After a database failover the partition has no owner, and this shard's successor must take it.
     if owning_shard != shard and owning_incarnation:
         return Ownership.MOVED
     if owning_incarnation != incarnation or owning_epoch != epoch:
@@ -42,11 +42,11 @@ def ownership_of(
 
 
 class UnknownTransactions:
-    """Finds prepared rows whose transaction the log does not know: a sign of a lost or foreign log.
+    """Detects prepared rows unknown to the log, a sign that it lost data or is the wrong log.
 
-    One such inquiry proves nothing. The transaction may have ended and been forgotten (retention)
-    between the participant's inquiry and the log's answer. Then the row is settled as well, and the
-    participant, which reads the row before it asks, does not ask again.
+    A single such inquiry proves nothing, because retention may have purged the ended transaction
+    between the inquiry and the log's reply. In that case the row is settled too. The participant
+    reads the row before each inquiry, so it does not ask again.
     """
 
     def __init__(self, after_ms: int = ALARM_AFTER_MS) -> None:

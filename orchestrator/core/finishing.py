@@ -30,7 +30,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import Ended, Parked, TransactionState
 
-# Bound once: see `two_phase_commit`
+# Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _COMMITTING, _ABORTING = (
     TransactionState.PREPARING,
     TransactionState.COMMITTING,
@@ -62,7 +62,8 @@ class Finishing:
         self.apply_wait_ms = apply_wait_ms
         self._service_limits = delivery.service_limits
         self.counts = Counts()
-        # Set by `Recovery`: gets a decided suspect when it has a request to build
+        # `Recovery` sets this callback, which is called when a decided suspect has a request to
+        # build.
         self.request_trial: Callable[[Transaction], None]
 
     def finish(self, txn: Transaction) -> None:
@@ -104,7 +105,7 @@ class Finishing:
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
             self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
-        # After a recovery, the outcome may also have waited for this result
+        # After recovery, the outcome may also have been waiting for this step's result.
         if txn.callers and (not txn.unapplied or txn.run_state is not _RUNNING):
             self.report_outcome(txn)
         if progress.kind is _ROLLBACK and txn.rolls_back_in_reverse:
@@ -149,7 +150,8 @@ class Finishing:
         for step in _performs_to_try(txn, acknowledged):
             progress = txn.steps[step.name]
             if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
-                # One that an earlier incarnation parked has no due time, and is tried again
+                # A step that an earlier incarnation parked has no due time, so it is not skipped
+                # here.
                 continue
             unknown = unknown_results(txn, step)
             if not unknown:
@@ -216,7 +218,7 @@ class Finishing:
 
     def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is Status.VIOLATION and txn.decided is not None:
-            # Retrying it would not help
+            # Retrying the step would not help.
             progress.due_ms = NEVER_MS
             self._service_limits.on_transient(progress, self._call.now_ms)
             self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
@@ -230,7 +232,8 @@ class Finishing:
         policy = progress.step.finish_retry
         progress.error_code, progress.error_message = reply.code, reply.message
         self._delivery.log_step(txn, "retry", progress, reply)
-        # A perform, or a commit at a provider outside. An operator has to look at it
+        # Only a perform or a commit at an external provider can be refused, and that needs an
+        # operator.
         refused = reply.status is Status.NO
         if refused or policy.exhausted(progress.attempt - progress.polls):
             self._park(txn, progress, reply.code, reply.message)
@@ -238,7 +241,7 @@ class Finishing:
             progress.waits
             and self._call.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX
         ):
-            # It has no deadline, and would keep the log from forgetting anything
+            # This step has no deadline, so waiting forever would block the log's retention.
             self._park(txn, progress, ErrorCode.TIMEOUT, f"has waited for a day: {reply.message}")
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
@@ -252,7 +255,7 @@ class Finishing:
             return
         progress.parked = txn.may_be_parked = True
         self._open.update_slot(txn)
-        # It may take long, and must not keep new transactions out meanwhile
+        # A step may stay parked for a long time, and must not block new transactions meanwhile.
         self._service_limits.stop_waiting(progress)
         self._call.append(
             Parked.park(
@@ -282,7 +285,7 @@ class Finishing:
             self.finish(txn)
 
     def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
-        """A step is rolled back: go on with the steps that were prepared before it."""
+        """After a step is rolled back, roll back the steps that were prepared before it."""
         for name in rollback_order.steps_before(txn, step, has_locks=bool(self._serializable)):
             progress = txn.steps[name]
             if progress.phase < _FINISHING and not progress.step.is_performed:
@@ -291,7 +294,7 @@ class Finishing:
     def _rollback_in_order(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the rollback, unless the saga's order asks for another step's rollback first.
 
-        Locks are released at once, since that runs none of the app's code.
+        Locks are released at once, because releasing them runs no app code.
         """
         if (
             not txn.rolls_back_in_reverse

@@ -1,6 +1,6 @@
 """Answers to services that hold a prepared step or a lock row and have heard no decision.
 
-A service never gives up a hold or a lock on its own. Where there is no answer, it asks again later.
+A service never releases a hold or lock on its own. If it gets no answer, it asks again later.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from raytx.orchestrator.wire.records import Decided, FlowRecords, StoredTransact
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
-    """The answer about a transaction in the shard's memory.
+    """Answer an inquiry about a transaction that is in the shard's memory.
 
-    A step gets no answer while another one has to be rolled back first. If the transaction waits on
-    `NotYet`, for a lock or for an operator, it gets an empty prepare: the step is not in doubt.
+    A step gets no answer while another step must be rolled back first. If the transaction is
+    waiting on `NotYet`, a lock or an operator, the answer is an empty prepare, which tells the
+    service that the step is not in doubt.
     """
     if txn.decided is not None:
         if not txn.may_finish(inquiry.step):
@@ -29,7 +30,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         return _release(inquiry, txn.epoch)
     progress = txn.steps.get(inquiry.step)
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
-        # Its flow has abandoned it
+        # The flow has abandoned this step.
         return _release(inquiry, txn.epoch)
     if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.HELD:
         return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
@@ -37,7 +38,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
 
 
 def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
-    """The answer about a transaction that only the log has."""
+    """Answer an inquiry about a transaction that exists only in the log."""
     if stored.flow is not None and stored.flow.wake_ms is not None:
         # A sleeper needs no locks. If it is cancelled, its holds are rolled back when it wakes
         is_over = inquiry.execution or _may_roll_back(stored.flow, inquiry.step)
@@ -46,10 +47,11 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
 
 
 def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command | None:
-    """The answer about a transaction that the log does not have.
+    """Answer an inquiry about a transaction that the log does not know.
 
-    Below the watermark, it has ended and was purged, so a late prepare has left this lock row. Any
-    other row may belong to a decision that the log has lost, and is never rolled back.
+    A transaction below the watermark has ended and been purged, so its lock row must come from a
+    late prepare. Any other row may belong to a decision that the log has lost, and is never rolled
+    back.
     """
     if inquiry.execution and began_ms_of(inquiry.transaction) < watermark_ms:
         return _release(inquiry, epoch)
@@ -89,7 +91,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
     if txn.run_state is RunState.QUEUED:
-        # It may have a stored decision that it has not taken up yet
+        # A suspect may have a stored decision that has not been applied yet.
         return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
     return txn.waits_for_lock or txn.is_parked
 

@@ -1,8 +1,8 @@
 """Steps whose service has answered `NotYet`, and what the log records about them.
 
-A wait is no fault. The step is polled on a retry budget of its own, does not count towards its
-service's bulkhead, and its transaction takes an eighth of a slot. A wait that lasts is recorded in
-the log, so that operators can see it and a crash of the shard is not blamed on it.
+Waiting is not a failure. The step is polled on a separate retry budget and does not count towards
+its service's bulkhead, and its transaction takes an eighth of a slot. A long wait is recorded in
+the log, so that operators can see it and so that the transaction is not blamed for a shard crash.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
 
 
 def note_wait(txn: Transaction, progress: StepProgress, reason: str, wall_ms: int) -> None:
-    """The step's latest attempt was answered with `NotYet`."""
+    """Record that the step's latest attempt was answered with `NotYet`."""
     progress.waits = True
     progress.polls += 1
     txn.waits.setdefault(progress.step.name, Wait(wall_ms)).reason = reason or NO_REASON
@@ -38,8 +38,8 @@ def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> 
 def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
     """Drop the waits that are over, and return the records that bring the log up to date.
 
-    The log takes any record as progress. So a wait is recorded only while nothing else of the
-    transaction is under way: otherwise it could hide a request builder that crashes the shard.
+    The log treats any record as progress. A wait is therefore recorded only while the transaction
+    is doing nothing else, or the record could hide a request builder that crashes the shard.
     """
     records = []
     for name, wait in list(txn.waits.items()):
@@ -64,7 +64,7 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
 
 
 def is_confirmed(txn: Transaction) -> bool:
-    """Whether the transaction only waits, and its services have said so to this process."""
+    """Whether the transaction is only waiting, as its services have confirmed to this process."""
     return txn.is_waiting and all(txn.steps[name].polls for name in txn.waits)
 
 

@@ -24,7 +24,7 @@ class OpenTransactions:
         self.by_id: dict[str, Transaction] = {}
         self.by_key: dict[str, Transaction] = {}
         self.waiting: dict[str, set[str]] = {}
-        # Parked or waiting
+        # The ids of parked and waiting transactions.
         self._idle: set[str] = set()
 
     def __len__(self) -> int:
@@ -60,7 +60,7 @@ class OpenTransactions:
         return transaction in self._idle
 
     def crowding(self, slots_max: int) -> dict[str, int]:
-        """The sagas with most of the waiting transactions, once all of those fill so many slots."""
+        """If waiting transactions fill `slots_max`, return the sagas with at least the average."""
         counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
         total = sum(counts.values())
         if total < slots_max * PARKED_PER_SLOT:

@@ -1,10 +1,10 @@
-"""What operators do with one transaction: retry, cancel, resolve.
+"""Operator actions on a single transaction: retry, cancel and resolve.
 
-The record of an action (who, when, why) is durable before the action is done, so that there is none
-without a record. *Retry* changes only when something is tried again, and *cancel* proposes ABORT,
-as any caller may. *Resolve* states that a parked step has come to what the durable decision
-requires. That is checked here, and again by the log inside the append's transaction, against the
-decision and the parked steps that it has stored.
+An action is performed only after its record (who, when, why) is durable, so every action has a
+record. *Retry* only brings the next attempt forward, and *cancel* proposes ABORT, as any caller
+may. *Resolve* declares that a parked step has reached the state that the durable decision requires.
+A resolve is validated here, and again by the log, which checks its stored decision and parked steps
+inside the append's transaction.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 
 WHO_CHARS_MAX = 256
-# A name of 64 characters, and the number that a flow adds to a repeated one
+# A step name has up to 64 characters, plus the number that a flow appends to a repeated name.
 STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}")
 REASON_CHARS_MAX = 1_000
 _UNDECIDED = "it is not decided yet, so no step can be resolved: cancel it, or wait"
@@ -68,7 +68,7 @@ class OperatorActions:
         ):
             self._call.ask_to_retry(caller)
         elif txn is None:
-            # It has ended, sleeps or does not exist: the log knows which
+            # Only the log knows whether the transaction has ended, is asleep or does not exist.
             subscriber = Subscriber(caller, None)
             self._call.look_up(Lookup(subscriber, "", request.transaction, request=request))
         elif request.kind is ActKind.CANCEL and txn.decided is not None:
@@ -98,7 +98,7 @@ class OperatorActions:
             self._report([caller], request.transaction, 0, why)
 
     def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
-        """The log has answered an action's record: do the action and report to its callers."""
+        """Perform an action once the log has answered its record, and report to its callers."""
         callers = self._callers.pop(record, [])
         txn = self._open.by_id.get(record.transaction)
         if result.status is AppendStatus.REFUSED and isinstance(record, Resolved):
@@ -106,7 +106,7 @@ class OperatorActions:
                 self._refuse(caller, f"step {record.step!r} is not parked any more")
         elif result.status is not AppendStatus.STORED or txn is None:
             is_cancel = isinstance(record, Act) and record.kind is ActKind.CANCEL
-            # A flow that sleeps is cancelled once it is loaded
+            # A sleeping flow is cancelled once it has been loaded.
             cancel = is_cancel and result.status is AppendStatus.STORED
             for caller in callers:
                 self._call.look_up(Lookup(Subscriber(caller, None, cancel), "", record.transaction))
@@ -122,7 +122,7 @@ class OperatorActions:
             self._report(callers, txn.id, count, f"{count} messages were sent again")
 
     def hand_over(self, partitions: Collection[int]) -> None:
-        """Another shard owns these partitions: ask the callers to send their actions again."""
+        """Ask callers to resend their actions, because another shard owns these partitions."""
         for record in [one for one in self._callers if partition_of(one.transaction) in partitions]:
             for caller in self._callers.pop(record):
                 self._call.ask_to_retry(caller)
@@ -157,12 +157,12 @@ class OperatorActions:
             )
 
     def _retry(self, txn: Transaction) -> int:
-        """Send again now what waits or is parked, within the retry budgets; returns how many."""
+        """Resend waiting and parked steps within the retry budgets; return how many were sent."""
         protocol = self._protocol
         before = sum(map(len, self._call.effects.commands.values()))
         for progress in list(txn.steps.values()):
             if progress.parked and progress.phase is Phase.WAITING:
-                # `perform_ready` tries it like one that was never parked
+                # `perform_ready` then treats the step as if it had never been parked.
                 progress.due_ms = NEVER_MS
             elif progress.phase in (Phase.SENT, Phase.RELEASING, Phase.FINISHING) and (
                 progress.parked or progress.due_ms != NEVER_MS
@@ -177,11 +177,11 @@ class OperatorActions:
         return sum(map(len, self._call.effects.commands.values())) - before
 
     def _resolve(self, txn: Transaction, progress: StepProgress) -> None:
-        """The log has stored the resolution: count the step as acknowledged."""
+        """Count the step as acknowledged, now that the log has stored the resolution."""
         # The service may have answered in the meantime
         if progress.resolved or progress.phase is Phase.DONE:
             return
-        # The shell may still have the perform, to send it with the next connection
+        # The shell may still have the perform queued for its next connection.
         if progress.step.is_performed:
             self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
         txn.resolve(progress)
@@ -211,7 +211,7 @@ class OperatorActions:
 
 
 def check_act(who: object, reason: object, step: object = "") -> str | None:
-    """What is wrong with who acts, why, or on which step, as a message; None if all are valid."""
+    """Return an error message if an action's `who`, `reason` or `step` is invalid, else None."""
     if not isinstance(who, str) or not 1 <= len(who) <= WHO_CHARS_MAX:
         return f"who: must be text of 1 to {WHO_CHARS_MAX} characters"
     if not isinstance(reason, str) or len(reason) > REASON_CHARS_MAX:
@@ -227,7 +227,7 @@ def check_act(who: object, reason: object, step: object = "") -> str | None:
 
 
 def _problem_of(request: ActRequest) -> str | None:
-    """What is wrong with a request; the client has checked it, but may be another program."""
+    """Return an error message for an invalid request; not every client validates requests."""
     if not is_id(request.transaction):
         return "transaction: an id is 32 lower-case hexadecimal digits"
     return check_act(request.who, request.reason, request.step)

@@ -1,6 +1,6 @@
 """The first phase: sends prepares, collects the votes, and retries or gives up.
 
-A saga's definition says which steps are prepared next, and a flow's function does.
+For a saga, the definition determines which steps are prepared next. For a flow, the function does.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.messages import Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, StepAnswer, TransactionState
 
-# Refusals that come from the app's code not fitting a request, and not from a business rule
+# These refusals mean that the app's code cannot handle the request, not that a business rule
+# rejected it.
 _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
-# Bound once: see `two_phase_commit`
+# Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING = TransactionState.PREPARING
 _YES = Status.YES
 _SEND_PREPARE, _VOTE_YES = StepEvent.SEND_PREPARE, StepEvent.VOTE_YES
@@ -48,13 +49,13 @@ class FlowDriver(Protocol):
         """Run the function from its first line, also for a new execution."""
 
     def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
-        """A step has voted or failed."""
+        """Handle a step that has voted or failed."""
 
     def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
-        """A service has replied to the rollback of an abandoned step before the decision."""
+        """Handle a reply to the rollback of an abandoned step before the decision."""
 
     def on_due(self, txn: Transaction) -> None:
-        """The flow's own timer is due."""
+        """Handle the flow's own timer."""
 
 
 class Prepares:
@@ -123,7 +124,7 @@ class Prepares:
         if txn.deciding is not None:
             return
         if reply.status is not Status.ACK:
-            # Its timer repeats the rollback
+            # The step's timer will resend the rollback.
             progress.answered_attempt = max(progress.answered_attempt, reply.attempt)
             return
         self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
@@ -152,7 +153,7 @@ class Prepares:
 
     def abort_at_deadline(self, txn: Transaction) -> None:
         """Abort a transaction whose deadline has passed, or that has held locks for too long."""
-        # Sent, or held back
+        # Find the steps that were sent or are being held back.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
         # The rollback of an abandoned step is to blame only if a prepare has waited for it
         pending = [p for p in pending if p.phase is not Phase.FINISHING] or pending
@@ -165,7 +166,7 @@ class Prepares:
             return
         else:
             why = f"not decided within {txn.duration_ms} ms"
-        # There is none where the saga is not deployed
+        # No step is pending if the saga is not deployed.
         first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
         waits = f" while {_waited_for(txn, first)}" if first else ""
         self._decisions.decide_abort(txn, ErrorCode.TIMEOUT, why + waits, first)

@@ -1,4 +1,4 @@
-"""Transactions that come from the log: open ones after a restart, others when a caller asks.
+"""Loads transactions from the log: open ones after a restart, and others on a caller's request.
 
 **Pace.** After a restart a shard may find 100,000 open transactions. Resuming all at once would
 block its event loop, flood the services, and make all retries due at the same time. So `Recovery`
@@ -6,13 +6,13 @@ restores all of them at once, and `RecoveryQueue` gives them out for resumption 
 with a limit on how many are active. One that makes no progress (its service is down) stops counting
 after a while, so that it does not hold up the others.
 
-**Quarantine.** A transaction that was open at `quarantine_after` crashes in a row without a new
-record may be what crashes its shard, or may only have been open beside the one that does. Such
-suspects are tried one at a time: marked in the log, then resumed while the other suspects wait. A
-suspect that does no harm loses its mark. A shard that finds a mark after a crash quarantines that
-transaction: no user code runs for it any more. After a stop or a deploy it repeats the trial
-instead. Commits and rollbacks need no user code in the shard, so they wait for no trial: a
-committed suspect is tried when it has a request to build.
+**Quarantine.** A transaction becomes a suspect if it was open during `quarantine_after` consecutive
+crashes without writing a new record. It may be crashing its shard, or may merely have been open at
+the same time as the culprit. Suspects are tried one at a time: each is marked in the log and then
+resumed while the others wait. If it does no harm, its mark is cleared. A shard that finds a mark
+after a crash quarantines that transaction, and runs no more user code for it. After a stop or a
+deploy, the shard repeats the trial instead. Commits and rollbacks need no user code in the shard,
+so they do not wait for a trial. A committed suspect is tried only when it has a request to build.
 
 **Lost decisions.** After a failover that may have lost commits, an undecided transaction may have
 been decided before. The ledgers have lost as much as the log, but other systems have not: a payment
@@ -58,15 +58,15 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
 )
 
-# How long an undecided suspect is tried alone at most
+# The longest time for which an undecided suspect is tried alone.
 TRIAL_MS = 2_000
-# A batch is resumed in every interval: 6,400 transactions a second
+# One batch is resumed per interval, which gives 6,400 transactions per second.
 INTERVAL_MS = 20
 BATCH_MAX = 128
-# Resumed transactions that have not ended, each counted for at most `ACTIVE_MS`
+# Limits the resumed transactions that have not ended. Each counts for at most `ACTIVE_MS`.
 ACTIVE_MAX = 4_096
 ACTIVE_MS = 1_000
-# A flow that is parked with one of these codes runs again after a restart, which may bring the fix
+# A flow parked with one of these codes runs again after a restart, in case a fix was deployed.
 _FAULTS = (
     ErrorCode.FLOW_FAILED,
     ErrorCode.REPLAY,
@@ -97,14 +97,14 @@ class Recovery:
         self._newest = admission.newest(sagas.values())
         self._queue = RecoveryQueue()
         protocol.finishing.request_trial = self._request_trial
-        # By id, in the order of their trials
+        # The suspects by id, in the order of their trials.
         self._suspects: dict[str, _Suspect] = {}
-        # The suspect that is tried now, and until when; 0 until its mark is durable
+        # The suspect on trial, and the end of its trial. The end is 0 until its mark is durable.
         self._trial: _Suspect | None = None
         self._trial_ends_ms = 0
 
     def take_over(self, transactions: Iterable[StoredTransaction]) -> int:
-        """Restore the open transactions of new partitions, to be resumed in turn; count them."""
+        """Restore new partitions' open transactions, queue them to resume, and count them."""
         restored = [self._restore(stored) for stored in transactions]
         self._queue.add(pending for pending in restored if pending.may_resume)
         self._resume_next()
@@ -115,7 +115,7 @@ class Recovery:
     ) -> None:
         """Answer callers with a transaction that the log has returned.
 
-        It is opened again if its results have to be collected from the services first.
+        The transaction is reopened if its results must first be collected from the services.
         """
         txn = self._open.by_id.get(stored.begun.transaction)
         fitting = self.fitting(stored, subscribers)
@@ -166,13 +166,13 @@ class Recovery:
             self._resume(txn, stored)
 
     def allow_abort(self, txn: Transaction) -> None:
-        """An operator cancels a transaction, even if its decision may be lost."""
+        """Let an operator cancel a transaction even if its decision may have been lost."""
         txn.decision_may_be_lost = False
         if self._release(txn) and txn.saga is None:
             self._mark_undefined(txn, None)
 
     def fits(self, subscriber: Subscriber, begun: Begun) -> bool:
-        """Whether a caller means this transaction.
+        """Whether the caller's submitted input matches this transaction.
 
         After a deploy the same input may have another encoding, for example if its model has gained
         a field with a default. So the stored input is also compared as it would be encoded now.
@@ -190,7 +190,7 @@ class Recovery:
         return subscriber.fits(input_fingerprint(saga.name, saga.encode_again(begun.input)))
 
     def on_parked(self, record: Parked) -> None:
-        """A Parked record is durable: if it marks the suspect on trial, resume that one."""
+        """Resume the suspect on trial once the Parked record that marks it is durable."""
         if (
             self._trial is None
             or record.code != ErrorCode.SUSPECT
@@ -248,7 +248,7 @@ class Recovery:
     def fitting(
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
     ) -> list[Subscriber]:
-        """The subscribers that wait for this transaction's outcome; the others are answered."""
+        """Return the subscribers that match this transaction, and answer the others at once."""
         # The input of a quarantined transaction may crash its validators
         is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
         found = []
@@ -295,10 +295,10 @@ class Recovery:
                 self._mark(suspect.txn, ErrorCode.SUSPECT, f"{why}: tried alone")
 
     def _end_trial(self, txn: Transaction) -> None:
-        # The mark of a parked flow has replaced that of its trial
+        # If the flow was parked during its trial, the parking mark has replaced the trial's mark.
         if self._is_open(txn) and txn.run_state is not RunState.HELD:
             if txn.flow is not None and txn.flow.is_marked:
-                # Without a mark, a recovery would apply the deadline of its last wake
+                # Keep the flow marked, or recovery would apply the deadline of its last wake.
                 code, why = ErrorCode.FLOW_FAILED, "it is running again after a fault"
                 self._call.append(
                     Parked.park(
@@ -341,7 +341,8 @@ class Recovery:
         if is_doubted and not txn.ended and _needs_user_code(txn, stored):
             txn.trust = Trust.SUSPECT
         if is_interrupted:
-            # Until its next trial, a crash must not be blamed on it
+            # Clear the mark, so that a crash before the next trial is not blamed on this
+            # transaction.
             self._unmark(txn)
         if not pending.may_resume:
             self._request_trial(txn, stored)
@@ -360,7 +361,7 @@ class Recovery:
         )
 
     def _definition_of(self, stored: StoredTransaction) -> Saga | None:
-        """The deployed saga or, for a commit that has ended, one with the steps that it had."""
+        """Return the deployed saga or, for an ended commit, a stand-in with its logged steps."""
         begun = stored.begun
         saga = self._sagas.get((begun.saga, begun.version))
         if isinstance(saga, Flow) is not begun.is_flow:
@@ -402,10 +403,10 @@ class Recovery:
         return txn
 
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
-        """Go on with a restored transaction: finish what is decided, else abort it or prepare."""
+        """Resume a restored transaction: finish it if decided, otherwise abort or prepare it."""
         txn.move_run(RunEvent.RESUME)
         if txn.decided is not None:
-            # The cancel of a sleeper was stored while the flow waited for its turn
+            # The sleeper's cancellation was stored while the flow was queued for resumption.
             return
         # A flow can be cancelled and finished without its definition
         if txn.saga is None and (txn.flow is None or not (stored.decided or txn.cancelled)):
@@ -445,7 +446,7 @@ class Recovery:
         return None
 
     def _mark_undefined(self, txn: Transaction, decided: Decided | None) -> None:
-        """Park a transaction whose saga version is not deployed, until a program has it."""
+        """Park a transaction until its saga version is deployed."""
         txn.decided = decided
         if txn.flow is not None:
             txn.flow.is_marked = True
@@ -500,7 +501,7 @@ class PendingRecovery(NamedTuple):
 
     @property
     def may_resume(self) -> bool:
-        """Whether it has work to do without a trial: a decided suspect sends its commits."""
+        """Whether the transaction can resume without a trial, as a decided suspect can."""
         if self.txn.run_state is RunState.HELD:
             return False
         return self.txn.trust is not Trust.SUSPECT or self.stored.decided is not None
@@ -511,22 +512,22 @@ class _NoInput(BaseModel):
 
 
 class _Suspect(NamedTuple):
-    """A transaction to try alone; `stored` is None for a committed one, which has been resumed."""
+    """A transaction to try alone. `stored` is None if it has committed and already resumed."""
 
     txn: Transaction
     stored: StoredTransaction | None
 
 
 class RecoveryQueue:
-    """The restored transactions in the order in which they are resumed, with a limited pace.
+    """Orders the restored transactions, and limits the rate at which they are resumed.
 
-    Decided ones come first, since their outcome may have been reported; then those with the
-    earliest deadline.
+    Decided transactions come first, since their outcome may have been reported. The others follow
+    in order of deadline.
     """
 
     def __init__(self) -> None:
         self._waiting: deque[PendingRecovery] = deque()
-        # Each counts as active until this time
+        # The active transactions, each with the time at which it stops counting as active.
         self._active: list[tuple[Transaction, int]] = []
         self._next_ms = 0
 
@@ -557,7 +558,7 @@ class RecoveryQueue:
 
 
 def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
-    """Whether the shard has requests to build for it, and so its input to decode."""
+    """Whether the shard must decode the transaction's input and build requests for it."""
     if txn.saga is None or txn.trust is Trust.QUARANTINED:
         return False
     if stored.decided is None:
@@ -573,7 +574,7 @@ def _mark_of(stored: StoredTransaction) -> str:
 
 
 def _deadline_of(stored: StoredTransaction, wall_ms: int) -> int:
-    """The deadline in Unix ms. Each wake starts a new one, and a parked flow's does not run."""
+    """Return the deadline in Unix ms. It restarts at each wake and is suspended while parked."""
     if stored.flow is None or not stored.flow.wakes:
         return stored.begun.deadline_ms
     return (wall_ms if _mark_of(stored) else stored.flow.wakes[-1].at_ms) + WAKE_DEADLINE_MS

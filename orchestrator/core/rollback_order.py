@@ -1,8 +1,8 @@
 """Which rollbacks have to wait for others, in a saga with `RollbackOrder.REVERSED`.
 
-A saga's steps are rolled back against the order of `after`, and a flow's stage by stage. A parked
-rollback holds up no other, and neither does a locking step. `has_locks` says whether the app has
-such steps.
+A saga's steps are rolled back in the reverse order of `after`, and a flow's steps stage by stage.
+Parked rollbacks and locking steps never delay other rollbacks. `has_locks` says whether the app has
+locking steps.
 """
 
 from __future__ import annotations

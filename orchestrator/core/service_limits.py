@@ -1,4 +1,4 @@
-"""How much a shard may send to each service, and which new transactions it refuses for that."""
+"""Limits a shard's traffic to each service, and refuses transactions for overloaded services."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy, spread_ms
 from raytx.orchestrator.wire.messages import Kind
 
-# An answer is late after this many times the average answer time
+# A reply counts as late after this multiple of the average response time.
 SLOW_FACTOR = 3
 SLOW_MS_MAX = 5_000
-# Bound once: see `two_phase_commit`
+# Enum members are bound to globals for speed; see `two_phase_commit`.
 _SENT = Phase.SENT
 
 
 class Overload(NamedTuple):
-    """The service that keeps new transactions out, since too many steps wait for it."""
+    """A service that blocks new transactions because too many steps are waiting for it."""
 
     service: str
     why: str
@@ -54,9 +54,9 @@ class ServiceLimits:
     """
 
     def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
-        # Breakers that are open or half open
+        # The number of breakers that are open or half open.
         self.open_breakers = 0
-        # Steps whose service waits for an external call
+        # The number of steps whose service is waiting for an external call.
         self.awaiting_outside = 0
         self._policy, self._log = policy, log
         self._services: dict[str, ServiceLoad] = {}
@@ -66,10 +66,10 @@ class ServiceLimits:
         return self._services
 
     def on_send(self, progress: StepProgress, policy: RetryPolicy, now_ms: int) -> int:
-        """A message of this step is sent; returns after how many ms it counts as lost.
+        """Record that a step's message was sent, and return its timeout in ms.
 
-        That is the policy's time, or longer if the service is slow. Source: V. Jacobson,
-        "Congestion Avoidance and Control", 1988: a timer that does not follow the round trip time
+        The timeout is the policy's, or longer if the service is slow. Source: V. Jacobson,
+        "Congestion Avoidance and Control", 1988: a timer that does not adapt to the round trip time
         drives a slow network into collapse.
         """
         load = progress.load or self._load_of(progress)
@@ -87,7 +87,7 @@ class ServiceLimits:
         return max(policy.attempt_timeout_ms, min(int(slow_ms), SLOW_MS_MAX))
 
     def on_answer(self, progress: StepProgress, attempt: int, now_ms: int) -> None:
-        """The step has its final answer, to this attempt."""
+        """Record that the given attempt of a step has received a final reply."""
         load = progress.load or self._load_of(progress)
         answers = load.prepared if progress.phase is _SENT else load.finished
         histogram = answers.get(progress.step.label)
@@ -95,7 +95,7 @@ class ServiceLimits:
             histogram = answers[progress.step.label] = Histogram()
         took_ms = now_ms - progress.first_sent_ms
         histogram.observe(took_ms)
-        # The time of an external call, or of a wait for a lock, says nothing about the service
+        # Time spent in an external call or a lock wait says nothing about the service's speed.
         if attempt == 1 and not progress.outside_calls and not progress.awaits_outside:
             load.answer_ms += (took_ms - load.answer_ms) / 8
         elif attempt == progress.attempt:
@@ -109,14 +109,14 @@ class ServiceLimits:
             self._stop_waiting_outside(load, progress)
 
     def on_working(self, progress: StepProgress, now_ms: int) -> None:
-        """The service reports that it works on the step, perhaps with an external call."""
+        """Record that the service is working on the step, perhaps in an external call."""
         load = self._load_of(progress)
         load.breaker.on_sign_of_life(now_ms)
         if progress.outside_calls:
             self._wait_outside(load, progress)
 
     def on_lock_wait(self, progress: StepProgress, now_ms: int) -> None:
-        """The step waits for a lock, which counts like a wait for an external call."""
+        """Record a step's wait for a lock, which counts like a wait for an external call."""
         load = self._load_of(progress)
         load.has_locks = True
         self._report_to_breaker(load, progress, now_ms)
@@ -125,7 +125,7 @@ class ServiceLimits:
     def on_transient(
         self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
     ) -> None:
-        """The attempt failed, but the service is up. A failed external call is still awaited."""
+        """Record a transient error. After a failed external call, the step still awaits one."""
         load = self._load_of(progress)
         self._report_to_breaker(load, progress, now_ms)
         if progress.waits:
@@ -153,12 +153,12 @@ class ServiceLimits:
             self._stop_waiting_outside(self._load_of(progress), progress)
 
     def may_retry(self, progress: StepProgress, now_ms: int) -> bool:
-        """Whether the retry budget of the step's service allows a retry; if so, it is used up."""
+        """Take a token from the service's retry budget; return whether one was available."""
         load = self._load_of(progress)
         return (load.poll_budget if progress.waits else load.budget).take(now_ms)
 
     def breaker_wait_ms(self, transaction: str, progress: StepProgress, now_ms: int) -> int:
-        """How long the breaker of the step's service holds the message back; 0: send it now."""
+        """Return how long the service's breaker delays the step's message; 0 means send now."""
         if self._load_of(progress).breaker.may_send(now_ms, finishing=not _is_new_work(progress)):
             return 0
         return spread_ms(
@@ -181,7 +181,7 @@ class ServiceLimits:
 
     @property
     def retry_after_ms(self) -> int:
-        """When to try again at a service that is down."""
+        """Return the delay in ms before retrying at a service that is down."""
         return self._policy.breaker.probe_ms
 
     def breakers(self) -> dict[str, BreakerReport]:
@@ -210,7 +210,7 @@ class ServiceLimits:
         return None
 
     def may_find_overload(self, waiting_max: int, outside_max: int) -> bool:
-        """Whether `find_overload` can find anything, whatever the operations."""
+        """Whether `find_overload` could report an overload for any operation at all."""
         return self.awaiting_outside >= outside_max or any(
             one.waiting >= waiting_max for one in self._services.values()
         )
@@ -245,7 +245,7 @@ class ServiceLimits:
         return found
 
     def _wait_outside(self, load: ServiceLoad, progress: StepProgress) -> None:
-        """Count the step among those that wait for an external call, not for the service."""
+        """Count the step as waiting for an external call instead of for the service."""
         if progress.awaits_service:
             progress.awaits_service, progress.awaits_outside = False, True
             load.waiting -= 1

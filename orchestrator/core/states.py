@@ -1,8 +1,8 @@
 """The state machines of the commit protocol, each as a table.
 
 A transaction has a `TransactionState`, which follows the log, and a `RunState`, which says what
-this shard is doing with it. Each of its steps has a `Phase`. A pair that a table lacks is
-impossible: `Transaction` raises `InvariantViolation` for it, and changes nothing.
+this shard is doing with it. Each of its steps has a `Phase`. A (state, event) pair that is missing
+from a table is illegal: `Transaction` raises `InvariantViolation` and changes nothing.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raytx.orchestrator.wire.records import TransactionState
 
 
 class StateEvent(StrEnum):
-    """What moves a transaction to its next state; each is a fact that is already durable."""
+    """A durable fact that moves a transaction to its next state."""
 
     COMMIT_DURABLE = "COMMIT durable"
     ABORT_DURABLE = "ABORT durable"
@@ -31,18 +31,19 @@ TRANSITIONS: dict[tuple[TransactionState, StateEvent], TransactionState] = {
 
 
 class RunState(IntEnum):
-    """What this shard is doing with a transaction; it proposes decisions only while one runs."""
+    """This shard's activity on a transaction; only a running transaction can be decided."""
 
-    # Its Begun is on the way to the log, which may bind the key to another transaction
+    # The Begun record is being appended, and the key may still turn out to belong to another
+    # transaction.
     NEW = 0
-    # It was submitted to this process, so every prepare that was ever sent is known
+    # The transaction was submitted to this process, which therefore knows every prepare sent.
     RUNNING = 1
-    # It was restored from the log, and waits for its turn or its trial
+    # The transaction was restored from the log, and is waiting to be resumed or tried alone.
     QUEUED = 2
-    # It runs, but any of its prepares may have been sent before
+    # The transaction is running again, and any of its prepares may have been sent before.
     RESUMED = 3
-    # It is parked until it is retried or cancelled: its decision may be lost, or it is a flow that
-    # has slept and has met a fault in the app's code
+    # The transaction is parked until it is retried or cancelled. Either its decision may have been
+    # lost, or it is a flow that has slept and then hit a fault in the app's code.
     HELD = 4
 
 
@@ -60,7 +61,7 @@ RUN_TRANSITIONS: dict[tuple[RunState, RunEvent], RunState] = {
     (RunState.QUEUED, RunEvent.RESUME): RunState.RESUMED,
     (RunState.QUEUED, RunEvent.HOLD): RunState.HELD,
     (RunState.RESUMED, RunEvent.HOLD): RunState.HELD,
-    # It has been released, and waits for its retry or a trial
+    # A released transaction is queued for its retry or trial.
     (RunState.RESUMED, RunEvent.QUEUE): RunState.QUEUED,
     (RunState.HELD, RunEvent.RELEASE): RunState.RESUMED,
 }
@@ -69,12 +70,12 @@ RUN_TRANSITIONS: dict[tuple[RunState, RunEvent], RunState] = {
 class Trust(IntEnum):
     """Whether the shard runs a transaction's user code: its input model and request builders.
 
-    `Recovery` sets SUSPECT after too many crashes, and TRUSTED for the duration of a trial and
-    after it. A crash during the trial makes it QUARANTINED, which is final.
+    `Recovery` sets SUSPECT after too many crashes, and TRUSTED during and after a trial. A crash
+    during the trial leads to QUARANTINED, which is final.
     """
 
     TRUSTED = 0
-    # The code waits until the transaction is tried alone
+    # No user code runs until the transaction is tried alone.
     SUSPECT = 1
     QUARANTINED = 2
 
@@ -87,13 +88,14 @@ class Phase(IntEnum):
     # The prepare is sent, and there is no vote yet
     SENT = 1
     YES = 2
-    # It was refused, has timed out, or is no longer awaited
+    # The step was refused, has timed out, or is no longer awaited.
     REFUSED = 3
-    # The rollback of an execution that restarts is sent; its acknowledgement replaces the step
+    # A rollback was sent because the execution restarts. The step is replaced once it is
+    # acknowledged.
     RELEASING = 4
-    # The commit, rollback or perform is sent; before the decision, only for an abandoned step
+    # The commit, rollback or perform was sent. Before the decision, only abandoned steps get here.
     FINISHING = 5
-    # It is acknowledged, or needs no message
+    # The step is acknowledged, or needs no message.
     DONE = 6
 
 
@@ -109,11 +111,11 @@ class StepEvent(StrEnum):
 
 STEP_TRANSITIONS: dict[tuple[Phase, StepEvent], Phase] = {
     (Phase.WAITING, StepEvent.SEND_PREPARE): Phase.SENT,
-    # Its timeout has passed while it was held back
+    # The step timed out while it was being held back.
     (Phase.WAITING, StepEvent.FAIL): Phase.REFUSED,
-    # It is a perform, or an earlier process may have prepared it
+    # The step is a perform, or an earlier process may have prepared it.
     (Phase.WAITING, StepEvent.SEND_FINISH): Phase.FINISHING,
-    # It was never sent, an earlier process has finished it, or an operator has resolved it
+    # The step was never sent, was finished by an earlier process, or was resolved by an operator.
     (Phase.WAITING, StepEvent.SKIP): Phase.DONE,
     (Phase.SENT, StepEvent.VOTE_YES): Phase.YES,
     (Phase.SENT, StepEvent.FAIL): Phase.REFUSED,

@@ -9,10 +9,10 @@ BUCKET_MS = 20
 
 
 class Timers:
-    """Which transaction is due when.
+    """Tracks when each transaction is next due.
 
-    A timer is never removed before it is due. A transaction may have a few, and the caller of `due`
-    skips those that do not apply any more.
+    A timer is never removed before it is due. A transaction may have several timers, and the caller
+    of `due` skips any that no longer apply.
     """
 
     def __init__(self) -> None:

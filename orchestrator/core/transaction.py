@@ -1,4 +1,4 @@
-"""An open transaction in a shard's memory, and what follows from its state.
+"""An open transaction in a shard's memory, and the values derived from its state.
 
 Only the methods of `Transaction` change a state, a phase or a counter. They follow the tables in
 `states`, and `Transaction.check` verifies the result. The functions below the classes say which
@@ -59,7 +59,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 NEVER_MS = 1 << 62
-# Bound once, since these are needed for every message: see `two_phase_commit`
+# Every message needs these enum members, so they are bound for speed; see `two_phase_commit`.
 _PREPARING, _WAITING, _VOTED, _DONE = (
     TransactionState.PREPARING,
     Phase.WAITING,
@@ -68,69 +68,72 @@ _PREPARING, _WAITING, _VOTED, _DONE = (
 )
 _PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
 _QUEUED, _FINISHING = RunState.QUEUED, Phase.FINISHING
-# By decision
+# Indexed by decision.
 _EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
 
 
 class Transaction(msgspec.Struct, eq=False):
     """One open transaction.
 
-    `deciding` is set from the moment a Decided record leaves until the log has answered, and no
-    other decision is proposed meanwhile. `check` has the other invariants.
+    `deciding` is set from when a Decided record is sent until the log replies, and no other
+    decision is proposed meanwhile. See `check` for the other invariants.
     """
 
     begun: Begun
-    # None: this version of the saga is not in the deployed app
+    # None if this version of the saga is not in the deployed app.
     saga: Saga | None
     epoch: int
     # Set for a flow, whose `steps` grow with its stages
     flow: FlowProgress | None = None
-    # None until it has anything to do with locks
+    # None until the transaction is involved with locks.
     execution: Execution | None = None
     id: str = ""
-    # Of the id, and so of the key
+    # The partition of the id, which is also the partition of the key.
     partition: int = 0
     # The validated model, for the request builders
     input: Any = None
     state: TransactionState = TransactionState.PREPARING
     run_state: RunState = RunState.NEW
     trust: Trust = Trust.TRUSTED
-    # Other systems may have acted on a decision that the log has lost: only an operator may abort
-    # it. Any other abort stays in `deciding` without being sent, and the stage becomes HELD
+    # If true, other systems may have acted on a decision that the log has lost, so only an operator
+    # may abort the transaction. Any other abort stays in `deciding` without being sent, and the run
+    # state becomes HELD.
     decision_may_be_lost: bool = False
     decided: Decided | None = None
     deciding: Decided | None = None
-    # The log has its Ended record; it may still be open to collect results or for a ledger
+    # Whether the log has the Ended record. The transaction may stay open to collect results or to
+    # wait for a ledger.
     ended: bool = False
-    # On the shard's clock
+    # The deadline, on the shard's clock.
     deadline_ms: int = 0
     armed_ms: int = NEVER_MS
     cancelled: bool = False
-    # False: `is_parked` is certainly false, and is not computed
+    # While this is false, `is_parked` is known to be false and need not be computed.
     may_be_parked: bool = False
     callers: list[ReplyTo] = []
-    # Those that came before Begun was durable: the key may turn out to be another transaction's
+    # Callers that arrived before Begun was durable, when the key could still belong to another
+    # transaction.
     subscribers: list[Subscriber] = []
     steps: dict[str, StepProgress] = {}
     # The results that request builders have needed so far, decoded, by step
     results: dict[str, Any] = {}
     # Whether `plan_finish` has run; recovery runs it at once for a stored decision
     is_finish_planned: bool = False
-    # These four follow from `steps`, as `_counted` shows. They are kept because every message needs
-    # them. Steps that prepare and have no result yet:
+    # The next four counters are derived from `steps` (see `_counted`), and cached because every
+    # message needs them. The first counts the preparing steps that have no result yet.
     votes_missing: int = 0
-    # Steps to be performed after the decision that have not been sent
+    # The number of performs that have not been sent yet.
     performs_waiting: int = 0
-    # Steps that have not been acknowledged
+    # The number of steps that have not been acknowledged.
     unfinished: int = 0
-    # Steps whose commit or rollback has not been acknowledged
+    # The number of steps whose commit or rollback has not been acknowledged.
     unapplied: int = 0
-    # Until then, the outcome waits for those steps; on the shard's clock
+    # The outcome waits for unapplied steps until this time, on the shard's clock.
     apply_until_ms: int = 0
-    # If `steps` is empty because the saga is unknown: the resolved steps, and whether each one's
-    # ledger has yet to agree
+    # Used when `steps` is empty because the saga is unknown. Maps each resolved step to whether its
+    # ledger has yet to agree.
     resolved_steps: dict[str, bool] = {}
-    # By step: see `not_yet`
+    # The waits on `NotYet`, by step; see `not_yet`.
     waits: dict[str, Wait] = {}
 
     def __post_init__(self) -> None:
@@ -179,7 +182,7 @@ class Transaction(msgspec.Struct, eq=False):
         progress.result = result
 
     def add_step(self, step: Step | StagedStep) -> StepProgress:
-        """Add a step that has not been sent, in the place of an earlier one with its name."""
+        """Add an unsent step, replacing any earlier step with the same name."""
         if step.name in self.steps:
             self._uncount(self.steps[step.name])
         progress = self.steps[step.name] = StepProgress(step)
@@ -267,7 +270,7 @@ class Transaction(msgspec.Struct, eq=False):
     def stop_preparing(self) -> None:
         """Stop the timers of all prepares, their waits for locks, and a flow's function."""
         for progress in self.steps.values():
-            # The rollback of an abandoned step goes on
+            # The rollback of an abandoned step must continue.
             if progress.phase is not _FINISHING:
                 progress.due_ms = progress.timeout_ms = NEVER_MS
         if self.execution is not None:
@@ -276,7 +279,7 @@ class Transaction(msgspec.Struct, eq=False):
             self.flow.stop()
 
     def plan_finish(self, decided: Decided) -> None:
-        """Bring `steps` to those that the decision has to finish; a saga's commit changes none."""
+        """Set `steps` to the steps that the decision must finish; a no-op for a saga's commit."""
         if self.is_finish_planned:
             return
         self.is_finish_planned = True
@@ -292,7 +295,7 @@ class Transaction(msgspec.Struct, eq=False):
                 self.add_step(step)
 
     def reopen_for_results(self) -> None:
-        """Open a transaction that has ended: its commits are sent again to collect the results.
+        """Reopen an ended transaction, so that its commits are resent to collect the results.
 
         Nothing is performed or recorded again.
         """
@@ -315,7 +318,7 @@ class Transaction(msgspec.Struct, eq=False):
     def may_finish(self, step: str) -> bool:
         """Whether a step of a decided transaction has been sent its commit or rollback.
 
-        If not, another step has to be rolled back before it.
+        If it has not, another step must be rolled back first.
         """
         progress = self.steps.get(step)
         return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
@@ -345,22 +348,22 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def duration_ms(self) -> int:
-        """The time that it has for its decision; each wake of a flow starts it again."""
+        """The time allowed for reaching a decision; it restarts whenever a flow wakes."""
         return WAKE_DEADLINE_MS if self.flow and self.flow.has_slept else self.begun.duration_ms
 
     @property
     def expires_ms(self) -> int:
-        """When to abort it: at its deadline, or when it has held locks for too long."""
+        """When to abort the transaction: at its deadline, or once it has held locks too long."""
         return min(self.deadline_ms, self.execution.expires_ms if self.execution else NEVER_MS)
 
     @property
     def recovered(self) -> bool:
-        """Whether it comes from the log, so that an earlier process may have sent any prepare."""
+        """Whether this was restored from the log, so any prepare may have been sent already."""
         return self.run_state >= _QUEUED
 
     @property
     def is_undefined(self) -> bool:
-        """Whether it cannot go on without its saga; a flow's records suffice to finish it."""
+        """Whether the missing saga blocks progress; a flow can be finished from its records."""
         return self.saga is None and (self.flow is None or self.decided is None)
 
     @property
@@ -375,7 +378,7 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def is_parked(self) -> bool:
-        """Whether it waits for an operator, another program version, or a ledger to agree."""
+        """Whether the transaction waits for an operator, a deploy, or a ledger to agree."""
         if self.ended or self.is_undefined or self.run_state is RunState.HELD:
             return True
         left = [p for p in self.steps.values() if p.phase is not Phase.DONE]
@@ -429,12 +432,12 @@ class Transaction(msgspec.Struct, eq=False):
 
 class StepProgress(msgspec.Struct, eq=False):
     step: Step | StagedStep
-    # Of the step's service; `ServiceLimits` sets it at the first message
+    # The load of the step's service. `ServiceLimits` sets it when the first message is sent.
     load: ServiceLoad | None = None
     phase: Phase = Phase.WAITING
-    # Of the message under way, or of the next one
+    # The kind of the message in flight, or of the next message.
     kind: Kind = Kind.PREPARE
-    # Likewise; 0 for a compensating step
+    # The execution of that message; 0 for a compensating step.
     execution: int = 0
     attempt: int = 0
     # The newest attempt with an answer that was not final
@@ -443,28 +446,29 @@ class StepProgress(msgspec.Struct, eq=False):
     due_ms: int = NEVER_MS
     # When its flow gives up on the prepare
     timeout_ms: int = NEVER_MS
-    # Of that message, built once: a retry carries the same bytes
+    # The message's request, built once so that every retry carries the same bytes.
     request: bytes = b""
     # The stored vote
     result: bytes | None = None
-    # Of the last transient answer
+    # The error from the last transient reply.
     error_code: str = ""
     error_message: str = ""
     parked: bool = False
-    # An operator says that it is done: it counts as acknowledged before its ledger agrees
+    # Whether an operator resolved the step, so that it counts as acknowledged before its ledger
+    # agrees.
     resolved: bool = False
     first_sent_ms: int = 0
-    # It counts among the steps that wait for its service: see `ServiceLimits`
+    # Whether `ServiceLimits` counts the step as waiting for its service.
     awaits_service: bool = False
-    # It counts among those whose service waits for an external call or a lock
+    # Whether the step is counted as waiting for an external call or a lock.
     awaits_outside: bool = False
-    # The service reported that it works on this attempt
+    # Whether the service has reported that it is working on this attempt.
     working: bool = False
-    # External calls that the service has made for it since its last answer
+    # The number of external calls that the service has made for this step since its last reply.
     outside_calls: int = 0
-    # Tries before those calls
+    # The number of tries before the current external calls.
     earlier_tries: int = 0
-    # Its service's latest answer was `NotYet`
+    # Whether the service's latest reply was `NotYet`.
     waits: bool = False
     # Attempts that were answered with `NotYet`; they do not count towards `attempts_max`
     polls: int = 0
@@ -476,7 +480,7 @@ class StepProgress(msgspec.Struct, eq=False):
 
 
 class AwaitedLock(NamedTuple):
-    """The lock that a step waits for, and since when it has waited, in Unix ms."""
+    """The lock that a step is waiting for, and the start of the wait in Unix ms."""
 
     lock: LockWait
     since_ms: int
@@ -486,15 +490,15 @@ class Execution(msgspec.Struct, eq=False):
     """The current run of a transaction's locking steps; `Executions` maintains it."""
 
     number: int
-    # It follows a lock conflict, so its reads take exclusive locks
+    # Whether reads take exclusive locks, which they do after a lock conflict.
     exclusive: bool = False
-    # An older transaction waits for one of its locks
+    # Whether an older transaction is waiting for one of this execution's locks.
     is_wounded: bool = False
-    # By step
+    # The lock that each waiting step needs, by step name.
     waiters: dict[str, AwaitedLock] = {}
     # Steps of the previous execution whose rollback has not been acknowledged
     releasing: int = 0
-    # When it has held locks for too long, on the shard's clock
+    # When the execution exceeds the time limit for holding locks, on the shard's clock.
     expires_ms: int = NEVER_MS
     # A step and a key that it has locked, if an inquiry has named one
     held: tuple[str, str] | None = None
@@ -518,7 +522,7 @@ class ServiceLoad:
     def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
         # By step: ms from the first attempt of its prepare to the vote
         self.prepared: dict[str, Histogram] = {}
-        # The same for commit, rollback and perform
+        # By step: ms from the first commit, rollback or perform to its acknowledgement.
         self.finished: dict[str, Histogram] = {}
         # Steps that wait for the service itself
         self.waiting = 0
@@ -532,17 +536,17 @@ class ServiceLoad:
 
 
 class Wait(msgspec.Struct, eq=False):
-    """Since when, in Unix ms, and why a step waits, and what the log has of that."""
+    """The start (Unix ms) and reason of a step's wait, and whether the log has recorded it."""
 
     since_ms: int
     reason: str = ""
     recorded_reason: str = ""
-    # None: it has to be recorded
+    # None if the wait still has to be recorded.
     recorded_ms: int | None = None
 
 
 def _counted(steps: Collection[StepProgress]) -> tuple[int, int, int, int]:
-    """What `votes_missing`, `performs_waiting`, `unfinished` and `unapplied` must be."""
+    """Recompute `votes_missing`, `performs_waiting`, `unfinished` and `unapplied`."""
     votes_missing = performs_waiting = unfinished = unapplied = 0
     for progress in steps:
         unfinished += progress.phase is not _DONE
@@ -598,7 +602,7 @@ def build_request(txn: Transaction, step: Step, new_context: ContextMaker = fres
     """
     assert txn.saga is not None
     if txn.input is None:
-        # A recovered transaction may have been decided without it
+        # A recovered transaction may have been decided without its input being decoded.
         try:
             txn.input = txn.saga.decode_input(txn.begun.input)
         except DefiniteError as error:
@@ -640,7 +644,7 @@ def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
 
 
 def pending_kind(progress: StepProgress) -> Kind:
-    """The message that a step has been sent and not answered, or gets next."""
+    """The kind of the step's unanswered message, or else of its next message."""
     return Kind.PERFORM if progress.step.is_performed else progress.kind
 
 

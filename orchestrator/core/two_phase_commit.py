@@ -1,7 +1,7 @@
 """The protocol of one transaction: prepare its steps in order, decide once, then finish every step.
 
-This file hands each reply and timer to the part that is responsible. Read those in the order of a
-transaction's life: `prepares`, `decisions`, `finishing`. They are the same for sagas and flows.
+This module dispatches each reply and timer to `prepares`, `decisions` or `finishing`. Read them in
+that order, which follows a transaction's life. They serve both sagas and flows.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class TwoPhaseCommit:
         )
 
     def start(self, txn: Transaction) -> None:
-        """Begun is durable: send the first prepares, or abort if a caller cancelled meanwhile."""
+        """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""
         if txn.run_state is _NEW:
             txn.move_run(RunEvent.BEGIN)
         if txn.cancelled:
@@ -73,7 +73,8 @@ class TwoPhaseCommit:
         for step in txn.saga.roots:
             if txn.deciding is None:
                 self.prepares.send(txn, txn.steps[step.name])
-        # After the prepares: their attempts are mostly due earlier, so that one timer is enough
+        # Arm the deadline after the prepares. Their timers are usually earlier, so one timer
+        # suffices.
         self._delivery.arm(txn, txn.deadline_ms)
 
     def on_reply(self, txn: Transaction, reply: Reply) -> None:
@@ -83,7 +84,7 @@ class TwoPhaseCommit:
         elif reply.status is _FENCED:
             self._call.effects.fenced.add(txn.partition)
         elif reply.kind is not progress.kind or reply.execution != progress.execution:
-            # It answers an earlier message of the step
+            # The reply belongs to an earlier message of the step.
             return
         elif progress.phase is _SENT:
             self.prepares.on_vote(txn, progress, reply)
@@ -97,7 +98,7 @@ class TwoPhaseCommit:
             self.attempts.review_waits(txn)
 
     def on_due(self, txn: Transaction) -> None:
-        """A timer of the transaction is due: its deadline, attempts to retry, or its outcome."""
+        """Handle a transaction's due timer: its deadline, step retries, or the outcome's wait."""
         now_ms = self._call.now_ms
         if txn.flow is not None and 0 < txn.flow.due_ms <= now_ms:
             self.prepares.flows.on_due(txn)
@@ -107,7 +108,7 @@ class TwoPhaseCommit:
             and now_ms >= txn.expires_ms
         ):
             self.prepares.abort_at_deadline(txn)
-        # A flow that gives up on a step may add others
+        # Iterate over a copy, because a flow that gives up on a step may add other steps.
         for progress in list(txn.steps.values()):
             # No step is due while a decision is on its way
             if progress.timeout_ms <= now_ms:
@@ -124,7 +125,8 @@ class TwoPhaseCommit:
     ) -> None:
         """Send a step's message again, or for the first time if it was held back.
 
-        If an operator asks for it, the previous attempt counts as neither unanswered nor the last.
+        When an operator requests the retry, the previous attempt does not count as a timeout or as
+        the final attempt.
         """
         delivery = self._delivery
         if delivery.paused and delivery.blocked_by_pause(txn, progress, pending_kind(progress)):
@@ -135,7 +137,8 @@ class TwoPhaseCommit:
         if progress.phase is Phase.SENT:
             self.prepares.resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.WAITING:
-            # A prepare that was held back, or a perform whose request could not be built
+            # The step is a prepare that was held back, or a perform whose request could not be
+            # built.
             progress.due_ms = NEVER_MS
             send = self.finishing.perform if progress.step.is_performed else self.prepares.send
             send(txn, progress)

@@ -24,7 +24,7 @@ ValueT = TypeVar("ValueT", default=Any)
 
 
 class FlowService(Protocol):
-    """What a flow needs to know of a service."""
+    """The attributes of a service that a flow needs."""
 
     name: str
     is_serializable: bool
@@ -159,7 +159,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
         return by_name
 
     def _return_annotation(self) -> Any:
-        """Only this annotation is resolved: the others may be imported for type checkers alone."""
+        """Resolve only the return annotation; the others may use `TYPE_CHECKING` imports."""
         annotation = signature_of(self.run).return_annotation
         if annotation is inspect.Signature.empty:
             return Any

@@ -1,4 +1,4 @@
-"""The definition of a saga: steps, their order and data flow; checked when it is constructed."""
+"""The definition of a saga's steps, order and data flow, validated on construction."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ if TYPE_CHECKING:
 
 
 class RollbackOrder(Enum):
-    """The order of rollbacks; parallel is right if a prepare only reserves something."""
+    """The order of rollbacks; parallel is suitable if prepares only reserve something."""
 
     PARALLEL = "parallel"
     REVERSED = "reversed"
@@ -86,7 +86,7 @@ class AbortReason(msgspec.Struct, frozen=True):
 
     Attributes:
         code: a service's refusal, or an `E_` code.
-        message: for people.
+        message: a human-readable explanation.
         service: the service that caused the abort; empty if none did.
         step: the step that caused it; empty if none did.
     """
@@ -105,8 +105,8 @@ class Context(msgspec.Struct, Generic[InputT], frozen=True):
     Attributes:
         transaction: the transaction id, 32 hexadecimal digits.
         input: the validated input model.
-        results: the results of the steps in `after`, and of the steps before those, as plain data,
-            by step name, and sorted by it.
+        results: the results of the steps in `after` and of their predecessors, as plain data, keyed
+            and sorted by step name.
         abort: the reason for the abort if the step is `after_abort`, and None otherwise.
     """
 
@@ -160,11 +160,11 @@ class Step:
     prepare_retry: RetryPolicy = PREPARE_RETRY
     finish_retry: RetryPolicy = FINISH_RETRY
     after_abort: bool = False
-    # It is after_commit or after_abort, so it has no prepare
+    # True for an after_commit or after_abort step, which has no prepare.
     is_performed: bool = field(init=False, repr=False)
-    # Its name in metrics
+    # The step's label in metrics.
     label: str = field(init=False, repr=False)
-    # The request models of its handler, which each `App` with this step adds
+    # The request models of the step's handler. Each `App` that contains the step adds its own.
     targets: set[Codec] = field(init=False, repr=False, compare=False, default_factory=set)
 
     def __post_init__(self) -> None:
@@ -225,15 +225,17 @@ class Saga:
 
     Args:
         name: lower-case letters, digits and _.
-        version: from 1; raise it when steps or requests change.
+        version: starts at 1; increase it when steps or requests change.
         input: pydantic model of the input.
         steps: in any order; each one's `after` says which steps come before it.
-        deadline_ms: default time up to the decision, 1 ms to 24 h; also as a `timedelta`.
-        business_key: takes a text from the input by which `raytx list --key` finds the transaction.
+        deadline_ms: default time allowed for the decision, 1 ms to 24 h; may be a `timedelta`.
+        business_key: extracts a string from the input, by which `raytx list --key` can find the
+            transaction.
         rollback_order: parallel, or the reverse of the order of the prepares.
-        example: makes the sample input number n (from 0), as plain data or the model. No two may be
-            equal, and what they need must be in the seed data of `App.opening`. `raytx test` and
-            `raytx load` submit them, and they show what an input looks like.
+        example: a function that returns the nth sample input (from 0), as plain data or the model.
+            The samples must all differ, and any data that they need must be seeded by
+            `App.opening`. `raytx test` and `raytx load` submit them, and they show what an input
+            looks like.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION, naming the saga and the step.
@@ -257,22 +259,23 @@ class Saga:
     by_name: Mapping[str, Step] = field(init=False)
     # Names in topological order: the steps before a step are in earlier layers
     layers: tuple[tuple[str, ...], ...] = field(init=False)
-    # All steps before a step, directly or not
+    # The direct and indirect predecessors of each step.
     ancestors: Mapping[str, frozenset[str]] = field(init=False)
-    # The same, sorted: the order of a set differs between processes, and a request must not
+    # The ancestors in sorted order, because set order varies between processes and requests must
+    # not.
     reads: Mapping[str, tuple[str, ...]] = field(init=False)
     # The steps that prepare
     prepares: tuple[Step, ...] = field(init=False)
-    # Those of them that come after no other
+    # The preparing steps that have no predecessor.
     roots: tuple[Step, ...] = field(init=False)
     # The steps that are performed after the commit
     performs: tuple[Step, ...] = field(init=False)
-    # Those that are performed after an abort, and all others
+    # The steps that are performed after an abort, and then all the other steps.
     abort_performs: tuple[Step, ...] = field(init=False)
     commit_steps: tuple[Step, ...] = field(init=False)
     # The preparing steps that name a step in `after`
     dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
-    # The steps after the commit that do
+    # The after_commit steps that name a step in `after`.
     followers: Mapping[str, tuple[Step, ...]] = field(init=False)
     # The preparing steps with their services, stored with every commit: see `steps_of`
     outline: str = field(init=False)
@@ -356,8 +359,8 @@ class Saga:
     def encode_input(self, data: Any) -> bytes:
         """Validate and encode the input as msgpack.
 
-        The business key's function is called too, as a shard will do: if it never returns, or ends
-        its process, that happens to the caller and not to the shard.
+        This also calls the business key function, as the shard will. If that function hangs or
+        exits the process, it then affects the caller instead of the shard.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
@@ -387,9 +390,9 @@ class Saga:
         return payload
 
     def business_key_of(self, model: BaseModel) -> str:
-        """The text by which people find the transaction; empty if the saga has no business key.
+        """Return the transaction's searchable business key; empty if the saga defines none.
 
-        It is cut to a limit, and control characters are escaped.
+        The key is truncated to a maximum length, and control characters are escaped.
 
         Raises:
             DefiniteError: E_INVALID_INPUT.
@@ -432,7 +435,7 @@ class Saga:
         return model
 
     def encode_again(self, payload: bytes) -> bytes:
-        """Encode a stored input as today's model would; unchanged if it does not fit that model."""
+        """Re-encode a stored input with the current model, or return it as is if that fails."""
         try:
             return fresh_context().run(codec_of(self.input).encode, self.decode_input(payload))[0]
         except Exception:  # noqa: BLE001 - a user's validator may raise anything

@@ -26,14 +26,14 @@ class LogLevel(StrEnum):
     INFO = "INFO"
     WARNING = "WARNING"
     ERROR = "ERROR"
-    # Write no lines and no files
+    # Disables logging, so no lines or files are written.
     OFF = "OFF"
 
 
 class Transport(StrEnum):
     """How the processes of a deployment call each other."""
 
-    # Connections of their own
+    # Direct connections between the processes.
     DIRECT = "direct"
     # Ray actor calls
     RAY = "ray"
@@ -44,7 +44,7 @@ class _Strict(BaseModel):
 
 
 class FaultSettings(_Strict):
-    """Simulated failures of one service; all are off by default, all choices follow the seed."""
+    """Simulated failures of one service. All are off by default, and randomness is seeded."""
 
     decline: Probability = Field(
         default=0.0, description="a prepare is refused with `SIMULATED_DECLINE`"

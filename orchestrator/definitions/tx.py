@@ -1,4 +1,4 @@
-"""What a flow's function works with: `Tx`, its events and its exceptions.
+"""The API of a flow's function: `Tx`, its events and its exceptions.
 
 Awaiting a step or a wait suspends the function with an `Ask`. `FlowRun` gets the answers from the
 services or from the log, stores them in the objects asked for, and resumes the function.
@@ -53,7 +53,8 @@ T = TypeVar("T")
 T2 = TypeVar("T2")
 T3 = TypeVar("T3")
 
-# A coroutine of `Tx`; without `Any`, which would make type checkers give up on `gather`
+# The coroutine type that `Tx` returns. It avoids `Any`, which would keep type checkers from
+# inferring the result of `gather`.
 Pending = Coroutine[object, None, T]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -72,7 +73,7 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
     """Raise this in a flow to abort its transaction: all of its steps are rolled back.
 
     Args:
-        code: a stable word such as REJECTED, at most 64 characters; the outcome has it.
+        code: a stable word such as REJECTED, at most 64 characters; reported in the outcome.
         message: for a person to read; it is stored and shown, so leave secrets out.
 
     Raises:
@@ -82,7 +83,7 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
     def __init__(self, code: str, message: str = "") -> None:
         if not 1 <= len(code) <= CODE_CHARS_MAX or has_control_characters(code):
             raise ValueError(f"an abort's code is a plain word of 1 to {CODE_CHARS_MAX} characters")
-        # A `(str, Enum)` member would print its name, and not its text
+        # `str()` of a `(str, Enum)` member would give its name instead of its value.
         text = str.__str__(code)
         super().__init__(f"{text}: {message}" if message else text)
         self.code = code
@@ -93,8 +94,8 @@ class StepFailed(Abort):
     """A step was refused or timed out. Unless the flow catches this, it aborts with the code.
 
     Attributes:
-        code: of the service's refusal, or an `ErrorCode`.
-        message: for a person to read.
+        code: the code of the service's refusal, or an `ErrorCode`.
+        message: a human-readable explanation.
         service: the service of the step.
         step: the step's name.
     """
@@ -121,7 +122,8 @@ class WaitTimeout(Abort):
 class FlowError(BaseException):
     """The function broke a rule of flows. Catching it does not help: the flow has failed.
 
-    It is no `Exception`, so that a retry loop does not catch it again and again without yielding.
+    It does not derive from `Exception`, so that a retry loop cannot keep catching it without ever
+    yielding.
     """
 
 
@@ -209,10 +211,10 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     site: CallSite
     finish_retry: RetryPolicy
     prepare_retry: RetryPolicy = PREPARE_RETRY
-    # 0: none
+    # 0 means that the step has no timeout of its own.
     timeout_ms: int = 0
     answer: StepAnswer | None = None
-    # It belongs to a `gather` that raised
+    # Whether the step belongs to a `gather` that raised.
     abandoned: bool = False
     # The request before it was encoded; only on replay
     given: Any = None
@@ -226,12 +228,12 @@ class WaitFor(msgspec.Struct, eq=False):
     item: str = ""
     timeout_ms: int = 0
     until_ms: int = 0
-    # None: it has timed out
+    # None if the wait timed out.
     body: bytes | None = None
 
 
 class Ask(msgspec.Struct):
-    """What a suspended function waits for."""
+    """The steps or the wait on which a function is suspended."""
 
     steps: list[FlowStep]
     wait: WaitFor | None = None
@@ -268,15 +270,15 @@ class Asked:
         self.now_ms = 0
         self.steps: list[FlowStep] = []
         self.performs: list[FlowStep] = []
-        # Each coroutine that `Tx` has returned or has to close, with its call site or its step
+        # Every coroutine that `Tx` has returned or must close, mapped to its call site or step.
         self.awaitables: dict[Coroutine[Any, Any, Any], CallSite | FlowStep] = {}
-        # For each `gather` whose branch is running, the steps that it has begun
+        # The steps started by each `gather` that is currently running a branch.
         self.gathers: list[list[FlowStep]] = []
-        # The names of the compensating steps that were sent and cannot commit, in that order
+        # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow
         self.fatal: FlowError | None = None
-        # A `gather` that raised after its locking steps had run, so that the flow has to abort
+        # The site of a `gather` that raised after its locking steps had run, which forces an abort.
         self.failed_gather: CallSite | None = None
         # Whether the function is running now, and is not being closed
         self.is_running = False
@@ -290,7 +292,7 @@ class Asked:
         self._misuses = 0
 
     def checked(self) -> Asked:
-        """Return itself if its function is the caller; otherwise fail only the caller."""
+        """Return self if called from its own function; otherwise fail only the caller."""
         if not self.is_running:
             self._count_misuse()
             raise FlowError(
@@ -301,7 +303,7 @@ class Asked:
 
     def awaiting(self) -> Asked:
         """Like `checked`, for a caller that is about to be suspended."""
-        # An earlier release let the flow go on, so the log may have later stages
+        # An earlier release allowed this await, so it must be tolerated on replay.
         if self.checked().is_closing_branches and not self.is_replaying:
             self.refuse(
                 "a branch cannot await anything after another one has failed their tx.gather: "
@@ -418,7 +420,8 @@ class Asked:
         try:
             payload = encode_request(request, (target.request,))
             if self.has_waited and not self.is_replaying:
-                # The service's refusal would abort the flow, which a bad release must only park
+                # Validate here, because a refusal by the service would abort the flow, and a bad
+                # release must only park it.
                 target.request.decode(payload)
         except ValidationError as error:
             problem = f"the request does not fit {_spelled(target)}: {describe(error)}"
@@ -426,7 +429,7 @@ class Asked:
             problem = f"the request cannot be sent: {error}"
         else:
             return payload
-        # An earlier release may have sent it all the same
+        # An earlier release may have sent this invalid request, so it must still replay.
         return (self.is_replaying and encode_unchecked(request)) or self.refuse(problem)
 
     def _name(self, name: str) -> str:
@@ -641,7 +644,7 @@ class Tx:
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
         for begun in self._asked.awaiting().gathers:
             begun.append(step)
-        # Such a branch stands still until another one has failed its `gather`
+        # An unanswered branch stays suspended until another branch fails the `gather`.
         while (answer := step.answer) is None or answer.code == UNANSWERED:
             await Ask([step])
         if answer.code:
@@ -717,14 +720,14 @@ class Tx:
 
 
 def cause_of(error: BaseException) -> BaseException:
-    """Unwrap an exception group, as `except*` raises it: its bugs, or else its first `Abort`."""
+    """Unwrap an exception group from `except*` to its bugs, or else to its first `Abort`."""
     if not isinstance(error, BaseExceptionGroup):
         return error
     return error.split(Abort)[1] or cause_of(error.exceptions[0])
 
 
 def check_item(item: object) -> str:
-    """Why this cannot be the item of an event; "" if it can."""
+    """Return an error message if the value is not a valid event item, or "" if it is."""
     if isinstance(item, str) and len(item) <= ITEM_CHARS_MAX and not has_control_characters(item):
         return ""
     return (

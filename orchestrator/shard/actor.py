@@ -73,26 +73,27 @@ if TYPE_CHECKING:
     from raytx.orchestrator.runtime.app import App
     from raytx.orchestrator.shard.tracing import ShardSpans
 
-# While submits are refused, the shard asks so often whether the database is back
+# How often the shard checks whether the database is back, while it is refusing submits.
 DATABASE_POLL_S = 0.2
-# A wound of a transaction that is not in memory is looked up when it is repeated this much later
+# If a wounded transaction is not in memory, it is looked up only when the wound is repeated after
+# this delay.
 WOUND_REPEAT_MS = 100
-# How many steps that wait for a lock the status lists
+# The maximum number of lock waits that the status lists.
 LOCK_WAITS_MAX = 1_024
 _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
-# Bound once, since it is compared for every outcome
+# Bound to a global for speed, because it is compared with every outcome.
 _REJECTED = OutcomeStatus.REJECTED
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
-# Bound once, since they are compared for every command
+# Bound to globals for speed, because they are compared with every command.
 _PREPARE, _WORKING = Kind.PREPARE, Status.WORKING
 _FINAL = (Status.YES, Status.NO, Status.ACK, Status.VIOLATION)
 
 
 class ShardSpec(msgspec.Struct, frozen=True):
-    """What a shard's actor is constructed with.
+    """The constructor arguments of a shard's actor.
 
-    It is plain data, so that a restarted actor gets the same.
+    They are plain data, so that a restarted actor receives the same values.
     """
 
     index: int
@@ -105,7 +106,7 @@ class ShardSpec(msgspec.Struct, frozen=True):
 
 
 class Shard(Actor):
-    """The actor; its constructor starts the recovery, so a restarted shard serves by itself."""
+    """The shard's actor. Its constructor starts recovery, so a restart needs no outside help."""
 
     def __init__(self, spec: ShardSpec, process: Process | None = None) -> None:
         methods = {"exchange": self.exchange, "inquire": self.inquire}
@@ -122,7 +123,7 @@ class Shard(Actor):
         )
         self._services: dict[str, BatchingClient[Command, Reply]] = {}
         self._exempt: list[str] = []
-        # The highest log sequence that it has heard of, and the history that it belongs to
+        # The highest log sequence that this shard has seen, and the history that it belongs to.
         self._stamp, self._history = 0, ""
         self._clock_base_ms = self._process.wall_ms() - round(self._process.monotonic_s() * 1_000)
         self._timer: asyncio.TimerHandle | None = None
@@ -161,9 +162,10 @@ class Shard(Actor):
         return encode(OutcomeBatch(SCHEMA_VERSION, outcomes, self._core.full_ms, session_id, sent))
 
     async def inquire(self, payload: bytes) -> bytes:
-        """Tell a service what to do with undecided rows: a commit or rollback for each decided one.
+        """Answer a service's inquiries with a commit or rollback for each decided row.
 
-        The answer is a `CommandBatch`. It has no command for the others; the service asks again.
+        The answer is a `CommandBatch`. It has no command for undecided rows, so the service asks
+        about them again.
         """
         if self._state != "serving":
             return encode(CommandBatch(SCHEMA_VERSION, "", "", []))
@@ -177,7 +179,8 @@ class Shard(Actor):
         if any(inquiry.execution for inquiry in mine):
             self._apply(self._core.wound(mine, self._now_ms()))
         commands, absent = self._core.inquire(mine)
-        # Most wounds of absent transactions have only crossed their commit: wait for a repeat
+        # A wound for a transaction that is not in memory has usually just raced with its commit, so
+        # wait until the wound is repeated.
         absent = [
             i for i in absent if not i.wound or self._wounded.still_unknown(i, self._now_ms())
         ]
@@ -189,7 +192,7 @@ class Shard(Actor):
         )
 
     async def learn(self, payload: bytes = b"") -> bytes:
-        """Read at the log what is paused, and obey it from now on; returns msgpack of `Pauses`."""
+        """Fetch and apply the current pauses; returns msgpack of `Pauses`."""
         await self._opened.wait()
         pauses = await self._log.pauses(payload)
         self._apply(self._core.pause(pauses, self._now_ms()))
@@ -202,7 +205,7 @@ class Shard(Actor):
             lease_ms: for how long; 0 to admit transactions again.
 
         Returns:
-            Msgpack of the number of open transactions; of nil before this shard serves.
+            The number of open transactions as msgpack, or nil if this shard is not serving yet.
         """
         if self._state != "serving":
             return msgspec.msgpack.encode(None)
@@ -282,7 +285,7 @@ class Shard(Actor):
             epochs=self._core.epochs,
             deliver=self._appended,
         )
-        # From here on the app's request builders run, which may hang
+        # Start the watchdog now, because the app's request builders are about to run and may hang.
         self._watchdog.start()
         if self._spans is not None:
             self._spans.adopted(taken.open)
@@ -369,7 +372,8 @@ class Shard(Actor):
         self._set_timer()
 
     def _send_commands(self, effects: Effects) -> None:
-        # A flow's records may name a service that was removed: its step is parked in the end
+        # A flow's records may name a service that has been removed. Such a step is eventually
+        # parked.
         for service, commands in effects.commands.items():
             if service in self._services:
                 self._services[service].send(commands, urgent=service in effects.urgent)
@@ -398,7 +402,8 @@ class Shard(Actor):
         for reply_to, outcome in outcomes:
             by_peer.setdefault(reply_to.peer, []).append(outcome)
             if outcome.status is _REJECTED:
-                # Other refusals may quote the caller's input
+                # Keep only the messages of temporary refusals, because others may quote the
+                # caller's input.
                 why = outcome.message if outcome.retry_after_ms else ""
                 self._meter.rejected(outcome.code, why)
             if debug:
@@ -460,9 +465,9 @@ class Shard(Actor):
     async def _look_up_inquiries(
         self, inquiries: Sequence[Inquiry], commands: list[Command]
     ) -> list[str]:
-        """Add the answers that the log's records give; returns the flows that sleep."""
+        """Answer inquiries from the log's records, and return the flows that are asleep."""
         ids = list(dict.fromkeys(inquiry.transaction for inquiry in inquiries))
-        # The lock row of a sleeper is an orphan, and its release is made from the records
+        # A sleeper's lock row is an orphan, and building its release requires the flow's records.
         has_locks = any(inquiry.execution for inquiry in inquiries)
         try:
             answer = await (
@@ -472,7 +477,7 @@ class Shard(Actor):
             return []
         asleep = dict.fromkeys(one for one in answer if isinstance(one, str))
         found = [one for one in answer if not isinstance(one, str)]
-        # A shard that has been replaced reads decisions that none of its appends has reported
+        # A replaced shard may read decisions that are newer than any of its own appends.
         self._stamp = max(self._stamp, 0, *(stored.stamp for stored in found))
         # The core's watermark rises only with appends, and an idle shard makes none
         retained_ms = self._process.wall_ms() - self._settings.retention_ms
@@ -491,8 +496,8 @@ class Shard(Actor):
 
     def _report_unknown(self, inquiry: Inquiry) -> None:
         if self._unknown.still_unknown(inquiry, self._now_ms()):
-            # Begun is durable before any prepare leaves, so this log has lost it or belongs to
-            # other services. The row is never taken for one to roll back.
+            # Begun is durable before any prepare is sent, so this log has lost the record or
+            # belongs to other services. Never assume that the row can be rolled back.
             log_event(
                 "unknown_to_log",
                 level="CRITICAL",
@@ -513,7 +518,7 @@ class Shard(Actor):
             await self._ask_owner(min(self._core.epochs), refused=False)
 
     async def _watch_database(self) -> None:
-        """Begin no transactions once the log has said twice in a row that it waits."""
+        """Stop admitting transactions once the log twice in a row reports a database outage."""
         before = ""
         while True:
             await asyncio.sleep(DATABASE_POLL_S if self._log_waits_for else CONFIRM_EVERY_S)
@@ -524,8 +529,8 @@ class Shard(Actor):
     async def _ask_owner(self, partition: int, *, refused: bool = True) -> None:
         """Ask the log who owns a partition now, as after a refusal of this shard's epoch.
 
-        If another shard does, the partition is dropped. If another process is this shard now, this
-        one ends.
+        If another shard owns the partition, drop it. If another process has replaced this shard,
+        exit.
         """
         owner = await call_until_answered(lambda: self._log.owner(partition))
         self._checking.discard(partition)
@@ -556,7 +561,7 @@ class Shard(Actor):
             self._apply(self._core.drop_partitions([partition], self._now_ms()))
 
     def _now_ms(self) -> int:
-        """The time for a call of the core, which also learns where the wall clock stands now."""
+        """Return the time for a call into the core, and update the core's wall clock offset."""
         now_ms = self._clock_base_ms + round(self._process.monotonic_s() * 1_000)
         self._core.clock_step_ms = self._process.wall_ms() - now_ms
         return now_ms
@@ -629,9 +634,9 @@ class ServiceChannel(Channel[Command, Reply]):
     def settles(result: Reply, operation: Command) -> bool:
         """Return whether a reply ends a command.
 
-        A vote or an acknowledgement ends every attempt of its execution, a transient answer only
-        its own. A command that the service is working on stays outstanding: if the service dies, it
-        is sent again with the next connection.
+        A vote or acknowledgement settles every attempt of its execution, while a transient reply
+        settles only its own attempt. A command that the service is working on stays outstanding, so
+        that it is resent on the next connection if the service dies.
         """
         if result.kind is not operation.kind or result.status is _WORKING:
             return False
@@ -643,7 +648,8 @@ class ServiceChannel(Channel[Command, Reply]):
         return len(operation.request)
 
     def finishes(self, operation: Command, /) -> bool:
-        # The core names the services at which somebody waits for one: see `Effects.urgent`
+        # The core reports separately when a caller awaits a commit or rollback; see
+        # `Effects.urgent`.
         return operation.kind is not _PREPARE
 
     def lost(self, error: IndefiniteError) -> None:
@@ -669,7 +675,7 @@ def _retry_all_later(batch: ClientBatch, log_waits_for: str) -> list[OutcomeMess
 
 
 def _without_waiting(outcome: OutcomeMessage) -> OutcomeMessage:
-    """For a client of a release without flows, which cannot decode WAITING."""
+    """Adapt outcomes for a client that predates flows and cannot decode WAITING."""
     if outcome.status is OutcomeStatus.WAITING:
         return retry_message(outcome.number, "the flow is waiting")
     return outcome

@@ -1,4 +1,4 @@
-"""A shard's appends to the log: one is under way, and all other records gather for the next one."""
+"""Batches a shard's appends to the log: while one is in flight, records queue for the next."""
 
 from __future__ import annotations
 
@@ -25,16 +25,17 @@ from raytx.orchestrator.wire.records import (
     Staged,
 )
 
-# Ended records wait so long for others: losing one only repeats idempotent messages
+# How long Ended records wait to be batched with others. Losing one only repeats idempotent
+# messages.
 DELAY_S = 0.05
 RETRY_S_MIN = 0.02
 RETRY_S_MAX = 0.5
-# Of the inputs, results and events in one append; a longer record travels alone
+# Limits the inputs, results and events in one append. A larger record is sent alone.
 BATCH_BYTES_MAX = 32 * 1024 * 1024
 
 
 class AppendPort(Protocol):
-    """The log, as far as an appender needs it."""
+    """The part of the log's interface that an appender needs."""
 
     async def append(self, request: AppendRequest) -> AppendReply:
         """Append a batch.
@@ -52,8 +53,8 @@ class Appender:
     Args:
         port: the log.
         shard: index of the shard.
-        incarnation: of the shard. Sequence numbers count within it, so that the log drops late
-            duplicates.
+        incarnation: the shard's incarnation. Sequence numbers are counted per incarnation, so that
+            the log can drop late duplicates.
         epochs: the epoch under which this shard holds each partition; it changes while this runs.
         deliver: receives the results of every durable batch, and the log's reply.
 
@@ -84,13 +85,13 @@ class Appender:
 
     @property
     def waiting(self) -> int:
-        """How many records wait for the append under way."""
+        """The number of records queued behind the append in flight."""
         return len(self._queue)
 
     def add(self, records: Sequence[Record]) -> None:
         """Queue records.
 
-        An append leaves at once, unless one is under way or only `Ended` records wait.
+        An append is sent at once, unless one is in flight or only `Ended` records are queued.
         """
         if not records:
             return
@@ -121,7 +122,7 @@ class Appender:
 
     async def _append(self) -> None:
         count = _count_that_fits(self._queue)
-        # Records that end work go before those that begin some; the sort keeps the order otherwise
+        # Send records that end work before records that begin work. The sort is otherwise stable.
         if count < len(self._queue):
             self._queue.sort(key=_begins)
             count = _count_that_fits(self._queue)

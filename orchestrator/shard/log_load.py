@@ -1,4 +1,4 @@
-"""A shard's lookups in the log: one load is under way, all other lookups gather for the next."""
+"""Batches a shard's lookups in the log: while one load is in flight, others queue for the next."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Found = tuple[Lookup, StoredTransaction | None]
 
 
 class LoadPort(Protocol):
-    """The log, as far as a loader needs it."""
+    """The part of the log's interface that a loader needs."""
 
     async def load(
         self, keys: list[str], transactions: list[str], *, is_brief: bool
@@ -30,14 +30,14 @@ class LoadPort(Protocol):
 
 
 class Loader:
-    """Loads what the core looks up, many transactions in one call.
+    """Loads the transactions that the core looks up, in batches.
 
     Refusing a submit takes a lookup, so a lookup must cost next to nothing.
 
     Args:
         port: the log.
         deliver: receives the results of a batch of lookups.
-        waiting_max: more lookups are refused.
+        waiting_max: the maximum number of queued lookups; any more are refused.
     """
 
     def __init__(

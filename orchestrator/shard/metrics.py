@@ -1,4 +1,4 @@
-"""A shard's metrics: those of its core, and what the actor around it counts."""
+"""A shard's metrics, collected from its core and from the surrounding actor."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class Outstanding(Protocol):
 
 
 class ShardMeter:
-    """Counts for one incarnation of a shard, on its event loop.
+    """The counters of one incarnation of a shard, updated on its event loop.
 
     Args:
-        refused: how many connections this shard ended because of what came over them, by reason.
+        refused: how many connections this shard closed because of invalid traffic, by reason.
 
     Attributes:
         fenced: how often a service or the log refused this shard's epoch.

@@ -1,10 +1,10 @@
 """A shard's spans: one per transaction, one per step and one per attempt.
 
-They are derived from what goes into the core and comes out of it. The spans of a transaction and
-its steps are written when it ends, by the process that ends it, under ids derived from the
-transaction's. So a shard's death leaves no span without its parent. If it dies between that and the
-durable `Ended`, the successor writes the same spans again, under the same ids. A flow that
-sleeps is forgotten, and its spans continue from its records when it wakes.
+The spans are derived from the core's inputs and outputs. The process that ends a transaction writes
+the spans of the transaction and its steps, under ids derived from the transaction id. A shard crash
+therefore leaves no span without its parent. If the shard crashes after writing the spans but before
+`Ended` is durable, its successor writes them again under the same ids. A sleeping flow is
+forgotten, and its spans are rebuilt from its records when it wakes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
 
-# Events kept for one open span: a parked step is retried for ever
+# Limits the events of one open span, because a parked step is retried forever.
 EVENTS_MAX = 64
 UNANSWERED = "UNANSWERED"
 _FAILED = frozenset({Status.ERROR.name, Status.VIOLATION.name, Status.FENCED.name, UNANSWERED})
@@ -105,8 +105,8 @@ class _Traced:
     def step(self, name: str, service: str, now_ns: int) -> _Open:
         found = self.steps.get(name)
         if found is None:
-            # An earlier incarnation may have sent it first, at an unknown time: not before the
-            # transaction began
+            # An earlier incarnation may have sent the step at an unknown time, so use the
+            # transaction's start.
             began_ns = self.root.began_ns if self.recovered else now_ns
             found = self.steps[name] = _Open(
                 began_ns,
@@ -167,7 +167,7 @@ class ShardSpans:
     def rooted(self, submits: Sequence[SubmitRequest]) -> Sequence[SubmitRequest]:
         """Begin a new trace for each request that belongs to none.
 
-        So the decision whether a transaction is sampled is stored durably with it.
+        The sampling decision is thus stored durably with the transaction.
         """
         if self.broken or all(request.traceparent for request in submits):
             return submits
@@ -192,7 +192,7 @@ class ShardSpans:
 
     @_stops_tracing_on_error
     def applied(self, effects: Effects) -> None:
-        """Handle what the core wants done, and give the commands their place in the trace."""
+        """Trace the core's effects, and attach the trace context to its commands."""
         now_ns = self._clock_ns()
         for record in effects.records:
             if isinstance(record, Begun):
@@ -266,7 +266,8 @@ class ShardSpans:
         return traced
 
     def _continue(self, stored: StoredTransaction) -> _Traced | None:
-        # One that has ended is kept only until its ledgers agree; its spans are written
+        # An ended transaction is kept only until its ledgers agree, and its spans are already
+        # written.
         if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
             return None
         traced = self._follow(stored.begun, recovered=stored.flow is None)
@@ -340,7 +341,7 @@ class ShardSpans:
             return
         silent = notice.event == "attempt_timeout"
         if silent and notice.step not in traced.attempts:
-            # The attempt was answered; what timed out is the wait before the next one
+            # The attempt was answered, so this timeout only ends the delay before the next attempt.
             return
         traced.step(notice.step, notice.service, now_ns).happened(
             "retry", now_ns, attempt=notice.attempt, code=UNANSWERED if silent else notice.code
@@ -368,7 +369,7 @@ class ShardSpans:
 
 
 def open_shard_spans(path: str, actor: str, data_dir: Path) -> ShardSpans | None:
-    """Open a shard's tracer; None where the function that the setting `tracing` names fails."""
+    """Open a shard's tracer; return None if the function named by the `tracing` setting fails."""
     tracer = open_tracer(path, actor, data_dir)
     return ShardSpans(tracer) if tracer else None
 

@@ -23,7 +23,7 @@ from raytx.orchestrator.storage.tables import (
     StoreSnapshot,
 )
 
-# A row may have a megabyte
+# Chunks are small because a single row can be a megabyte.
 CHUNK_ROWS: Final = 500
 
 

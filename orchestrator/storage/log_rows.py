@@ -40,7 +40,7 @@ from raytx.orchestrator.wire.records import (
 BUCKET_DIGITS = 10
 # Sorts after all hexadecimal digits: `x + AFTER_HEX` is above every id that begins with x.
 AFTER_HEX = "g"
-# Terms of the time index, beside those of sagas, codes and services.
+# The fixed terms of the time index. Sagas, codes and services add their own terms.
 COMMITTED, ABORTED = "committed", "aborted"
 # The column `kind` of `flow_records`
 FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2}
@@ -82,7 +82,7 @@ _DECODER = msgspec.msgpack.Decoder(Envelope)
 
 def encode_record(sequence: int, at_ms: int, record: Record) -> tuple[int, int, bytes]:
     data = _ENCODER.encode(Envelope(RECORD_SCHEMA, at_ms, record))
-    # `crc_of`, written out because every record passes here
+    # This inlines `crc_of` for speed, because every record passes through here.
     return sequence, zlib.crc32(data, sequence & 0xFFFFFFFF), data
 
 
@@ -99,7 +99,7 @@ def decode_record(data: bytes) -> Envelope:
 
 
 def is_whole(sequence: int, crc: object, data: object) -> bool:
-    """Whether a stored record fits its checksum; damage may have changed the type of any value."""
+    """Whether a stored record matches its checksum; corruption may change any value's type."""
     return type(data) is bytes and crc == crc_of(sequence, data)
 
 
@@ -147,7 +147,8 @@ def load_stored(
             recoveries,
             resolved.get(begun.transaction, []),
             waits_in(history),
-            # A retry unparks it, but in a copy of the data this record is the only sign of the loss
+            # A retry unparks the transaction, but in a copy of the data this record is the only
+            # evidence of the loss.
             any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
             flows.get(begun.transaction),
         )
@@ -176,7 +177,7 @@ def records_of(sql: Sql, index: str, transactions: Sequence[str]) -> dict[str, l
 def stored_sizes(
     sql: Sql, transactions: Sequence[str], known: Mapping[str, int] | None = None
 ) -> Counter[str]:
-    """About how many bytes each transaction has; `known` has those of some flows' records."""
+    """Estimate each transaction's size in bytes; `known` gives some flows' record sizes."""
     sizes = Counter(known)
     others = [txn for txn in transactions if txn not in sizes]
     for txn, size in sql.rows_in(_SIZES, transactions) + sql.rows_in(_FLOW_SIZES, others):
@@ -195,7 +196,7 @@ def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
 
 
 def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
-    """The sleepers whose holds all stay: they are not cancelled, and have abandoned no step."""
+    """Return the sleepers that keep all their holds: not cancelled, and no step abandoned."""
     query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"
     found = [txn for (txn,) in sql.rows_in(query, transactions)]
     query = f"SELECT txn FROM flow_records WHERE kind = {ABANDONING} AND txn IN"
@@ -255,7 +256,7 @@ def digest_of_key(key: str) -> bytes:
 
 
 def load_pauses(sql: Sql, version: int) -> Pauses:
-    """`version` is the meta value "pauses_version"."""
+    """Load the current pauses; `version` is the meta value "pauses_version"."""
     rows = sql.rows("SELECT data FROM pauses ORDER BY saga, service")
     return Pauses(version, [_PAUSE.decode(data) for (data,) in rows])
 
@@ -319,7 +320,8 @@ class TimeIndex:
     """
 
     def __init__(self) -> None:
-        # The last bucket of each term: most transactions are in the same one.
+        # The latest bucket of each term, cached because most transactions fall into the same
+        # bucket.
         self._latest: dict[str, str] = {}
         self._known: set[str] = set()
         self._fresh: list[tuple[str, str]] = []

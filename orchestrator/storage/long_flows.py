@@ -1,7 +1,7 @@
 """The log's cache of the records of long flows, so that an event does not read all earlier ones.
 
-A flow's records are only ever appended to. The cache therefore needs no invalidation: each read
-fetches the records after the last one that it has.
+A flow's records are append-only, so the cache needs no invalidation: each read fetches the records
+after the last cached one.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from raytx.orchestrator.storage.log_rows import decode_record, indexed_rows
 from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.wire.records import FlowRecords
 
-# Flows with fewer records and bytes are cheap to read, and there may be very many of them
+# Smaller flows are not cached, because they are cheap to read and may be very numerous.
 RECORDS_MIN = 16
 BYTES_MIN = 256 * 1024
 BYTES_MAX = 64 * 1024 * 1024
@@ -45,7 +45,7 @@ class _Flow(NamedTuple):
 
 
 class LongFlows:
-    """The long flows that were read last; use it from the log's writer only."""
+    """Caches the most recently read long flows; use it only from the log's writer."""
 
     def __init__(self) -> None:
         self._flows: dict[str, _Flow] = {}
@@ -64,7 +64,7 @@ class LongFlows:
         return {txn: flow.records for txn, flow in found.items()}
 
     def sizes(self, sql: Sql, transactions: Sequence[str]) -> dict[str, int]:
-        """The encoded size of the records of those flows that are cached."""
+        """Return the encoded size of the records of each given flow that is cached."""
         return {txn: self._updated(sql, txn).size for txn in transactions if txn in self._flows}
 
     def _updated(self, sql: Sql, txn: str) -> _Flow:

@@ -1,12 +1,12 @@
 """The lock file that gives a database one owner: an flock, and a record of its holder.
 
-The kernel frees the flock when its holder ends. The record serves only to kill a holder that is
-still alive: Ray can start an actor's successor while the old process still runs behind a stopped
-raylet, and the successor must not wait for it for ever. It kills the recorded holder only where
-boot, pid namespace and start time prove that the pid still names that process.
+The kernel frees the flock when its holder exits. The record is only used to kill a holder that is
+still alive. Ray can start an actor's successor while the old process is still running behind a
+stopped raylet, and the successor must not wait forever. It kills the recorded holder only if the
+boot id, pid namespace and start time prove that the pid still refers to that process.
 
-A holder removes its record before it releases the lock. So a recorded process either holds the
-lock or is dead.
+A holder removes its record before it releases the lock, so a recorded process either holds the lock
+or is dead.
 """
 
 import contextlib
@@ -22,12 +22,12 @@ from raytx.orchestrator.storage.processes import ProcessId, boot_id, end_process
 ACQUIRE_S_MAX = 10.0
 _RECORD_BYTES = 512
 _UNRECORDED = "a process that has not recorded itself"
-# A holder that is releasing the lock has this long before it is killed.
+# The polling interval, and the time that a holder gets to release the lock before it is killed.
 _POLL_S = 0.02
 
 
 class HeldError(Exception):
-    """The lock is held by a process that could not be ended: the message names it."""
+    """The lock is held by a process that could not be killed; the message names the process."""
 
 
 class OwnerLock:
@@ -40,14 +40,14 @@ class OwnerLock:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             self._acquire(path)
-            # Overwritten in place, which works on a full disk too.
+            # Overwrite the record in place, which works even on a full disk.
             os.pwrite(self._fd, msgspec.json.encode(this_process()).ljust(_RECORD_BYTES), 0)
         except BaseException:
             os.close(self._fd)
             raise
 
     def release(self) -> None:
-        """Release the lock, after removing this process's record: a successor must not kill it."""
+        """Remove this process's record, so that no successor kills it, then release the lock."""
         with contextlib.suppress(OSError):
             os.ftruncate(self._fd, 0)
         os.close(self._fd)
@@ -75,7 +75,7 @@ class OwnerLock:
 
 
 def held_elsewhere(path: Path) -> ProcessId | None:
-    """The process of another machine that holds a lock file over the network; None without one."""
+    """Return the process on another machine that holds a lock file, or None if there is none."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         holder = read_holder(file.fileno())
         if holder and holder.boot != boot_id() and not try_lock(file.fileno(), fcntl.LOCK_SH):
@@ -84,7 +84,7 @@ def held_elsewhere(path: Path) -> ProcessId | None:
 
 
 def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
-    """Take an flock; returns False where another process has it."""
+    """Take an flock; return False if another process holds it."""
     try:
         fcntl.flock(fd, mode | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSna
 from raytx.orchestrator.wire.address import ActorAddress
 
 DIRECTORY_SCHEMA = 1
-# A process that only checks whether the lock is held takes it for a moment.
+# How long to wait for the lock, because a process that only checks it also holds it briefly.
 LOOK_S_MAX = 0.1
 # Records which outcomes `raytx serve` has sent
 WEBHOOKS = "webhooks.json"
@@ -38,7 +38,7 @@ class _Versioned(msgspec.Struct):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The uuids of the stores that exist; none of them is ever created again."""
+    """The uuids of the existing stores; a store listed here is never created again."""
 
     schema: int
     log: str
@@ -46,12 +46,12 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 class Loss(NamedTuple):
-    """A failover or a restore that lost confirmed commits, or may have.
+    """A failover or restore that lost, or may have lost, confirmed commits.
 
-    It was noticed at `at_ms`, and the last surviving commit is from `kept_ms` (both Unix ms).
+    The loss was noticed at `at_ms`, and the last surviving commit is from `kept_ms` (both Unix ms).
     `turns` counts the lost commits of the log and the services. `decisions` counts the decisions in
-    them, whose outcomes callers may have received. Unless `is_counted`, the log's actor did not
-    survive to count them, and there may be more.
+    them, whose outcomes callers may have received. If `is_counted` is false, the log's actor did
+    not survive to count the commits, so more may have been lost.
     """
 
     at_ms: int
@@ -102,7 +102,7 @@ class Definitions(msgspec.Struct, frozen=True):
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
-    """`deployment.json`: the deployment that runs on the directory, or ran there last.
+    """`deployment.json`, which describes the directory's current or most recent deployment.
 
     Other processes need it to attach to the deployment, or to clean up after it.
     """
@@ -118,38 +118,42 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     app: str
     app_path: list[str]
     settings: dict[str, Any]
-    # Holds the directory's lock
+    # The process that holds the directory's lock.
     owner: ProcessId
-    # The owner is a supervisor (`raytx up`), not a program that embeds the deployment
+    # Whether the owner is a supervisor (`raytx up`) rather than a program that embeds the
+    # deployment.
     keeper: bool
     services: list[str]
     shards: int
-    # Of Ray's GCS
+    # The address of Ray's GCS.
     address: str = ""
     # Whether raytx started the Ray head, which `temp_dir`, `processes` and `servers` describe
     own_head: bool = False
-    # The file with Ray's authentication token; "": as the environment says
+    # The file with Ray's authentication token. If empty, the environment determines the token.
     token_path: str = ""
     temp_dir: str = ""
     dashboard: str = ""
     processes: list[ProcessId] = []
     warnings: list[str] = []
     gateway: ActorAddress | None = None
-    # See `shape_of`
+    # The shapes of the sagas' inputs; see `shape_of`.
     input_shapes: dict[str, dict[str, dict[str, list[str]]]] = {}
     servers: dict[str, int] = {}
     # Names the running copy of the app's code, if there is one
     code: str = ""
     reload_error: str = ""
     host: str = ""
-    # It outlives its owner: any supervisor of its Ray cluster keeps it running until `raytx down`
+    # If true, the deployment outlives its owner: any supervisor on its Ray cluster keeps it running
+    # until `raytx down`.
     on_cluster: bool = False
-    # On a cluster: the copy to run if `code` does not start, and the usable nodes at the start
+    # On a cluster: the fallback copy to run if `code` fails to start, and the nodes that were
+    # usable at the start.
     code_before: str = ""
     nodes: int = 0
-    # Of the last run that served, under which transactions may have begun
+    # The definitions of the last run that served, under which transactions may have begun.
     definitions: Definitions | None = None
-    # Apart from `settings`, where clients of earlier releases refuse a name that they do not know
+    # Newer settings are kept out of `settings`, because clients of earlier releases refuse unknown
+    # names there.
     later_settings: dict[str, Any] = {}
 
     @property
@@ -244,7 +248,7 @@ class Place(ABC):
         """Take a snapshot of the log's store."""
 
     def read_log_of_any_release(self) -> StoreSnapshot:
-        """Like `read_log`, also for a log that no start has migrated yet; it may lack indexes."""
+        """Like `read_log`, but also accepts an unmigrated log, which may lack indexes."""
         return self.read_log()
 
     @abstractmethod
@@ -255,7 +259,8 @@ class Place(ABC):
     def read_all(self) -> AbstractContextManager[Mapping[str, StoreSnapshot]]:
         """Snapshots of all stores by kind, the log's first.
 
-        They show a single moment if the location is shared, or if nothing runs on it.
+        The snapshots show a single moment if the location is shared, or if no deployment is running
+        on it.
         """
 
     @abstractmethod
@@ -269,7 +274,7 @@ class Place(ABC):
 
     @abstractmethod
     def read_note(self, name: str) -> Any:
-        """Plain data that a program beside the deployment keeps with its stores; None without."""
+        """Read plain data that a companion program keeps with the stores; None if missing."""
 
     @abstractmethod
     def write_note(self, name: str, value: object) -> None:
@@ -286,7 +291,7 @@ class Place(ABC):
         """
 
     def release(self) -> None:  # noqa: B027 - as above
-        """End `hold`."""
+        """Release the claim that `hold` took."""
 
     def store_code(self, digest: str, archive: bytes) -> None:  # noqa: B027 - for shared places
         """Store a packed copy of the app's code for other machines."""
@@ -295,7 +300,7 @@ class Place(ABC):
         return None
 
     def losses(self) -> list[Loss]:
-        """The losses of failovers and restores, oldest first."""
+        """The losses caused by failovers and restores, oldest first."""
         return []
 
     def check_location(self) -> list[str]:
@@ -315,7 +320,8 @@ class Place(ABC):
         try:
             self.check_location()
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # A file is created, since os.access ignores a read-only mount where root asks.
+            # Test by creating a file, because os.access ignores read-only mounts when called by
+            # root.
             with tempfile.TemporaryFile(dir=self.path):
                 pass
             self.path.chmod(0o700)
@@ -350,7 +356,7 @@ class Place(ABC):
         return {name: value for name, value in found.items() if name in known}
 
     def running(self) -> DeploymentRecord | None:
-        """The record of the deployment that starts or serves here; None if its owner has exited."""
+        """The record of the deployment starting or serving here; None if its owner has exited."""
         record = self.record()
         if record is None or record.state == "stopped" or not is_alive(record.owner):
             return None
@@ -401,7 +407,7 @@ class DirectoryLock:
         os.close(self._fd)
 
     def pass_on(self) -> int:
-        """A file descriptor that keeps the lock in the program that this process executes next."""
+        """Return a file descriptor that keeps the lock held across an exec."""
         fd = os.dup(self._fd)
         os.set_inheritable(fd, True)
         return fd

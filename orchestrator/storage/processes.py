@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-# Python has functions for these system calls only if it was built with the headers of a recent
-# kernel, which conda-forge's builds are not. The numbers are the same on x86-64 and Arm
+# Python wraps these system calls only if it was built with recent kernel headers, which
+# conda-forge's builds are not. The numbers are the same on x86-64 and Arm.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -35,7 +35,7 @@ def this_process() -> ProcessId:
 
 
 def identify(pid: int) -> ProcessId | None:
-    """The process that has this pid now; None where there is none or only a zombie."""
+    """Return the process that now has this pid; None if there is none or it is a zombie."""
     state, started = _state_and_start(pid)
     return None if state in "ZX" else ProcessId(boot_id(), _pid_namespace(), pid, started)
 
@@ -64,12 +64,13 @@ def wait_for_exit(
 ) -> bool:
     """Return whether exactly this process exits in time, after an optional signal.
 
-    `still` is called just before the signal; False spares the process.
+    `still` is called just before the signal is sent. If it returns False, no signal is sent.
     """
     with suppress(ProcessLookupError), ExitStack() as stack:
         pidfd = open_pidfd(process.pid)
         stack.callback(os.close, pidfd)
-        # Checked after opening: the descriptor names one process even if the pid is reused.
+        # Check the identity after opening, because the descriptor stays with one process even if
+        # the pid is reused.
         if is_local(process) and _state_and_start(process.pid)[1] == process.started:
             if not still():
                 return False
@@ -112,7 +113,7 @@ def open_pidfd(pid: int) -> int:
 
 def wait_for_end(pidfds: Iterable[int], wait_s: float | None = None) -> list[int]:
     """Wait until one of the processes exits; return the ready descriptors, or [] on timeout."""
-    # Not select(2), which takes no descriptor above 1,023.
+    # Use poll, because select(2) does not accept descriptors above 1,023.
     poll = select.poll()
     for pidfd in pidfds:
         poll.register(pidfd, select.POLLIN)
@@ -125,7 +126,7 @@ def boot_id() -> str:
 
 
 def boot_ms() -> int:
-    """Milliseconds since the machine booted, time in suspension included; it cannot be set."""
+    """Return the milliseconds since boot, including suspension; this clock cannot be set."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
@@ -142,10 +143,10 @@ def _pid_namespace() -> str:
 
 
 def _state_and_start(pid: int) -> tuple[str, int]:
-    """State and start time (clock ticks after boot) of a process; "" and 0 where there is none.
+    """Return a process's state and start time (ticks after boot), or "" and 0 if it is gone.
 
-    Fields 3 and 22 of proc_pid_stat(5). psutil's `create_time` adds the boot time, which moves when
-    the wall clock is set: it cannot be compared with a stored start time.
+    These are fields 3 and 22 of proc_pid_stat(5). psutil's `create_time` cannot be compared with a
+    stored start time, because it adds the boot time, which changes when the wall clock is set.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")

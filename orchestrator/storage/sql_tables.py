@@ -43,7 +43,8 @@ from raytx.orchestrator.wire.records import WAKE_CANCELLED, Act, StoredTransacti
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
-# Deletes a limited number of operator actions before a time; the newest one stays for its number.
+# Deletes a limited number of operator actions before a given time. The newest action is kept, so
+# that the numbering continues.
 FORGET_ACTS: Final = (
     "DELETE FROM acts WHERE number IN (SELECT number FROM acts WHERE at_ms < ? "
     "AND number < (SELECT MAX(number) FROM acts) ORDER BY number LIMIT ?)"
@@ -57,7 +58,7 @@ _HELD = (
     "t.parked, t.recoveries, t.taken_sequence FROM transactions t"
 )
 
-# Skips from saga to saga in the index
+# This query skips from saga to saga in the index instead of reading every sleeper.
 _DUE_SAGAS = """WITH RECURSIVE sagas (name) AS (
     SELECT min(saga) FROM sleepers
     UNION ALL
@@ -106,7 +107,8 @@ class SqlServiceTables(ServiceTables):
     ) -> list[tuple[str, str]]:
         found: list[Columns] = []
         for state in OPEN_STATES:
-            # Ordered by the plain column, the query could read the whole ledger by its primary key
+            # Ordering by the plain column could make the query scan the whole ledger by its primary
+            # key.
             found += self.sql.rows(
                 f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state} "
                 "AND txn >= ? AND (txn > ? OR step > ?) ORDER BY txn, step || '' LIMIT ?",
@@ -133,7 +135,8 @@ class SqlLogTables(LogTables):
     def recover(self) -> LogMemory:
         sql, self._long_flows = self.sql, LongFlows()
         try:
-            # In two steps: as a join, PostgreSQL may read all transactions to find these few
+            # Use two queries, because with a join PostgreSQL may scan all transactions to find
+            # these few.
             unsettled = sorted({txn for (txn,) in sql.rows(UNSETTLED)})
             return LogMemory(
                 self._held(sql.rows(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0")),
@@ -195,7 +198,8 @@ class SqlLogTables(LogTables):
         base, last = self.meta("base_sequence"), self.meta("last_record")
         expected = last
         while last - expected < min(TAIL_RECORDS, last - base + 1):
-            # In pages, since a record may have a megabyte; the first one finds later records too
+            # Read in pages, since a record can be a megabyte. The first page has no upper bound, so
+            # that it also finds unexpected later records.
             below = expected + 1 if expected < last else 1 << 62
             page = self.sql.rows(
                 "SELECT sequence, crc, data FROM records WHERE sequence >= ? AND sequence < ? "

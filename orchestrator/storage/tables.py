@@ -1,4 +1,4 @@
-"""The port between the rules of the log and the services, and the engine that stores their data.
+"""The port between the logic of the log and services, and the engine that stores their data.
 
 A *store* is the data of the log or of one service. One process owns it, and writes it in *write
 transactions*: `begin`, reads, one `write` with all changes, and `commit`. Any process may read a
@@ -55,15 +55,17 @@ ADDED_TABLES: Final = {
     "flow_records": FLOW_RECORD_COLUMNS,
     "sleepers": SLEEPER_COLUMNS,
 }
-# The states of a ledger row for which something may be held: PREPARED and ASKED
+# The states in which a ledger row may hold something: PREPARED and ASKED.
 OPEN_STATES: Final = (0, 5)
-# The meta value that says that ledger rows were purged: the others do not add up to the state
+# This meta value records that ledger rows were purged, so the remaining rows no longer add up to
+# the state.
 PURGED: Final = "purged"
-# The log's meta value with (history, last record before it) for the last failovers and restarts
+# This meta value of the log lists (history, last record before it) for recent failovers and
+# restarts.
 CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
 # The `ended_sequence` of a sleeper. It keeps sleepers out of the index of open transactions, so
-# recovery, drains and reports take no longer with many of them.
+# that they do not slow down recovery, drains and reports.
 ASLEEP: Final = -1
 ALL_ROWS: Final = 1 << 62
 _BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
@@ -172,17 +174,17 @@ class Tables(ABC):
         return True
 
     def make_room(self, error: StoreFullError) -> bool:  # noqa: ARG002 - as above
-        """Release reserved space; returns whether work that begins nothing may be retried."""
+        """Release reserved space; return whether work on open transactions can be retried."""
         return False
 
     @property
     def sequence(self) -> int:
-        """The number of commits, if an older copy could replace this store alone; otherwise 0."""
+        """The number of commits, or 0 if this store cannot be replaced alone by an older copy."""
         return 0
 
     @property
     def size_bytes(self) -> int:
-        """May be read from any thread."""
+        """The size of the store in bytes; may be read from any thread."""
         return 0
 
     @property
@@ -194,8 +196,8 @@ class Tables(ABC):
 class Write(NamedTuple):
     """How a list of changes is written; each SQL engine turns this into its own statement.
 
-    `verb` is "insert", "add" (unless the row exists), "upsert", "update" or "delete". `columns`
-    names the values of each row, and `key` those of them that identify a stored row.
+    `verb` is "insert", "add" (insert unless the row exists), "upsert", "update" or "delete".
+    `columns` names the values of each row, and `key` names the columns that identify a stored row.
     """
 
     verb: str
@@ -233,14 +235,14 @@ class ServiceChanges(msgspec.Struct):
     epochs: Annotated[Rows, Write("upsert", "epochs", "partition, epoch", "partition")] = []
     meta: Annotated[Rows, Write("upsert", "meta", "name, value", "name")] = []
     unlocked: Annotated[Rows, _delete("locks", _STEP)] = []
-    # Results of `lock_row`
+    # Rows built by `lock_row`.
     locked: Annotated[Rows, Write("upsert", "locks", LOCK_COLUMNS, _STEP)] = []
 
 
 class ServiceTables(Tables):
     """The ledger, the state, the lock rows and the epochs of one service."""
 
-    # In characters
+    # The maximum length of a state key, in characters.
     key_length_max = ANY_LENGTH
 
     @abstractmethod
@@ -253,7 +255,7 @@ class ServiceTables(Tables):
 
     @abstractmethod
     def values(self, keys: Sequence[str]) -> list[Columns]:
-        """(key, value, crc) of those keys that the state has."""
+        """Return (key, value, crc) for each of the given keys that exists in the state."""
 
     @abstractmethod
     def keys_from(self, start: str, limit: int) -> list[str]:
@@ -263,7 +265,8 @@ class ServiceTables(Tables):
     def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
         """(key, value, crc) of the first keys that have the prefix and are above `after`.
 
-        Keys are ordered by code point, like Python's strings. The cost follows the rows returned.
+        Keys are ordered by code point, like Python's strings. The cost is proportional to the
+        number of rows returned.
         """
 
     @abstractmethod
@@ -282,13 +285,13 @@ class ServiceTables(Tables):
 
     @abstractmethod
     def epochs(self) -> dict[int, int]:
-        """The highest epoch seen of each partition."""
+        """Return the highest epoch seen for each partition."""
 
     @abstractmethod
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         """Delete some ledger rows that began before the watermark and are not open or exempt.
 
-        It is called at the start of every write transaction, and the rows stay until that is
+        Call this at the start of every write transaction. The rows stay until that transaction is
         durable. Returns whether the purge needs a commit.
         """
 
@@ -299,7 +302,7 @@ class LogChanges(msgspec.Struct):
     records: Annotated[Rows, Write("insert", "records", "sequence, crc, data, txn")] = []
     begun: Annotated[Rows, Write("insert", "transactions", _BEGUN)] = []
     keys: Annotated[Rows, Write("insert", "keys", "digest, begun_sequence, txn")] = []
-    # A commit changes no indexed column, so that only the table is written
+    # A commit changes no indexed column, so only the table itself has to be written.
     committed: Annotated[Rows, _update("transactions", _DECIDED)] = []
     aborted: Annotated[Rows, _update("transactions", _ABORTED)] = []
     # The number of parked steps
@@ -308,17 +311,17 @@ class LogChanges(msgspec.Struct):
     woken: Annotated[Rows, _delete("sleepers", "txn")] = []
     slept: Annotated[Rows, Write("insert", "sleepers", SLEEPER_COLUMNS)] = []
     due: Annotated[Rows, _update("sleepers", "wake_ms")] = []
-    # Of the flows in `woken` and `slept`; `ended_sequence` is 0 or `ASLEEP`
+    # The new states of the flows in `woken` and `slept`. `ended_sequence` is 0 or `ASLEEP`.
     flow_states: Annotated[Rows, _update("transactions", "ended_sequence, deadline_ms")] = []
     ended: Annotated[Rows, _update("transactions", "state, ended_sequence, ended_ms")] = []
     recovered: Annotated[Rows, _update("transactions", "recoveries, taken_sequence")] = []
-    # Locates Parked, Resolved and Act records
+    # Index entries for Parked, Resolved and Act records.
     parkings: Annotated[Rows, Write("insert", "parkings", "txn, sequence")] = []
     resolutions: Annotated[Rows, Write("upsert", "resolutions", _RESOLUTION, _STEP)] = []
     # Resolutions with which the ledger now agrees
     settled: Annotated[Rows, _delete("resolutions", _STEP)] = []
     acts: Annotated[Rows, Write("insert", "acts", "number, txn, at_ms, crc, data")] = []
-    # See `TimeIndex`
+    # New rows of the time index; see `TimeIndex`.
     facets: Annotated[Rows, Write("add", "facets", "facet, stretch")] = []
     paused: Annotated[Rows, Write("insert", "pauses", "saga, service, data")] = []
     resumed: Annotated[Rows, _delete("pauses", "saga, service")] = []
@@ -402,10 +405,11 @@ class LogMemory(NamedTuple):
 class LogTables(Tables):
     """The records of the transaction log, and the indexes over them."""
 
-    # The last failover or restore that may have lost commits: an epoch above all that were issued
-    # before it, and when it was noticed (Unix ms)
+    # Describes the last failover or restore that may have lost commits: an epoch above all epochs
+    # issued before it, and when it was noticed (Unix ms).
     loss_epoch = loss_ms = 0
-    # Changes whenever the database may have lost commits, after which sequences can recur
+    # The history changes whenever the database may have lost commits, after which sequence numbers
+    # can be reused.
     history = ""
 
     @abstractmethod
@@ -414,7 +418,7 @@ class LogTables(Tables):
 
     @abstractmethod
     def recover(self) -> LogMemory:
-        """Read the owner's in-memory state, in a time that does not grow with the history."""
+        """Load the owner's in-memory state; the cost does not grow with the log's history."""
 
     @abstractmethod
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
@@ -426,7 +430,7 @@ class LogTables(Tables):
 
     @abstractmethod
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
-        """About how many bytes `stored` returns for each transaction, without reading them."""
+        """Estimate the bytes that `stored` returns for each transaction, without reading them."""
 
     @abstractmethod
     def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
@@ -480,7 +484,7 @@ class Sql(ABC):
         """All rows of a query that ends in `IN`, for any number of values."""
 
     def value(self, query: str, values: Sequence[Any] = ()) -> Any:
-        """The first column of the first row; None without a row."""
+        """Return the first column of the first row, or None if there are no rows."""
         rows = self.rows(query, values)
         return rows[0][0] if rows else None
 
@@ -493,7 +497,7 @@ class StoreSnapshot(Sql):
 
     @abstractmethod
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
-        """The rows of a query; the memory used does not grow with them."""
+        """Stream the rows of a query in constant memory."""
 
     @abstractmethod
     def renew(self) -> None:
@@ -505,7 +509,7 @@ class StoreSnapshot(Sql):
 
     @abstractmethod
     def close(self) -> None:
-        """Release the snapshot; harmless when repeated."""
+        """Release the snapshot; calling this again has no effect."""
 
     def _note_missing(self, tables: Collection[str]) -> None:
         """Read these tables as empty: a later migration adds them, and readers never migrate."""

@@ -1,9 +1,9 @@
 """Run the jobs that write a database, one at a time, in a thread or on the event loop.
 
-Handing a job to a thread and back wakes two threads, which costs more than a short job on a quick
-disk. So a job of few rows runs on the event loop, as long as the jobs before it were quick. One
-that turns out to be slow (the disk hesitates, a handler computes) blocks the loop once; the jobs
-after it run in the thread again.
+Handing a job to a thread and back wakes two threads, which costs more than a short job on a fast
+disk. A job with few rows therefore runs on the event loop, as long as the preceding jobs were
+quick. A job that turns out to be slow, because the disk stalls or a handler computes, blocks the
+loop once. Later jobs then run in the thread again.
 """
 
 import asyncio
@@ -18,7 +18,8 @@ from raytx.orchestrator.telemetry.watchdog import ProgressCounter
 
 # A job is quick when it takes at most this long.
 QUICK_S = 0.002
-# After this many quick jobs in a row, wherever they ran, the next short one runs on the loop.
+# After this many consecutive quick jobs, in the thread or on the loop, the next short job runs on
+# the loop.
 QUICK_JOBS = 8
 # A job is short when it writes at most this many records or messages.
 SHORT_MAX = 16
@@ -38,8 +39,9 @@ class Job(NamedTuple):
 class Writer:
     """Runs jobs in order, one at a time, for the event loop that creates it.
 
-    `failed` gets any exception from a job (in the thread or on the loop; `done` is then skipped) or
-    from `done` (on the loop). Later jobs still run. `jobs` counts progress for the watchdog.
+    `failed` receives any exception raised by a job or by its `done`. It is called where the
+    exception was raised, in the thread or on the loop. A failed job's `done` is skipped, but later
+    jobs still run. `jobs` counts progress for the watchdog.
     """
 
     def __init__(self, name: str, failed: Callable[[BaseException], None]) -> None:
@@ -54,7 +56,7 @@ class Writer:
 
     @property
     def thread(self) -> int:
-        """The ident of the thread that runs the present job, or ran the last one."""
+        """The ident of the thread that is running the current job, or ran the last one."""
         return self._loop_thread if self._on_loop else self._thread.ident or 0
 
     def run(
@@ -67,7 +69,7 @@ class Writer:
     ) -> None:
         """Queue `work`, which never runs during this call; `done` gets its result on the loop.
 
-        A `short` job (see `SHORT_MAX`) may run on the loop. Only jobs that `writes` marks count as
+        A `short` job (see `SHORT_MAX`) may run on the loop. Only jobs with `writes` set count as
         evidence of the disk's speed.
         """
         self._waiting.append(Job(work, done, short, writes))
@@ -84,13 +86,13 @@ class Writer:
         self._loop.call_soon_threadsafe(function)
 
     def close(self) -> None:
-        """Wait for the present job, then end the thread; jobs that wait are dropped."""
+        """Wait for the current job, then stop the thread; queued jobs are dropped."""
         self._closed = True
         self._hand_over(None)
         self._thread.join()
 
     def _start_thread(self, name: str) -> Callable[[Job | None], None]:
-        """Start the thread; returns what hands it a job, or None to end it."""
+        """Start the thread; return a function that hands it a job, or None to stop it."""
         queue: SimpleQueue[Job | None] = SimpleQueue()
         self._thread = threading.Thread(
             target=self._run_in_thread, args=(queue,), name=name, daemon=True
@@ -106,7 +108,7 @@ class Writer:
         job = self._waiting.popleft()
         self._on_loop = job.short and self._quick_in_a_row >= QUICK_JOBS
         if self._on_loop:
-            # Not called here: the caller of `run` is not ready for the answer yet.
+            # Defer the job, because the caller of `run` is not ready for its result yet.
             self._loop.call_soon(self._run_on_loop, job)
         else:
             self._hand_over(job)
@@ -143,7 +145,7 @@ class Writer:
                 self._quick_in_a_row = self._quick_in_a_row + 1 if is_quick else 0
 
     def _finish(self, job: Job, value: Any) -> None:
-        # First, so that the next job does not wait until this one is answered.
+        # Start the next job first, so that it does not wait for this job's callback.
         self._start_next()
         try:
             job.done(value)

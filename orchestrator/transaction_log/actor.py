@@ -34,7 +34,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 PURGE_EVERY_S = 10.0
-# Transactions deleted at a time, some 20 ms: appends wait no longer than that.
+# Transactions deleted per batch. A batch takes about 20 ms, which bounds the delay of appends.
 PURGE_LIMIT = 256
 READERS = 2
 
@@ -79,7 +79,7 @@ class LogProcess(Process):
         return SqlLookups(place_at(spec.data_dir).read_log())
 
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str] | None:
-        """Return None if the reply would be too large, so that the shard asks for less."""
+        """Load transactions; return None if the reply is too large, so the shard asks for fewer."""
         with closing(self.read_log(spec)) as log:
             asleep = log.undecided_sleepers(request.transactions) if request.sleepers_by_id else []
             ids = sorted({*request.transactions, *log.bound_to(request.keys).values()} - {*asleep})
@@ -92,9 +92,10 @@ class LogProcess(Process):
 class TransactionLog(Actor):
     """Makes decisions durable and records the partitions' owners; an asynchronous Ray actor.
 
-    It opens its database in a separate task, and calls wait for that. If the database is refused,
-    the actor stays up, reports that in its status, and answers other calls with E_STORE_REFUSED.
-    After an error of unknown outcome the process exits, and Ray starts a successor.
+    The actor opens its database in a separate task, and calls wait until it is open. If the
+    database is refused, the actor stays up, reports the refusal in its status, and answers other
+    calls with E_STORE_REFUSED. After an error with an unknown outcome, the process exits and Ray
+    starts a successor.
 
     Payloads and replies are msgpack. After a `DefiniteError` nothing was stored; after an
     `IndefiniteError` the caller sends the same request again.
@@ -220,7 +221,7 @@ class TransactionLog(Actor):
         return msgspec.msgpack.encode(self._store.pauses)
 
     async def waiting_for(self, _payload: bytes = b"") -> bytes:
-        """Why the log waits for its database, as text; answered in every state."""
+        """Return why the log is waiting for its database; this works in every state."""
         return self._waiting_for().encode()
 
     async def load(self, payload: bytes) -> bytes:
@@ -230,7 +231,7 @@ class TransactionLog(Actor):
         return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)
 
     async def status(self) -> bytes:
-        """The log's part of `raytx status`; answered in every state."""
+        """Return the log's part of `raytx status`; this works in every state."""
         serving = self._state == "serving"
         return self._status(
             "log",
@@ -332,14 +333,14 @@ class TransactionLog(Actor):
         return None
 
     def _progress(self) -> int | None:
-        """For the watchdog; None while the server is unavailable: a successor would wait too."""
+        """Report progress to the watchdog; None in a server outage, as no restart would help."""
         return None if self._store.tables.waiting_for else self._writer.jobs.progress()
 
     async def _confirm(self) -> None:
         await self._writer.call(lambda store: store.tables.confirm())
 
     async def _read_losses(self) -> None:
-        """Reading them once is enough, because a loss makes this process exit."""
+        """Read the losses once, which suffices because a new loss makes this process exit."""
         self._losses = await call_until_answered(
             lambda: asyncio.to_thread(place_at(self._spec.data_dir).losses), OPEN_RETRY_S
         )
@@ -354,7 +355,7 @@ class TransactionLog(Actor):
         while True:
             await asyncio.sleep(PURGE_EVERY_S)
             try:
-                # Appends that wait are written between two calls
+                # Purge in batches, so that waiting appends are written in between.
                 while await self._writer.call(self._purge_some) == PURGE_LIMIT:
                     continue
             except IndefiniteError as error:

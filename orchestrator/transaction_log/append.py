@@ -79,7 +79,7 @@ BETWEEN_WAITS = AppendResult(AppendStatus.BETWEEN_WAITS)
 LAG_MS_MAX = 60_000
 # A wake may load all events of its flow, so their number is limited as well as their size
 EVENTS_MAX = 1_024
-# By decision, and by whether the transaction has ended.
+# The resulting state, by decision and by whether the transaction has ended.
 _STATES: Final = {
     (Decision.COMMIT, False): TransactionState.COMMITTING,
     (Decision.COMMIT, True): TransactionState.COMMITTED,
@@ -91,9 +91,9 @@ _STATES: Final = {
 class Known(NamedTuple):
     """The stored data of the keys and transactions that a batch names.
 
-    `bound` maps keys to ids. `stored` has the transactions of those keys, the named ones that are
-    not open, and the flows that get a wait, a wake or an event. `acts` has the earlier operator
-    actions on the transactions that get another one.
+    `bound` maps keys to ids. `stored` has the transactions of those keys, the named transactions
+    that are not open, and the flows that get a wait, a wake or an event. `acts` has the earlier
+    operator actions on each transaction that gets a new action.
     """
 
     bound: dict[str, str]
@@ -133,12 +133,13 @@ class AppendBatch:
         # The final values of the batch: the number of parked steps, and each resolution.
         self._parked: dict[str, int] = {}
         self._resolutions: dict[tuple[str, str], tuple[int, bool] | None] = {}
-        # Likewise for flows: new sleepers, earlier wakes, removed sleepers, and their states
+        # The batch's final changes to flows: new sleepers, earlier wake times, removed sleepers,
+        # and states.
         self._slept: dict[str, Columns] = {}
         self._due: dict[str, int] = {}
         self._woken: set[str] = set()
         self._flow_states: dict[str, tuple[int, int]] = {}
-        # The records of the flows in `known` and of those that the batch begins, kept current
+        # The up-to-date records of the flows in `known` and of the flows that begin in this batch.
         self._flows = {txn: one.flow for txn, one in self._stored.items() if one.flow is not None}
         # Until `finish`, a sleeper is treated like any open transaction
         for txn, flow in self._flows.items():
@@ -146,7 +147,7 @@ class AppendBatch:
                 self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
 
     def apply(self, request: AppendRequest, *, admitting: bool = True) -> list[AppendResult]:
-        """Apply one request; returns a result for each record. Without `admitting`, none begins."""
+        """Apply a request and return each record's result; `admitting` allows new transactions."""
         self._admitting = admitting
         owners, incarnation = self._owners, request.incarnation
         results = []
@@ -223,7 +224,7 @@ class AppendBatch:
         return AppendResult(AppendStatus.STORED, decided=self._ended_decision(record.transaction))
 
     def _decided(self, record: Decided) -> AppendResult:
-        """Store the first decision; the reply to any other one has the stored decision."""
+        """Store the first decision; answer any later one with the stored decision."""
         transaction = self._open.get(record.transaction)
         if transaction is None:
             stored = self._ended_decision(record.transaction)
@@ -238,7 +239,8 @@ class AppendBatch:
         transaction = self._open.get(record.transaction)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else STORED
-        # An undecided transaction cannot have ended: the sender means another one.
+        # An undecided transaction cannot have ended, so the sender must mean a different
+        # transaction.
         if transaction.decided is None:
             return UNKNOWN
         if record.transaction in self._flows and self._flows[record.transaction].wait:
@@ -257,7 +259,7 @@ class AppendBatch:
         return STORED
 
     def _park(self, record: Parked) -> AppendResult:
-        """Park a step, release it where the record has no code, or note that it waits."""
+        """Park a step, unpark it if the record has no code, or note that it is waiting."""
         transaction = self._open.get(record.transaction)
         if record.is_wait and transaction is not None:
             self._store_parking(transaction, record)
@@ -274,7 +276,8 @@ class AppendBatch:
             return UNKNOWN if self._ended_decision(record.transaction) is None else STORED
         current = transaction.parked.get(record.step)
         if record.code == (current.code if current else ""):
-            # A shard reports it again at every slow retry: storing each would grow the log forever.
+            # A shard reports the parked step at every slow retry, and storing each report would
+            # grow the log forever.
             return STORED
         transaction.parked.pop(record.step, None)
         if record.code:
@@ -290,7 +293,7 @@ class AppendBatch:
         if known is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED
         if known.resolved is not None and record.step in known.resolved:
-            # The first resolution counts.
+            # Only the first resolution is stored.
             return STORED
         required = (
             transaction is not None
@@ -322,7 +325,7 @@ class AppendBatch:
         return STORED
 
     def _resolved_step(self, transaction: OpenTransaction, record: Parked) -> AppendResult:
-        """A resolved step is never parked again; an empty code reports that its ledger agrees."""
+        """Never park a resolved step again; an empty code means that its ledger now agrees."""
         assert transaction.resolved is not None
         if record.code:
             return STORED
@@ -348,7 +351,7 @@ class AppendBatch:
         return STORED
 
     def _stage(self, record: Staged) -> AppendResult:
-        """Store a flow's next stage; one with a wait makes the flow a sleeper."""
+        """Store a flow's next stage; a stage with a wait makes the flow a sleeper."""
         txn = record.transaction
         transaction, flow = self._open.get(txn), self._flows.get(txn)
         if transaction is None:
@@ -418,7 +421,7 @@ class AppendBatch:
         self._flow_states[txn] = 0, deadline_ms
 
     def _signal(self, record: Signalled) -> AppendResult:
-        """Store an event; it makes the flow due if that waits for it."""
+        """Store an event, and make the flow due if it is waiting for that event."""
         txn = record.transaction
         transaction, flow = self._open.get(txn), self._flows.get(txn)
         if flow is not None and (first := flow.event(record.event, record.item)) is not None:
@@ -428,7 +431,8 @@ class AppendBatch:
         if flow is None or transaction.decided is not None:
             return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
         if _is_late(flow, record):
-            # Unless it sleeps in another wait, its next wait may be for this event again
+            # Unless the flow is asleep in a different wait, its next wait may be for this event
+            # again.
             return BETWEEN_WAITS if flow.wait is None or _awaits(flow.wait, record) else REFUSED
         if not self._admitting or not _has_room_for(flow, record):
             return TOO_LARGE if self._admitting else FULL
@@ -468,7 +472,7 @@ class AppendBatch:
     def _store(self, record: Record) -> int:
         self.last_record += 1
         number, crc, data = encode_record(self.last_record, self._now_ms, record)
-        # As bytearrays, which SQLite's binding takes faster than bytes
+        # Pass bytearrays, which SQLite's binding accepts faster than bytes.
         self._changes.records.append((number, crc, bytearray(data), record.transaction))
         return self.last_record
 
@@ -527,7 +531,7 @@ class AppendBatch:
                 self._index.add(term, record.transaction)
 
     def _begins_now(self, transaction: str) -> bool:
-        """Whether the id has its partition's current epoch; that of a late Begun does not."""
+        """Whether the id has its partition's current epoch, which a late Begun's id does not."""
         return epoch_of(transaction) == self._owners[partition_of(transaction)].epoch
 
     def _bound_elsewhere(self, bound: str, fingerprint: bytes) -> AppendResult:
@@ -595,10 +599,11 @@ def _is_late(flow: FlowRecords, event: Signalled) -> bool:
 
 
 def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
-    """The earliest time at which a wait may have ended before, in commits that a failover lost.
+    """Return the earliest time at which a wait may have ended in commits lost by a failover.
 
-    An event that is missing may have been lost too, at any time since the wait began. One that
-    arrived after the failover lets the flow continue, or every sleeper would need an operator.
+    A missing event may have been lost too, at any time since the wait began. An event that arrived
+    after the failover lets the flow continue, because otherwise every sleeper would need an
+    operator.
     """
     wait = flow.stages[stage].wait
     assert wait is not None
@@ -621,8 +626,8 @@ def act_row(number: int, act: Act, now_ms: int) -> Columns:
 def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
     """When a transaction ended, in Unix ms: by its shard's clock, unless that is far behind.
 
-    The retention period begins then, and is measured by the log's clock. If the time were too
-    early, a key would be forgotten as soon as its transaction had ended. The log's own clock may
-    also be behind the watermark, which then stands still for at least the retention period.
+    The retention period starts at this time, and is measured by the log's clock. If the time were
+    too early, a key would be forgotten as soon as its transaction had ended. The log's own clock
+    may also be behind the watermark, which then does not advance for at least the retention period.
     """
     return max(record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms, watermark_ms)

@@ -59,12 +59,12 @@ class LogWriter:
 
     @property
     def jobs(self) -> ProgressCounter:
-        """Counts the progress of jobs, for the watchdog; each job of a group is progress."""
+        """A progress counter for the watchdog, which rises with each job of a group."""
         return self._writer.jobs
 
     @property
     def thread(self) -> int:
-        """The ident of the thread that writes the present group, or wrote the last one."""
+        """The ident of the thread that is writing the current group, or wrote the last one."""
         return self._writer.thread
 
     @property
@@ -73,7 +73,7 @@ class LogWriter:
         return len(self._next.requests) + len(self._next.jobs)
 
     def append(self, request: AppendRequest) -> asyncio.Future[AppendReply]:
-        """Append a request in one commit with the other waiting ones; the reply is durable."""
+        """Append a request in one commit with other waiting requests; reply once it is durable."""
         future: asyncio.Future[AppendReply] = self._loop.create_future()
         self._next.requests.append(request)
         self._next.waiting.append(future)
@@ -116,10 +116,10 @@ class LogWriter:
         return answers
 
     def _work(self, work: Callable[[], Any]) -> Any:
-        """The result of some work; an IndefiniteError, as a value, where the disk is full.
+        """Run some work; if the disk is full, return an IndefiniteError instead of raising it.
 
-        Unlike a failed fsync, a write without room leaves no page that is wrongly marked clean, and
-        the store has reloaded its memory. So the log can continue once there is room.
+        Unlike a failed fsync, a write to a full disk leaves no page wrongly marked clean, and the
+        store has reloaded its in-memory state. The log can therefore continue once there is room.
         """
         self._writer.jobs.step()
         try:

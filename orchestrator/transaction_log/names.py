@@ -22,7 +22,7 @@ _LISTED_MAX = 20
 
 
 class Names(NamedTuple):
-    """The names that an app has; None where the app cannot be imported."""
+    """The names that an app defines; None if the app cannot be imported."""
 
     saga: Collection[str] | None
     service: Collection[str] | None
@@ -68,7 +68,7 @@ def correct_names(
 
 
 def unknown_code_hint(code: str | None, log: LogReader) -> str:
-    """A hint for an empty result: that no abort or parked step has this code; else empty."""
+    """Return a hint if no abort or parked step has this code; otherwise return ""."""
     seen = log.names("code") if code else []
     if not code or code in seen:
         return ""
@@ -91,7 +91,7 @@ def check_faults(services: Iterable[str], app: App) -> None:
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """`; did you mean ...?` with the most similar names; empty where none is similar."""
+    """Return `; did you mean ...?` with the most similar names, or "" if none is similar."""
     plain = {one.casefold(): one for one in known}
     found = difflib.get_close_matches(name.casefold(), plain, n=3)
     return f"; did you mean {' or '.join(plain[one] for one in found)}?" if found else ""

@@ -1,8 +1,8 @@
 """Find transactions in the log by state, saga, code, service, key and time, a page at a time.
 
-A query never reads all transactions. An index finds the candidates: the one of open transactions,
-of parked ones or of keys; otherwise the time index (`TimeIndex`), of which a search visits the
-buckets that have all its terms.
+A query never reads all transactions. The candidates come from the index of open transactions,
+parked transactions or keys if one of those applies. Otherwise they come from the buckets of the
+time index (`TimeIndex`) that have all of the query's terms.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import WAKE_CANCELLED, Parked, TransactionState
 
 LIMIT_MAX = 10_000
-# A drain names at most this many of the transactions that it leaves open.
+# A drain lists at most this many of the transactions that it leaves open.
 LEFT_MAX = 1_000
-# A text that matches several transactions returns at most this many of them.
+# The maximum number of transactions returned for an ambiguous id or key.
 NAMED_MAX = 10
-# The beginning of an id finds its transaction from this many digits on; fewer are likely a typo.
+# An id prefix must have at least this many digits, because a shorter one is probably a typo.
 BEGINNING_MIN = 4
 STATES = {state.name.lower(): state for state in TransactionState}
 NAMES = [state.name.lower() for state in sorted(TransactionState)]
-# States that few transactions are in, found by the index of open transactions.
+# Few transactions are in these states, so they are found through the index of open transactions.
 _OPEN_STATES = {"open", "preparing", "committing", "aborting"}
 COLUMNS = (
     "txn, key, saga, version, state, business_key, began_ms, deadline_ms, decided_ms, ended_ms, "
     "code, message, service, step, attempts, ended_sequence, parked"
 )
-# SQLite uses a partial index only where the query repeats its condition.
+# SQLite uses a partial index only if the query repeats the index's condition.
 _BUSINESS_KEY = "business_key = ? AND business_key != ''"
 _CONDITIONS = {
     "saga": "saga = ?",
@@ -69,7 +69,7 @@ Row = tuple[Any, ...]
 # A transaction is overdue when it is undecided this long after its deadline: normally it is decided
 # within seconds.
 OVERDUE_MS = 10_000
-# It is unfinished when it has not ended this long after its decision.
+# A transaction is unfinished if it has not ended this long after its decision.
 UNFINISHED_MS = 60_000
 # The steps of at most this many parked transactions are counted.
 PARKED_MAX = 1_000
@@ -148,7 +148,7 @@ class Backlog(NamedTuple):
     - `overdue`: those undecided and not parked more than `OVERDUE_MS` after their deadline
     - `unfinished`: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting
     - `parked`: parked steps by (service, code); with `parked_more`, not all were counted
-    - `parked_messages`: the message of the newest transaction's step for each of those
+    - `parked_messages`: for each of those pairs, the message of the newest transaction's step
     - `waiting`: the steps that wait on `NotYet`, longest first
     - `sleepers`: sleeping flows by (saga, version)
     """
@@ -267,7 +267,7 @@ def _by_step(waits: list[Parked]) -> tuple[WaitingSteps, ...]:
 def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> Iterator[str]:
     """The time buckets between two ids, inclusive, that have all of these terms, newest first.
 
-    It takes as many lookups as the rarest term has buckets.
+    The number of lookups equals the number of buckets that have the rarest term.
     """
     at = newest[:BUCKET_DIGITS].ljust(BUCKET_DIGITS, "f")
     while True:
@@ -300,7 +300,7 @@ def _details(sql: StoreSnapshot, row: Row) -> TransactionSummary:
 
 
 def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
-    """The number of transactions found, as text: "50 or more" where the limit was reached."""
+    """Format the number of transactions found, such as "50 or more" if the limit was reached."""
     return f"{len(found)} or more" if len(found) >= limit else str(len(found))
 
 
@@ -309,7 +309,7 @@ def _ids(sql: StoreSnapshot, condition: str, *values: str) -> list[str]:
 
 
 def _spellings(key: str) -> list[str]:
-    """A key as it was typed, and in Unicode's other form, which looks the same."""
+    """Return a key as typed, and in the other Unicode normalization form."""
     return list(
         dict.fromkeys([key, *(unicodedata.normalize(form, key) for form in ("NFC", "NFD"))])
     )
@@ -327,7 +327,7 @@ def _rows(sql: StoreSnapshot, conditions: Conditions, limit: int | None) -> Iter
 def _rows_by_index(
     sql: StoreSnapshot, query: TransactionQuery, conditions: Conditions, terms: list[str]
 ) -> Iterator[Row]:
-    """Search the time buckets that have all terms, from the newest one."""
+    """Search the time buckets that have all terms, newest first."""
     oldest, below = _bounds(query)
     for bucket in buckets_with(sql, terms, min(below, "f" * BUCKET_DIGITS), oldest):
         within = _between(max(oldest, bucket), min(below, bucket + AFTER_HEX))
@@ -335,23 +335,23 @@ def _rows_by_index(
 
 
 def _bounds(query: TransactionQuery) -> tuple[str, str]:
-    """The oldest id that matches, and the lowest one above all that match."""
+    """Return the inclusive lower and exclusive upper bound of the matching ids."""
     until = AFTER_HEX if query.until_ms is None else oldest_id(query.until_ms + 1)
     return oldest_id(query.since_ms or 0), min(query.after or AFTER_HEX, until)
 
 
 def _between(oldest: str, below: str) -> Conditions:
-    """At most one condition for each bound.
+    """Build at most one condition for each bound.
 
-    With two for one bound, SQLite starts its search at either of them, and may read all that lies
-    between them.
+    Given two conditions for one bound, SQLite may start its search at the looser one, and read
+    every row in between.
     """
     conditions: Conditions = [("txn >= ?", [oldest])] if oldest > oldest_id(0) else []
     return [*conditions, ("txn < ?", [below])] if below < AFTER_HEX else conditions
 
 
 def _index_terms(query: TransactionQuery) -> list[str]:
-    """The query's terms in the time index; none where another index finds few transactions."""
+    """Return the query's terms for the time index; none if another index is more selective."""
     if query.key or query.business_key or query.parked or _is_unfinished(query):
         return []
     terms = [
@@ -380,7 +380,7 @@ def _is_unfinished(query: TransactionQuery) -> bool:
 
 
 def _parts(query: TransactionQuery) -> list[Conditions]:
-    """Conditions that separate sleepers from other transactions, where that lets an index work."""
+    """Return conditions that split sleepers from other transactions, if that enables an index."""
     if not _is_unfinished(query):
         return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
     awake, asleep = "ended_sequence = 0", _sleeper_condition(query)
@@ -398,7 +398,7 @@ def _sleeper_condition(query: TransactionQuery) -> str:
 
 
 def _parked_rows(sql: StoreSnapshot, query: TransactionQuery, only: Conditions) -> Iterator[Row]:
-    """Transactions with a parked step of the query's code and service: all parked ones are read."""
+    """Find transactions by a parked step's code and service, scanning all parked transactions."""
     plain = msgspec.structs.replace(query, code=None, service=None, parked=True)
     for conditions in _alternatives(sql, plain):
         for row in _rows(sql, conditions + _between(*_bounds(plain)) + only, None):

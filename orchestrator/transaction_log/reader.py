@@ -62,7 +62,7 @@ class StoredRecord(msgspec.Struct, frozen=True):
 
 
 class ReadPosition(NamedTuple):
-    """How far a log was read: the sequence of a record, and the history in which it has that."""
+    """How far a log has been read: a record's sequence, and the history that it belongs to."""
 
     history: int
     sequence: int
@@ -120,16 +120,16 @@ class LogReader:
         return sorted(names)
 
     def iterate(self) -> Iterator[TransactionSummary]:
-        """All transactions in the order of their ids; the memory used does not grow with them."""
+        """Iterate over all transactions in id order, in constant memory."""
         return map(summary_of, self._sql.stream(f"SELECT {COLUMNS} FROM transactions ORDER BY txn"))  # noqa: S608 - constant
 
     def stored(self, transaction: str) -> StoredTransaction | None:
-        """A transaction by its id; None where the log does not know it."""
+        """Return a transaction by its id, or None if the log does not know it."""
         found = load_stored(self._sql, [transaction])
         return found[0] if found else None
 
     def by_key(self, key: str) -> StoredTransaction | None:
-        """The transaction that an idempotency key is bound to; None where it is free."""
+        """Return the transaction that an idempotency key is bound to, or None if it is unused."""
         transaction = bound_to(self._sql, [key]).get(key)
         return None if transaction is None else self.stored(transaction)
 
@@ -163,7 +163,7 @@ class LogReader:
         return load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
 
     def resolved(self) -> dict[str, list[Resolved]]:
-        """By transaction, the steps that an operator resolved while no ledger agrees."""
+        """Return, by transaction, the resolved steps whose ledger does not agree yet."""
         rows = self._sql.rows("SELECT DISTINCT txn FROM resolutions")
         return records_of(self._sql, "resolutions", [txn for (txn,) in rows])
 
@@ -193,7 +193,7 @@ class LogReader:
     def lookup(
         self, transaction: str, query: TransactionQuery | None = None
     ) -> TransactionSummary | None:
-        """One transaction; None where the log does not know it, or it does not match the query."""
+        """Return one transaction, or None if it is unknown or does not match the query."""
         return lookup(self._sql, transaction, query or TransactionQuery())
 
     def renew(self) -> bool:
@@ -216,7 +216,7 @@ class LogReader:
         return counts_of(self._sql)
 
     def open_count(self) -> int:
-        """How many transactions have not ended, without sleepers; it reads only those."""
+        """Count the transactions that have not ended, except sleepers, reading no others."""
         return int(self._sql.value("SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0"))
 
     def sleeper_counts(self) -> dict[tuple[str, int], int]:
@@ -278,7 +278,7 @@ class LogFollower:
     def _snapshots(self, limit_s: float | None) -> Iterator[None]:
         """Yield now, and whenever the reader has a snapshot with new records."""
         end_s = None if limit_s is None else time.monotonic() + limit_s
-        # Never set: it only waits.
+        # This event is never set, and serves only as a way to sleep.
         pause = threading.Event()
         self._reader.renew()
         yield
@@ -297,7 +297,7 @@ def wait_until_finished(place: Place, limit_s: float, *, since_ms: int = 0) -> b
     query = TransactionQuery(
         state="open", parked=False, sleeping=False, since_ms=since_ms or None, limit=1
     )
-    # Never set: it only waits.
+    # This event is never set, and serves only as a way to sleep.
     pause = threading.Event()
     while True:
         with closing(LogReader(place.read_log())) as reader:

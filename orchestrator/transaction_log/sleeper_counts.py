@@ -23,7 +23,7 @@ def sleeper_counts(log: StoreSnapshot) -> Counts:
 
 
 class SleeperCounts:
-    """The counts of the log's owner.
+    """The sleeper counts that the log's owner maintains.
 
     Attributes:
         counts: safe to read from any thread. A version whose flows have all woken stays, with 0.
@@ -41,7 +41,7 @@ class SleeperCounts:
         counts = Counter(self.counts)
         counts.update((saga, version) for _, _, saga, version, *_ in changes.slept)
         for (txn,) in changes.woken:
-            # Otherwise it fell asleep in this batch, and never had a row
+            # A flow without a stored wake time fell asleep in this batch, and was never counted.
             if (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
                 counts[one.begun.saga, one.begun.version] -= 1
         self.counts, self._is_saved = dict(counts), False
@@ -54,7 +54,7 @@ class SleeperCounts:
 
 
 def _stored_or(stored: bytes | None, count: Callable[[], Counts]) -> Counts:
-    """A damaged value must not stop the log, since the sleepers can be counted again."""
+    """Return the stored counts, or recount the sleepers if the value is missing or damaged."""
     try:
         rows = msgspec.msgpack.decode(stored or b"", type=list[tuple[str, int, int]])
     except (msgspec.DecodeError, TypeError):

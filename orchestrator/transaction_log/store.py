@@ -54,14 +54,15 @@ T = TypeVar("T")
 
 # Operator actions are kept for more than a year.
 ACTS_KEPT_MS = 400 * 24 * 3_600_000
-# Cancelled sleepers in one answer; the shard gets the others when it asks again
+# The maximum number of cancelled sleepers per reply. The shard gets the rest when it asks again.
 CANCELLED_DUE_MAX = 1_024
-# Of the stored transactions in one reply; a larger one travels alone. Without this limit, a reply
-# could take longer than its call may, at every retry.
+# Limits the size of the stored transactions in one reply; a larger transaction is sent alone.
+# Without this limit, a reply could exceed the call's timeout on every retry.
 REPLY_BYTES_MAX = 32 * 1024 * 1024
-# A takeover needs all its parts, and each of them costs a commit
+# This limit is higher because a takeover needs every part of the reply, and each part costs a
+# commit.
 TAKE_BYTES_MAX = 4 * REPLY_BYTES_MAX
-# The records whose rules may need more of an open transaction than memory has
+# For these record types, the rules may need data that is not kept in memory.
 _READ_TABLES = frozenset({Act, Staged, Woken, Signalled})
 _NO_SHARD = ShardProgress("", "", 0, 0)
 
@@ -120,7 +121,7 @@ class LogStore:
 
     @property
     def pauses(self) -> Pauses:
-        """Safe to read from any thread."""
+        """The current pauses; safe to read from any thread."""
         return self._memory.pauses
 
     def owner(self, partition: int) -> Owner | None:
@@ -159,7 +160,7 @@ class LogStore:
         tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
         self._first_wake_ms = tables.first_wake_ms()
         due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
-        # On a full disk only cancelled sleepers wake, which releases their holds
+        # On a full disk, only cancelled sleepers wake, because waking them releases their holds.
         if tables.has_room(now_ms):
             rows = [
                 (*row, saga)
@@ -168,7 +169,8 @@ class LogStore:
                 for row in tables.due(partitions, saga, now_ms, limit)
             ]
             due += [DueSleeper(*row[1:]) for row in sorted(rows)]
-        # Their wakes then take one append, and delay no other records for long
+        # Limit the total size, so that the wakes fit into one append and do not delay other records
+        # for long.
         sizes = tables.sizes([one.transaction for one in due])
         return due[: count_that_fits(due, lambda one: sizes[one.transaction], REPLY_BYTES_MAX)]
 
@@ -305,7 +307,7 @@ class LogStore:
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
-        """Run work that begins no transaction; on a full disk, it may use the reserved space."""
+        """Run work that begins no transaction, using the reserved space if the disk is full."""
         try:
             return work()
         except StoreFullError as error:
@@ -335,7 +337,7 @@ class LogStore:
     def _reload(self) -> None:
         """Replace the in-memory state, which may hold records of the failed write.
 
-        Otherwise the log would tell a retried append that they are stored.
+        Otherwise the log would tell a retried append that those records are stored.
         """
         try:
             self.tables.rollback()
@@ -380,7 +382,8 @@ class LogStore:
         """Whether the append is newer than all processed before; an old duplicate must not run."""
         run, incarnation, takes, last = self._memory.shards.get(request.shard, _NO_SHARD)
         if incarnation != request.incarnation:
-            # A successor has taken all of the shard's partitions at once: each record is fenced.
+            # A successor has taken all of the shard's partitions at once, so every record will be
+            # fenced.
             return True
         if request.sequence <= last:
             return False
@@ -433,7 +436,7 @@ class LogStore:
         return takes - 1
 
     def _new_owners(self, request: TakeRequest) -> dict[int, Owner]:
-        """Make the incarnation the owner, under a higher epoch where it was not the owner."""
+        """Make the incarnation the owner of its partitions, raising the epoch of any new to it."""
         owners = {}
         for partition in request.partitions:
             owner = self._owners.get(partition) or Owner(-1, 0, "")

@@ -63,7 +63,7 @@ class _Row(NamedTuple):
 
 
 def problems(sql: StoreSnapshot) -> list[str]:
-    """Return the first `PROBLEMS_MAX` problems; none if the log is intact."""
+    """Return the first `PROBLEMS_MAX` problems; the result is empty if the log is intact."""
     return _Verification(sql).run()
 
 
@@ -78,8 +78,8 @@ class _Verification:
         self._resolved: dict[int, tuple[str, str]] = {}
         self._counts: Counter[type] = Counter()
         self._sleepers = 0
-        # For the flows of the present chunk: their indexed records' kinds by sequence, and the
-        # sleepers' (stage, sequence, wake_ms)
+        # For the flows of the current chunk: the kinds of their indexed records by sequence, and
+        # each sleeper's (stage, sequence, wake_ms).
         self._kinds: dict[str, dict[int, int]] = {}
         self._waits: dict[str, tuple[Any, ...]] = {}
 
@@ -195,7 +195,7 @@ class _Verification:
         return ""
 
     def _check_counts(self) -> None:
-        """Compare counts: every record has exactly one index row, so one row more has no record."""
+        """Compare counts: each record has one index row, so a surplus row means a lost record."""
         for kinds, query in (
             ((Begun,), "SELECT COUNT(*) FROM transactions"),
             ((Decided,), "SELECT COUNT(*) FROM transactions WHERE decided_sequence > 0"),

@@ -1,15 +1,15 @@
 """The retention watermark: the log and the ledgers may forget what began and ended before it.
 
 Transactions are dated by the wall clock, which may be wrong, so the retention period is measured in
-the log's running time instead. The log keeps the lowest reading of the wall clock of each period,
-advanced by the time that has elapsed since. The watermark stays one period below those of the
-current and the previous period, and so below the date of every transaction that is younger than a
-period.
+the log's running time instead. For each period, the log keeps the lowest wall clock reading,
+advanced by the time that has elapsed since. The watermark stays one period below the readings of
+the current and the previous period. It is therefore below the date of every transaction that is
+younger than one period.
 
-With a steady clock that is the present time less the period. A step forwards, or downtime, which
-looks the same, is ignored for one to two periods. After a step backwards the watermark stands still
-until it is a period behind again. A new log has no watermark during its first period, so a clock
-that is corrected by then leaves none in the future.
+With a steady clock, the watermark is the current time minus the period. A forward step of the
+clock, or downtime, which looks the same, is ignored for one to two periods. After a backward step,
+the watermark does not advance until it is a period behind again. A new log has no watermark during
+its first period, so a clock that is corrected by then leaves no watermark in the future.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ class Watermark:
     `ms` is in Unix ms, never falls, and is 0 until something can have expired. `exempt` is the
     sorted list of transactions below the watermark that services must not forget.
 
-    That list only grows under one watermark. Services get the lists in any order and join them, so
-    a delayed longer list would exempt a transaction whose rows they have purged, and its perform
-    would run again.
+    The exempt list may only grow while the watermark stays the same. Services receive the lists in
+    any order and merge them. If the list could shrink, a delayed longer list would exempt a
+    transaction whose rows they have already purged, and its perform would run again.
     """
 
     def __init__(
@@ -76,7 +76,8 @@ class Watermark:
             default=None,
         )
         if holding is not None:
-            # Only a rise shortens the exempt list, which every woken flow may lengthen
+            # Every woken flow may lengthen the exempt list, and only a rise of the watermark can
+            # shorten it.
             forced_ms = self.ms + (len(self._state.ended) > ENDED_EXEMPT_MAX)
             candidate = min(candidate, max(began_ms_of(holding), forced_ms))
         if candidate > self.ms:
@@ -123,7 +124,7 @@ class Watermark:
 
 
 def _load(tables: LogTables) -> _State | None:
-    """Return the stored state; a new log has none, and neither has one of an earlier release."""
+    """Return the stored state, which new logs and logs of earlier releases lack."""
     stored = tables.meta(_STATE)
     try:
         return None if stored is None else msgspec.msgpack.decode(stored, type=_State)

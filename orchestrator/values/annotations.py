@@ -1,4 +1,4 @@
-"""Reads the signatures and annotations of an app's functions, alike on every version of Python."""
+"""Reads the signatures and annotations of an app's functions on any supported Python version."""
 
 import inspect
 import sys
@@ -9,7 +9,7 @@ from typing import Any
 
 import typing_extensions
 
-# They are one class or two, depending on the versions
+# The type alias classes. Whether there are one or two depends on the installed versions.
 _ALIASES = tuple(
     module.TypeAliasType
     for module in (typing, typing_extensions)
@@ -25,7 +25,7 @@ else:
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Like `inspect.signature`, which since Python 3.14 raises for a name that is not defined."""
+    """Like `inspect.signature`, but tolerates undefined names, which raise since Python 3.14."""
     return inspect.signature(function, follow_wrapped=follow_wrapped, **_DEFERRED)
 
 
@@ -55,7 +55,7 @@ def is_union(annotation: Any) -> bool:
 
 
 def _substituted(value: Any, arguments: dict[Any, Any]) -> Any:
-    """Put types in the place of type variables; `typing` leaves them in a generic model."""
+    """Substitute types for type variables, which `typing` leaves in place in a generic model."""
     if not arguments or isinstance(value, typing.TypeVar):
         return arguments.get(value, value) if arguments else value
     if is_union(value):

@@ -1,7 +1,8 @@
-"""The one route of inputs, requests, results, events, answers and return values into storage.
+"""The single path by which inputs, requests, results, events and other values are stored.
 
 A value is stored in its plain form. Unless its type is known to be plain, it is read back and
-compared. If the copy differs, notes are added until it does not, or else the value is refused.
+compared with the original. If the copy differs, notes are added until it matches. If no notes
+achieve that, the value is refused.
 """
 
 import sys
@@ -86,7 +87,7 @@ __all__ = [
 ]
 
 _NATIVE_AND_TUPLES: Final = NATIVE_ONLY & ~OPT_PASSTHROUGH_TUPLE
-# Whether to run serializers, and whether all: none, then those beside a validator, then all
+# The serializer modes to try, in order: none, only those on fields with a validator, and all.
 _USES_OF_SERIALIZERS: Final = ((False, False), (True, False), (True, True))
 _TOO_DEEP: Final = f"the value is nested deeper than {NESTING_MAX} levels"
 
@@ -115,8 +116,9 @@ class Codec:
 
         Args:
             value: an instance of the type.
-            is_result: its plain form is shown, and not fingerprinted. So it has the output of the
-                serializers if validation needs that, and `decode_with_types` keeps its types.
+            is_result: whether the plain form is displayed rather than fingerprinted. If so, it
+                contains the serializers' output when validation needs that, and `decode_with_types`
+                keeps its types.
             sorts_numbers: see `encode_in_order`.
 
         Raises:
@@ -144,7 +146,8 @@ class Codec:
     def encode_validated(self, value: BaseModel, data: Any) -> bytes:
         """Like `encode`, for a model that was just validated from this data."""
         if type(data) is dict and not self.is_open:
-            # If validation has changed nothing, reading would only repeat it
+            # If validation changed nothing, reading the value back would only repeat that
+            # validation.
             try:
                 if packb(data, None, NATIVE_ONLY) == (payload := encode_plain(value)):
                     return payload
@@ -153,7 +156,7 @@ class Codec:
         return self.encode(value)[0]
 
     def encode_returned(self, value: Any) -> bytes:
-        """Like `encode`, but another model may stand in for a declared one that has its fields."""
+        """Like `encode`, but accepts another model that has the declared model's fields."""
         try:
             return self.encode(value, is_result=True)[0]
         except ValueError:
@@ -184,7 +187,8 @@ class Codec:
     def decode(self, payload: bytes, *, is_new: bool = False) -> Any:
         """Decode a payload; raises `ValidationError` if it does not fit the type.
 
-        Rules that compare with the clock apply only if it `is_new`, and was not accepted before.
+        Rules that compare with the current time apply only if `is_new`, that is, if the value was
+        not accepted before.
         """
         validate = self._read_new if is_new else self._read_stored
         if payload.startswith(BEGINS_EXACT):
@@ -194,13 +198,13 @@ class Codec:
         return value if self._is_model else value.root
 
     def decode_from(self, plain: Any, payload: bytes) -> Any:
-        """Like `decode` for a model, where the caller has decoded the payload already."""
+        """Like `decode` for a model, when the caller has already unpacked the payload."""
         return (
             self.decode(payload) if payload.startswith(BEGINS_EXACT) else self._read_stored(plain)
         )
 
     def declares(self, kind: type) -> bool:
-        """Whether the type has a place for instances of this class."""
+        """Whether the type declares this class anywhere."""
         return any(base in self.classes for base in kind.__mro__)
 
     def dump(self, value: Any) -> Any:
@@ -216,7 +220,7 @@ class Codec:
 
     @cached_property
     def _twins(self) -> frozenset[type]:
-        """The declared classes whose plain form in a union may be that of another one."""
+        """The declared classes that may share a plain form with another member of a union."""
         names = {cls: field_names(cls) for cls in self.classes if self.tells_members_apart}
         records = {cls: frozenset(found) for cls, found in names.items() if found is not None}
         counts = Counter(records.values())
@@ -245,8 +249,9 @@ class Codec:
 
 
 def codec_of(annotation: Any) -> Codec:
-    """Return the codec of a type; that of a class is made only once."""
-    # Other annotations can be equal although they differ, as `int | str` and `str | int` do
+    """Return the codec of a type; the codecs of classes are cached."""
+    # Other annotations are not cached, because different ones can compare equal, such as `int |
+    # str` and `str | int`.
     return _codec_of_class(annotation) if isinstance(annotation, type) else Codec(annotation)
 
 
@@ -267,7 +272,7 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
 
 
 def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
-    """Encode data that only its receiver validates, so that it gets the same objects.
+    """Encode data that only its receiver validates, so that the receiver gets the same objects.
 
     Args:
         data: anything, including models of any class.
@@ -297,11 +302,11 @@ class _Search:
     def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
         self._codec, self._value, self.needs_serializers = codec, value, False
         self._plain, self._notes = self._plain_form(encode), Notes()
-        # Why each payload failed, after a rank: the fewest differences first, and errors last
+        # The (rank, reason) of each failed payload. Fewer differences rank first, and errors last.
         self._problems: list[tuple[int, str]] = []
         # The classes whose instances are stored with their names
         self._named: set[type] = set()
-        # By the id of the part, which is kept so that its id is not used again
+        # Instances by the id of their part. The part is kept alive so that its id is not reused.
         self._instances: dict[int, tuple[Any, Instance | ValueError | None]] = {}
 
     def run(self, *, shows_types: bool) -> tuple[bytes, Any]:
@@ -316,7 +321,8 @@ class _Search:
             elif is_same:
                 self._notes.patch = None
             else:
-                # Of equally good attempts, one with the value's types is nearer to the cause
+                # Among equally ranked attempts, prefer one with the value's types, whose error is
+                # closer to the cause.
                 attempts = [*self._problems[1:], *self._problems[:1]]
                 raise ValueError(min(attempts, key=itemgetter(0))[1])
         assert found is not None
@@ -330,7 +336,7 @@ class _Search:
             return encode(self._value)
         except (TypeError, ValueError, OverflowError) as error:
             if not any(isinstance(part, Iterator) for _, part in parts_of(self._value)):
-                # Only its serializer may know how to write a class of the app
+                # An app's class may be writable only by its own serializer.
                 with suppress(Exception):
                     return encode(self._codec.dump(self._value))
                 # pydantic cannot dump a set of models
@@ -339,7 +345,7 @@ class _Search:
             raise _not_stored(error) from None
 
     def _with_patch(self) -> Comparison | None:
-        """Name as few classes as possible, since a class that is named cannot be renamed."""
+        """Store as few class names as possible, since a stored class cannot be renamed."""
         found = self._with_any_form()
         if found is None and self._name(part for _, part in parts_of(self._value)):
             return self._with_any_form()
@@ -388,7 +394,7 @@ class _Search:
         return bool(new)
 
     def _has_class(self, part: Any) -> bool:
-        """Whether the payload says as much about the class of a part as a payload can."""
+        """Whether the payload already records a part's class as fully as it can."""
         return type(part) in self._named or not _needs_name(part)
 
     def _can_name(self, part: Any) -> bool:
@@ -402,7 +408,8 @@ class _Search:
             try:
                 self._instances[id(part)] = part, _instance(part, self._codec.classes)
             except ValueError as error:
-                # To try again for each form would take exponential time in nested models
+                # Cache the error, because retrying for each form would take exponential time in
+                # nested models.
                 self._instances[id(part)] = part, error
         if isinstance(found := self._instances[id(part)][1], ValueError):
             raise found
@@ -436,7 +443,8 @@ class _Reading:
     def _validate_unchecked(self, data: Any) -> Any:
         """Validate the sender's objects, and the plain form of each one that the model refuses.
 
-        For example, a `str` field takes a UUID as text, and a model takes the fields of another.
+        For example, a `str` field accepts a UUID as text, and a model accepts the fields of another
+        model.
         """
         expected: set[type] = set()
         while True:
@@ -501,7 +509,8 @@ class _Reading:
         except ValidationError:
             if is_declared or not self._is_unchecked:
                 raise
-            # The class has changed since, which need not concern the reader's own model
+            # The class has changed since the value was stored, but the reader's own model may still
+            # accept the content.
             return self._content(instance)
         self._built[id(value)] = value, instance
         return value
@@ -578,14 +587,14 @@ def _class_of(instance: Instance, declared: Iterable[type]) -> type | None:
 
 
 def _copied(data: Any) -> Any:
-    """Copy maps and lists, which a validator may change; everything else keeps its identity."""
+    """Copy maps and lists, which a validator may modify; all other objects are shared."""
     if type(data) is dict:
         return {key: _copied(part) for key, part in data.items()}
     return [_copied(part) for part in data] if type(data) is list else data
 
 
 def _typed_parts(data: Any) -> dict[int, Any]:
-    """The parts of data that plain data has in another form, by their ids."""
+    """Return, by id, the parts of the data whose form differs in plain data."""
     found: dict[int, Any] = {}
 
     def note(part: Any) -> Any:
@@ -599,7 +608,7 @@ def _typed_parts(data: Any) -> dict[int, Any]:
 
 
 def _converted_sets(data: Any, value: Any) -> set[int]:
-    """The ids of the sets that validation has made lists of, in an order of this process."""
+    """The ids of the sets that validation has turned into lists in a process-specific order."""
     sets = [part for part in _typed_parts(data).values() if isinstance(part, set | frozenset)]
     kept = [
         part for _, part in parts_of(value if sets else None) if isinstance(part, set | frozenset)

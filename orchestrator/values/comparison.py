@@ -15,8 +15,8 @@ from pydantic import BaseModel
 from raytx.orchestrator.values.plain import SCALARS, encode_in_order, field_name, to_plain
 from raytx.orchestrator.values.value_types import is_kept, packed_natively
 
-# The models in a value whose `model_fields_set` differs after reading, as a tree. Its keys are
-# field names and positions. Under None, a model has the names to remove and the names to add
+# A tree of the models in a value whose `model_fields_set` differs after reading. Its keys are field
+# names and positions. The key None holds a model's names to remove and names to add.
 FieldsSet = dict[str | int | None, Any]
 
 
@@ -45,13 +45,14 @@ class Difference(NamedTuple):
 class Comparison:
     """The differences between a value and its copy.
 
-    Excluded fields and private attributes are no part of a value.
+    Excluded fields and private attributes are not compared.
 
     Args:
-        has_class: given if the copy was validated from data with the value's types; says whether
-            that data had the class of a part. Another class is then the choice of a validator, as
-            when the default 0 becomes a `Decimal`, or the base of a class that cannot be stored.
-            Neither is a difference as long as the value is the same.
+        has_class: given if the copy was validated from data that had the value's types. It says
+            whether that data included the class of a part. If the copy then has a different class,
+            either a validator chose it, as when the default 0 becomes a `Decimal`, or it is the
+            base of a class that cannot be stored. Neither counts as a difference as long as the
+            value is the same.
     """
 
     def __init__(
@@ -67,7 +68,8 @@ class Comparison:
             return self._differs(sent, read)
         if is_record(sent):
             return self._records(sent, read)
-        # Large untyped data is mostly native, and msgpack compares it a hundred times as fast
+        # Large untyped data mostly has native types, and comparing its msgpack is a hundred times
+        # faster.
         if type(sent) in (dict, list) and _pack_alike(sent, read):
             return {}
         if isinstance(sent, dict):
@@ -78,7 +80,8 @@ class Comparison:
 
     def _is_same_leaf(self, sent: Any, read: Any) -> bool:
         if isinstance(sent, Iterator):
-            # Making the plain form has used it up, so no other form has its items
+            # Building the plain form has exhausted the iterator, so no other form can contain its
+            # items.
             return self._has_class is None
         is_converted = type(sent) is not type(read) and _is_converted(sent, read)
         return sent is read or is_converted or _is_equal(sent, read)
@@ -198,7 +201,7 @@ def field_names(kind: type) -> tuple[str, ...] | None:
 
 
 def _sorted(items: Iterable[Any]) -> list[Any]:
-    # Members with the same plain form, such as a charge and a refund, differ in their class
+    # Sort by class too, since members such as a charge and a refund can have the same plain form.
     return sorted(items, key=lambda item: (encode_in_order(item), type(item).__name__))
 
 
@@ -209,10 +212,11 @@ def _pack_alike(sent: Any, read: Any) -> bool:
 
 def _is_equal(sent: Any, read: Any) -> bool:
     if isinstance(sent, datetime | time) and isinstance(read, datetime | time):
-        # `==` ignores the offset, and is false for a time in the hour that a zone repeats
+        # `==` ignores the offset, and is false for a time in the repeated hour at the end of
+        # daylight saving time.
         return sent.isoformat() == read.isoformat()
     if isinstance(sent, Decimal | float) and type(sent) is type(read):
-        # This tells 1.50 from 1.5, and finds NaN equal to itself
+        # Comparing the text distinguishes 1.50 from 1.5, and treats NaN as equal to itself.
         return str(sent) == str(read)
     if hasattr(sent, "tolist") and hasattr(read, "tolist"):
         return repr(sent.tolist()) == repr(read.tolist())
@@ -225,9 +229,9 @@ def _is_equal(sent: Any, read: Any) -> bool:
 
 
 def _is_converted(sent: Any, read: Any) -> bool:
-    """Whether a validator has only given a value its declared type, as an enum's for its text."""
+    """Whether a validator only converted a value to its declared type, such as text to an enum."""
     if isinstance(sent, str | bytes) and type(read) not in SCALARS:
-        # It was parsed, as a URL, a time or a secret is
+        # The value was parsed from text, like a URL, a time or a secret.
         return True
     if isinstance(read, timedelta) and isinstance(sent, int | float):
         return read.total_seconds() == sent

@@ -1,8 +1,8 @@
-"""JSON at the borders: parses documents, reads them into models, and writes models as JSON.
+"""JSON input and output: parses documents, reads them into models, and writes models as JSON.
 
-A file of any length, in any Unicode encoding, is parsed one document at a time. What the JSON
-standard leaves open (a repeated member, NaN) is an error that names line and member. A parsed
-document remembers the digits of its numbers, so pass it to `read_model` or `exact_input`.
+A file of any length, in any Unicode encoding, is parsed one document at a time. Anything that the
+JSON standard leaves undefined (a repeated member, NaN) is an error that names the line and member.
+A parsed document remembers the digits of its numbers, so pass it to `read_model` or `exact_input`.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
 _CHUNK_BYTES = 256 * 1024
-# Also a byte-order mark, which is between documents where files were joined, and U+001E, which
-# RFC 7464 puts before each document.
+# Whitespace includes the byte-order mark, which appears between documents in concatenated files,
+# and U+001E, which RFC 7464 puts before each document.
 _SPACE = " \t\n\ufeff\x1e"
 # The longest token that the end of a chunk can cut: -Infinity, or a surrogate pair as two escapes.
 _TOKEN_CHARS = 12
 _SHOWN_CHARS = 20
-# Python's own limit for integers: converting more digits takes quadratic time
+# This is Python's own limit for integers, whose conversion takes quadratic time.
 _NUMBER_CHARS_MAX = 4_300
-# Values in a document from which its errors are not all collected
+# In a document with this many values or more, not all validation errors are collected.
 _PARTS_LARGE = 1_000
 # How pydantic writes a secret in JSON
 _MASK = "**********"
@@ -58,7 +58,7 @@ _COMPRESSIONS = {
 
 
 class Document(NamedTuple):
-    """A value, and the line where it begins, from 1."""
+    """A parsed value, and the line on which it begins (counted from 1)."""
 
     line: int
     value: Any
@@ -109,9 +109,10 @@ def exact_input(
         return document
     read = read or (fail_fast_reader if is_large else input_reader)(model)
     try:
-        # A copy, since a validator may change its argument
+        # Pass a copy, because a validator may modify its argument.
         value = read(_with_floats(document, lambda _: False))
-        # Typed fields convert the parser's numbers, so those that remain are in untyped fields
+        # Typed fields convert the parser's number objects, so any that remain are in untyped
+        # fields.
         untyped = set()
         for path, part in parts_of(value if has_numbers else None):
             if _needs_care(part):
@@ -141,26 +142,26 @@ def json_form(value: BaseModel, *, reveal_secrets: bool = False, base64: bool = 
     """Return a model as JSON data, with its aliases, JSON serializers and `ser_json_*` settings.
 
     Sets are sorted, so equal models give equal JSON in every process. Secrets are redacted unless
-    `reveal_secrets` is set. With `base64`, that is the form of `bytes` unless their model names
-    one. Raises ValueError if a value has no JSON form.
+    `reveal_secrets` is set. With `base64`, `bytes` are written as base64 unless their model
+    specifies an encoding. Raises ValueError if a value has no JSON form.
     """
     source = value.model_dump(by_alias=True, warnings=False)
     return _merged(_dumped(value, base64=base64), source, _revealed if reveal_secrets else _hidden)
 
 
 def redacted_form(value: BaseModel) -> Any:
-    """Like `json_form`, for a terminal: whatever `redact` hides is hidden, also behind an alias."""
+    """Like `json_form`, but hides everything that `redact` hides, even behind an alias."""
     source = value.model_dump(by_alias=False, warnings=False)
     return _merged(_dumped(value, base64=True), source, _redacted)
 
 
 def compression_of(head: bytes) -> str:
-    """Return the compression that the first bytes of a file show; "" if there is none."""
+    """Return the compression format that a file's first bytes indicate, or "" if none."""
     return next((name for mark, name in _COMPRESSIONS.items() if head.startswith(mark)), "")
 
 
 class _Spelled(float):
-    """A number whose float has the same value but other digits, such as 19.90.
+    """A number that a float represents exactly but prints differently, such as 19.90.
 
     pydantic makes a `Decimal` from the `str` of a float. To validators it is an ordinary float.
     """
@@ -173,13 +174,14 @@ class _Spelled(float):
 
 
 class _Precise(Decimal):
-    """A number whose value a float would change."""
+    """A number that would lose precision as a float."""
 
     __slots__ = ()
 
 
 def _number(digits: str, rounded: float) -> float | Decimal:
-    # An `int` field takes the binary value of a float, which from 2**53 on is not what it prints
+    # An `int` field takes a float's binary value, which from 2**53 on differs from the printed
+    # digits.
     as_int = rounded.is_integer() and INT_MIN <= rounded <= INT_MAX
     printed = repr(rounded)
     if printed == digits and not as_int:
@@ -234,7 +236,7 @@ def _dumped(value: BaseModel, *, base64: bool) -> Any:
 
 @cache
 def _base64_writer(model: type[BaseModel]) -> SchemaSerializer:
-    """A serializer for binary content, which fails in pydantic's own because that writes UTF-8."""
+    """Build a serializer for binary content, which pydantic's own fails to write as UTF-8."""
     # pydantic's ready-made serializers for nested models would ignore the changed schema
     options: dict[str, Any] = {"_use_prebuilt": False}
     try:
@@ -265,7 +267,7 @@ def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name
     """Walk a JSON dump beside the Python dump, which still shows the secrets and the sets."""
     if isinstance(form, dict):
         own = source if isinstance(source, dict) else {}
-        # The keys differ where they are aliases in one dump only, or are not strings
+        # The keys differ if only one dump uses aliases, or if they are not strings.
         names = own if len(own) == len(form) and own.keys() != form.keys() else form
         form = {
             key: _merged(form[key], own.get(other), finish, str(other))
@@ -319,7 +321,7 @@ def _items(text: _Text) -> Iterator[Document]:
 
 
 class _Text:
-    """The characters of a stream; keeps only those of the present document in memory."""
+    """The characters of a stream, with only the current document kept in memory."""
 
     def __init__(self, stream: IO[bytes]) -> None:
         self._stream, self._ended = stream, False
@@ -327,12 +329,12 @@ class _Text:
         if compression := compression_of(head):
             raise _invalid_json(1, f"not JSON: it is compressed with {compression}: unpack it")
         self._encoding = json.detect_encoding(head)
-        # A carriage return ends a line, as in an editor. A JSON string contains none.
+        # Treat a carriage return as a line end, as editors do. A JSON string cannot contain one.
         self._decoder = io.IncrementalNewlineDecoder(
             codecs.getincrementaldecoder(self._encoding)(), translate=True
         )
         self._text, self._at, self.line = "", 0, 1
-        # The first value that the parser accepts and JSON does not, with what is wrong.
+        # The first value that the parser accepts but JSON forbids, with the reason.
         self._invalid: tuple[Any, str] | None = None
         self._scanner = json.JSONDecoder(
             object_pairs_hook=self._object, parse_constant=self._constant, parse_float=self._float
@@ -340,7 +342,7 @@ class _Text:
         self._decode(head)
 
     def next(self) -> str:
-        """Return the next character that is no space, without consuming it; "" at the end."""
+        """Return the next non-space character without consuming it, or "" at the end."""
         while True:
             at = self._at
             while at < len(self._text) and self._text[at] in _SPACE:
@@ -387,7 +389,7 @@ class _Text:
         self._at = to
 
     def _read_more(self) -> bool:
-        """Drop consumed characters and read as many as remain; return False at the end."""
+        """Drop the consumed characters and read more; return False at the end of the stream."""
         self._text, self._at = self._text[self._at :], 0
         if len(self._text) > DOCUMENT_CHARS_MAX:
             raise _invalid_json(

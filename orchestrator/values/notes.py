@@ -1,6 +1,6 @@
-"""Notes that are stored beside the plain form of a value, with everything that this form loses.
+"""Notes are stored beside a value's plain form, and hold the information that the form loses.
 
-Only a reader that makes a model of the value uses them. They are no part of any fingerprint.
+They are used only when the value is read as a model, and are not part of any fingerprint.
 """
 
 from collections import deque
@@ -34,11 +34,11 @@ class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
     # Turns the plain data into data from which the value can be validated: see `patch_between`
     patch: Any = None
     # The names of the value's classes that have the same fields as another member of a union. None
-    # if the type has no such classes, or an earlier release stored the value
+    # if the type has no such classes, or if an earlier release stored the value.
     members: str | None = None
-    # The sender did not check the value against the reader's model
+    # True if the sender did not check the value against the reader's model.
     is_unchecked: bool = False
-    # Audits and lookups see the data with its types
+    # True if audits and lookups should see the data with its original types.
     shows_types: bool = False
 
 
@@ -73,7 +73,7 @@ def same_content(one: bytes, other: bytes) -> bool:
 
 
 def members_of(payload: bytes) -> str | None:
-    """Return `Notes.members`; the reader of the value reports damaged notes."""
+    """Return `Notes.members`, leaving it to the value's reader to report damaged notes."""
     try:
         return notes_of(payload).members
     except ValueError:
@@ -90,8 +90,8 @@ def decode_with_types(payload: bytes) -> Any:
 def patch_between(plain: Any, typed: Any) -> Any:
     """Describe how to turn plain data into the result of `TypedForm.of`; None if they are equal.
 
-    A patch is a list of the one value to put in, an empty list for a member to remove, or a map of
-    patches by key or position.
+    A patch is a one-element list with the replacement value, an empty list to remove a member, or a
+    map of patches by key or position.
     """
     if type(plain) is not type(typed):
         return [typed]
@@ -124,7 +124,7 @@ def patched(plain: Any, patch: Any, build: Callable[[Instance], Any]) -> Any:
 
 
 def replaced(data: Any, replace: Callable[[Any], Any]) -> Any:
-    """Copy data, with each part for which `replace` returns another object replaced by that."""
+    """Copy data, substituting the result of `replace` for each part that it changes."""
     new, kind = replace(data), type(data)
     if new is not data:
         return new
@@ -136,7 +136,7 @@ def replaced(data: Any, replace: Callable[[Any], Any]) -> Any:
     try:
         return kind(parts)
     except TypeError:
-        # A model in a set was replaced by a map
+        # A model in the set was replaced by a map, which a set cannot hold.
         return parts
 
 

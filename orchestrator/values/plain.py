@@ -1,7 +1,7 @@
 """The plain form of a value: msgpack in which a model is a map from field names to plain data.
 
-Callers and operators see this form, and fingerprints are computed from it. So the bytes of a value
-must stay the same in every release, even where they do not read back as that value.
+Callers and operators see this form, and fingerprints are computed from it. The bytes of a value
+must therefore stay the same in every release, even if they do not read back as that value.
 """
 
 import re
@@ -41,9 +41,9 @@ _OFFSET: Final = re.compile(rb"\xc7.\x03", re.DOTALL)
 
 _SETS = frozenset({set, frozenset})
 SCALARS = frozenset({str, int, float, bool, type(None)})
-# Types whose sets have the same order in every process; other hashes differ
+# Sets of these types have the same order in every process, whereas other types' hashes vary.
 _SAME_EVERYWHERE = frozenset({int, float, bool})
-# The type of the extension that msgpack has for an instant
+# The msgpack extension type of a timestamp.
 _TIMESTAMP_TYPE: Final = 0xFF
 
 
@@ -52,7 +52,7 @@ def encode_plain(value: Any) -> bytes:
     kind = type(value)
     write = _WRITERS.get(kind)
     if write is not None:
-        # As the encoder's hook would do, which takes longer
+        # Convert the model here, which is faster than leaving it to the encoder's hook.
         value = write(value)
     elif kind is dict and not _SETS.isdisjoint(map(type, value.values())):
         value = in_order(value)
@@ -68,8 +68,8 @@ def encode_plain(value: Any) -> bytes:
 def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
     """Like `encode_plain`, but even a set in an untyped field has one order in all processes.
 
-    The order of a set of numbers depends on how it was built. Stored fingerprints have that order,
-    so it changes only with `sorts_numbers`.
+    The order of a set of numbers depends on how the set was built. Stored fingerprints depend on
+    that order, so such sets are sorted only with `sorts_numbers`.
     """
     payload = encode_plain(value)
     if any(sorts_numbers or not _hashes_alike(one) for one in _sets_in(value)):
@@ -103,8 +103,8 @@ def plain_result(result: bytes) -> bytes:
 def without_offsets(payload: bytes) -> bytes:
     """Remove the UTC offsets of times from a payload, before its fingerprint is computed.
 
-    Earlier versions did not store offsets, and fingerprints must stay the same. A payload that
-    cannot be read is returned as it is: the code that reads its content refuses it.
+    Earlier versions did not store offsets, and fingerprints must stay the same. An unreadable
+    payload is returned unchanged, and is refused later by the code that reads its content.
     """
     if _OFFSET.search(payload) is None:
         return payload
@@ -115,7 +115,7 @@ def without_offsets(payload: bytes) -> bytes:
 
 
 def as_text(value: Any) -> str:
-    """Like `str`, which for a `(str, Enum)` member returns the name instead of the text."""
+    """Like `str`, but returns the value of a `(str, Enum)` member instead of its name."""
     return str.__str__(value) if isinstance(value, str) else str(value)
 
 
@@ -183,7 +183,8 @@ def _writer(kind: type[BaseModel]) -> Callable[[Any], Any]:
     write: Callable[[Any], Any] = (
         partial(_without, left_out) if left_out else attrgetter("__dict__")
     )
-    # Not from a dump: that copies sets, and the copy of a set of numbers may have another order
+    # Do not use a dump, because it copies sets, and a copied set of numbers may have a different
+    # order.
     return (lambda value: in_order(write(value))) if has_type(kind, "set", "frozenset") else write
 
 
@@ -212,7 +213,7 @@ def _without(
 
 
 def _dumped(kind: type[BaseModel], value: BaseModel) -> Any:
-    # A `Json` field is read from text only: `round_trip` dumps it as text
+    # A `Json` field can only be read from text, and `round_trip` dumps it as text.
     content = value.model_dump(mode="python", round_trip=has_type(kind, "json"))
     return in_order(content) if has_type(kind, "set", "frozenset") else content
 
@@ -254,7 +255,7 @@ def _sorted_sets(value: Any, *, sorts_numbers: bool = False) -> Any:
 
 
 def _hashes_alike(value: Any) -> bool:
-    """Whether a value has the same hash in every process; that of text differs."""
+    """Whether a value has the same hash in every process, which strings do not."""
     if isinstance(value, tuple | set | frozenset):
         return all(map(_hashes_alike, value))
     return isinstance(value, int | float | Decimal | UUID | timedelta)
@@ -267,7 +268,7 @@ def _leaf(value: Any) -> Any:
             return to_jsonable_python(value)
         with suppress(PydanticSchemaGenerationError, PydanticSerializationError, UnicodeError):
             return TypeAdapter(type(value)).dump_python(value, mode="json")
-    # It raises for other types; its message says what plain data is
+    # `encode_secret` raises for any other type, with a message that explains plain data.
     return list(value) if isinstance(value, deque) else encode_secret(value)
 
 
@@ -298,7 +299,7 @@ def _with_field(error: Exception, value: Any) -> Exception:
     return error
 
 
-# The functions of `_writer`, by model
+# Caches the functions that `_writer` builds, by model.
 _WRITERS: Final[dict[type, Callable[[Any], Any]]] = {}
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=plain_fields)
 _DECODER = msgspec.msgpack.Decoder(ext_hook=read_extension)

@@ -15,8 +15,8 @@ from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, is_node, models_in, nodes, schema_of
 
 ERRORS_SHOWN_MAX = 5
-# Errors of a strict model for types that plain data lacks. JSON lacks them too, and from JSON
-# pydantic accepts the plain form
+# The errors that a strict model reports for types that plain data lacks. JSON lacks these types
+# too, and pydantic accepts their plain form when it reads JSON.
 _NOT_PLAIN = frozenset(
     {
         "date_type",
@@ -26,7 +26,7 @@ _NOT_PLAIN = frozenset(
         "tuple_type",
         "set_type",
         "frozen_set_type",
-        # For a decimal, a UUID or an enum
+        # This error is reported for a decimal, a UUID or an enum.
         "is_instance_of",
     }
 )
@@ -52,8 +52,8 @@ def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
     """Like `input_reader`, but each list, map or model reports only its first wrong member.
 
-    pydantic otherwise keeps an error for every one, which for a large input takes a hundred times
-    its size in memory.
+    Otherwise pydantic keeps an error for every invalid member, which can take a hundred times the
+    size of a large input in memory.
     """
     if _overrides_validate(model):
         return input_reader(model)
@@ -67,9 +67,9 @@ def encoded_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 
 @cache
 def stored_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """Like `encoded_reader`, for data that was accepted before, so without checks of the clock.
+    """Like `encoded_reader`, but skips time-dependent checks for data that was accepted before.
 
-    A date that had to be in the future then may be in the past now.
+    A date that had to be in the future when it was accepted may be in the past now.
     """
     schema = schema_of(model)
     if not any("now_op" in node for node in nodes(schema)):
@@ -86,7 +86,7 @@ def describe(error: ValidationError) -> str:
 
 
 def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:
-    """Use `read` only if needed; `model_validate` is faster, most of all without its own frame."""
+    """Use `read` only if needed, because calling `model_validate` directly is faster."""
     if _is_special(model):
         return partial(read, model, model.model_validate)
     if _overrides_validate(model) or not model.__pydantic_complete__:
@@ -107,12 +107,12 @@ def _errors(error: ValidationError) -> Iterator[Any]:
 
 
 def _validator(schema: Any) -> SchemaValidator:
-    """A validator for this schema; pydantic's ready-made ones for its models have the old rules."""
+    """Build a validator for this schema, bypassing pydantic's prebuilt ones with the old rules."""
     options: dict[str, Any] = {"_use_prebuilt": False}
     try:
         return SchemaValidator(schema, **options)
     except TypeError:
-        # Older releases of pydantic lack the option and always use the ready-made ones
+        # Older releases of pydantic lack the option, and always use the prebuilt validators.
         return SchemaValidator(schema)
 
 
@@ -163,7 +163,7 @@ def _read_encoded(model: type[BaseModel], validate: Callable[..., Any], data: An
     try:
         return _read(model, validate, data, by_name=True)
     except ValidationError:
-        # The form in which earlier versions stored root models
+        # Earlier versions stored root models in this form.
         if issubclass(model, RootModel) and isinstance(data, dict) and data.keys() == {"root"}:
             return _read(model, validate, data["root"], by_name=True)
         raise
@@ -189,7 +189,7 @@ def _read(
 
 
 def _narrowed(error: ValidationError, items: Sequence[Any]) -> ValidationError:
-    """The error with only these of its parts, or unchanged if pydantic cannot construct them."""
+    """Reduce a validation error to these parts; return it unchanged if pydantic cannot."""
     try:
         return ValidationError.from_exception_data(
             error.title,

@@ -11,7 +11,7 @@ NO_SCHEMAS = frozenset(
     {"default", "metadata", "serialization", "function", "cls", "members", "expected", "config"}
 )
 _SCALARS = frozenset({"int", "float", "str", "bool", "none"})
-# Values of these types are the same in msgpack, and validation leaves a valid one as it is
+# Values of these types survive msgpack unchanged, and validation does not alter valid ones.
 _PLAIN = (
     _SCALARS
     | {"bytes", "list", "tuple", "dict", "nullable", "default", "custom-error"}
@@ -26,7 +26,7 @@ _CUSTOM = (
     "post_init",
     "root_model",
 )
-# The result of these depends on the class of the value that they are given
+# The result of these schema types depends on the class of their input.
 _OPEN = frozenset({"any", "is-instance", "function-before", "function-wrap", "function-plain"})
 _SAME_IN_JSON = frozenset(
     {"int", "str", "bytes", "bool", "none", "list", "dict", "nullable", "default"}
@@ -36,7 +36,7 @@ _CUSTOM_JSON = frozenset({"serialization", "serialization_alias"})
 
 
 def is_plain(model: type[BaseModel]) -> bool:
-    """Whether a model has only types of which plain data is known to lose nothing."""
+    """Whether a model has only types that are known to survive conversion to plain data."""
     return not is_open(model) and all(
         (node["type"] in _PLAIN or _is_scalar_union(node))
         and not any(node.get(key) for key in _CUSTOM)
@@ -45,7 +45,7 @@ def is_plain(model: type[BaseModel]) -> bool:
 
 
 def is_open(model: type[BaseModel]) -> bool:
-    """Whether a model may tell a value from its plain form, such as a UUID from its text."""
+    """Whether a model may distinguish a value from its plain form, such as a UUID from its text."""
     schema = schema_of(model)
     return not model.__pydantic_complete__ or any(
         node["type"] in _OPEN
@@ -77,7 +77,7 @@ def converting_fields(model: type[BaseModel]) -> frozenset[str]:
 
 @cache
 def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
-    """Why no instance of a model can be read back, with `lead` before it; "" if they can."""
+    """Explain, after `lead`, why instances of a model cannot be read back; "" if they can."""
     for cls in models_in(model):
         for name, field in cls.model_fields.items():
             if field.exclude and field.is_required():
@@ -135,7 +135,7 @@ def nodes(schema: Any) -> Iterator[dict[str, Any]]:
 
 
 def is_node(schema: Any) -> bool:
-    """Whether it is a schema and not a map of fields, whose names may be those in `NO_SCHEMAS`."""
+    """Whether this is a schema rather than a map of fields, whose names may be in `NO_SCHEMAS`."""
     return isinstance(schema, dict) and isinstance(schema.get("type"), str)
 
 

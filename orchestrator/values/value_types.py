@@ -39,11 +39,11 @@ BEGINS_EXACT: Final = b"\xc9"
 # The content of `_NOTED` is the length of the plain form in four bytes, that form, and the notes
 _CODE_AT, _CONTENT_AT, _LENGTH_BYTES = 5, 6, 4
 
-# The integers of msgpack
+# The range of integers that msgpack can represent.
 INT_MIN, INT_MAX = -(2**63), 2**64 - 1
 _NATIVE = frozenset({type(None), bool, int, float, str, bytes, Ext})
-# Options for ormsgpack: it raises for subclasses, enums, times, UUIDs, tuples and dataclasses, and
-# does not convert them
+# These options make ormsgpack raise for subclasses, enums, times, UUIDs, tuples and dataclasses
+# instead of converting them.
 NATIVE_ONLY: Final = (
     OPT_PASSTHROUGH_DATACLASS
     | OPT_PASSTHROUGH_DATETIME
@@ -53,17 +53,18 @@ NATIVE_ONLY: Final = (
     | OPT_PASSTHROUGH_UUID
 )
 
-# How msgpack begins bytes of up to 255, up to 65,535 and more bytes
+# The msgpack type bytes for binary data of up to 255 bytes, up to 65,535 bytes, and more.
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 
 
 class Instance(msgspec.Struct, frozen=True, eq=False):
-    """A part of a value with the name of its class, where validation would not find that class."""
+    """A part of a value, stored with its class name because validation would not find the class."""
 
     module: str
     name: str
     payload: bytes
-    # A reader that lacks the class must fail, and not validate the fields as another class
+    # If true, a reader that lacks the class must fail rather than validate the fields as another
+    # class.
     is_required: bool
 
 
@@ -80,18 +81,18 @@ def encode_secret(value: Any) -> Ext:
 
 
 def packed_natively(value: Any) -> bytes:
-    """The msgpack of a value if that has a type for every part of it; otherwise b""."""
+    """Return a value's msgpack if every part has a native msgpack type; otherwise b""."""
     try:
         packed = packb(value, None, NATIVE_ONLY)
     except TypeError:
         return b""
-    # A bytearray looks like bytes, and would be read as bytes
+    # A bytearray is packed like bytes, so it would be read back as bytes.
     return b"" if may_contain_bytes(packed) and "bytearray(" in repr(value) else packed
 
 
 def may_contain_bytes(packed: bytes) -> bool:
-    """Whether msgpack has bytes or a bytearray in it; other content may look the same."""
-    # To look for three numbers is faster than a regular expression
+    """Whether packed data may contain bytes or a bytearray; false positives are possible."""
+    # Searching for three byte values is faster than a regular expression.
     return _BIN_8 in packed or _BIN_16 in packed or _BIN_32 in packed
 
 
@@ -121,14 +122,14 @@ def set_extension(kind: type, items: Iterable[Any]) -> Any:
     try:
         set(_unpack(content))
     except TypeError:
-        # Models have become maps, which no set can hold
+        # Models in the set have become maps, which a set cannot hold.
         return ordered
     return Ext(_SET if issubclass(kind, set) else _FROZENSET, content)
 
 
 def map_extension(pairs: list[tuple[Any, Any]]) -> Any:
     """Store a map, from keys and values that have their extensions."""
-    # An extension cannot be a key
+    # An extension cannot be the key of a native msgpack map.
     if any(isinstance(key, Ext) for key, _ in pairs):
         return Ext(_MAP, _pack(pairs))
     return dict(pairs)
@@ -166,7 +167,7 @@ def _write_instance(value: Any) -> Any:
         return with_extensions(value.model_dump(mode="python", by_alias=False))
     if isinstance(value, msgspec.Struct) or (is_dataclass(value) and not isinstance(value, type)):
         return {name: with_extensions(getattr(value, name)) for name in _field_names(value)}
-    # For example a defaultdict or a named tuple: the value that is read back is equal to it
+    # A subclass such as defaultdict or a named tuple is stored as its base, which compares equal.
     for base in (dict, list, tuple, set, frozenset):
         if isinstance(value, base):
             return _WRITERS[base](value)
@@ -195,7 +196,7 @@ def _remedy(value: Any) -> str:
                 if hasattr(value, "to_pydatetime")
                 else f"write {base.__name__}(value)"
             )
-    # Scalars and arrays of numpy
+    # This matches numpy scalars and arrays.
     if hasattr(value, "tolist"):
         return "write value.tolist()"
     return "use numbers, text, dates, lists, maps or pydantic models"
@@ -229,7 +230,7 @@ def _write_enum(value: Enum) -> Any:
     kind = type(value)
     if class_named(kind.__module__, kind.__qualname__) is not kind:
         if isinstance(value, str | int):
-            # The member is equal to its value
+            # The member equals its value, so storing the value is enough.
             return value.value
         raise TypeError(
             f"{kind.__qualname__} is not plain data, since no module has that class: "
@@ -244,12 +245,12 @@ def _read_enum(data: bytes) -> Any:
     try:
         return kind(value) if isinstance(kind, type) and issubclass(kind, Enum) else value
     except ValueError:
-        # The class does not have this member any more
+        # The class no longer has this member.
         return value
 
 
 def class_named(module: str, name: str) -> Any:
-    """Find a class in the modules that are loaded: data must not cause an import."""
+    """Find a class in the modules already loaded, because data must never trigger an import."""
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, part, None)

@@ -46,7 +46,7 @@ def fingerprint_of(saga: str, payload: bytes) -> bytes:
 
 
 def input_fingerprint(saga: str, payload: bytes) -> bytes:
-    """The fingerprint of an input. It is longer if only the classes in a union set it apart."""
+    """Return an input's fingerprint, including the classes of ambiguous union members."""
     fingerprint = fingerprint_of(saga, payload)
     if payload.startswith(BEGINS_EXACT) and (members := members_of(payload)):
         return fingerprint + fingerprint_of(saga, members.encode())
@@ -76,12 +76,12 @@ def partition_of(transaction: str) -> int:
 
 
 def partition_in(text: str) -> int:
-    """The partition of a text that may be an id; -1 if it is none."""
+    """Return the partition of a transaction id, or -1 if the text is not an id."""
     return int(text[12:14], 16) if _ID.fullmatch(text) else -1
 
 
 def partitions_in(texts: Sequence[str]) -> Sequence[int]:
-    """`partition_in` of each text; much quicker where all are ids."""
+    """Apply `partition_in` to each text; this is much faster if all of them are ids."""
     joined = "".join(texts)
     if set(map(len, texts)) == {ID_LENGTH} and _DIGITS.fullmatch(joined):
         return bytes.fromhex(joined)[6 :: ID_LENGTH // 2]
@@ -94,5 +94,5 @@ def epoch_of(transaction: str) -> int:
 
 
 def oldest_id(began_ms: int) -> str:
-    """The start of every id of that millisecond; ids of older transactions sort below it."""
+    """Return the prefix of all ids of that millisecond; older ids sort below it."""
     return f"{max(began_ms, 0):012x}"

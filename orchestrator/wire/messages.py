@@ -41,21 +41,22 @@ class Status(IntEnum):
 
     # A prepare is done and durable
     YES = 0
-    # Prepare or perform: refused for a business reason; durable for a prepare
+    # A prepare or perform was refused for a business reason. A prepare's refusal is durable.
     NO = 1
-    # Nothing was done: send the command again later
+    # Nothing was done yet, so the command should be sent again later.
     NOT_YET = 2
-    # An error, perhaps a passing one; nothing was done: send the command again
+    # An error occurred, possibly transient. Nothing was done, so the command should be resent.
     ERROR = 3
-    # Commit, rollback or perform: done and durable
+    # A commit, rollback or perform is done and durable.
     ACK = 4
     # The step's ledger row does not allow the command; nothing was changed
     VIOLATION = 5
     # The sender's epoch is stale
     FENCED = 6
-    # Not done yet, and not lost: the answer follows
+    # The command was received and is in progress. The final reply will follow.
     WORKING = 7
-    # The process runs, but its database is not open or was refused: send the command again
+    # The process is running, but its database is not open or was refused. The command should be
+    # resent.
     NOT_SERVING = 8
 
 
@@ -69,29 +70,31 @@ class Command(Wire, frozen=True):
     # The sender's epoch of the transaction's partition
     epoch: int
     operation: str
-    # Msgpack; empty for commit and rollback, whose request is in the ledger
+    # The request as msgpack. It is empty for a commit or rollback, whose request is in the ledger.
     request: bytes = b""
     # The step's position in a trace; empty if nothing is traced
     traceparent: str = ""
-    # Commit and rollback: an operator says that it was done by hand
+    # For a commit or rollback: whether an operator has declared that it was done by hand.
     resolved: bool = False
-    # An operator has asked for this attempt: the service runs it even if the step is quarantined
+    # Whether an operator requested this attempt, so that the service runs it even if the step is
+    # quarantined.
     retried: bool = False
-    # Locking steps only. A commit applies this execution; a rollback drops those up to this one
+    # Set only for locking steps. A commit applies this execution, and a rollback drops all
+    # executions up to and including it.
     execution: int = 0
-    # A locking prepare after a restart: its reads take exclusive locks
+    # True for a locking prepare after a restart, whose reads take exclusive locks.
     exclusive: bool = False
-    # A prepare whose flow is parked if the app's code does not fit it. Such a refusal is not
-    # stored, so that the step can succeed once the code is fixed
+    # True if the flow is parked when the app's code cannot handle this prepare. Such a refusal is
+    # not stored, so that the step can succeed once the code is fixed.
     may_park: bool = False
 
 
 class LockWait(Wire, frozen=True):
     """The lock that a step waits for."""
 
-    # None: the set of all keys, which iteration locks
+    # None stands for the set of all keys, which iterating over the state locks.
     key: str | None
-    # The transaction that holds the lock, or waits for it and is older
+    # The transaction that holds the lock, or an older transaction that is waiting for it.
     holder: str
 
 
@@ -103,16 +106,16 @@ class Reply(Wire, frozen=True):
     status: Status
     code: str = ""
     message: str = ""
-    # The stored vote, msgpack; the answer to a commit carries it too
+    # The stored vote as msgpack. The reply to a commit carries it too.
     result: bytes = b""
-    # WORKING: how many external calls were made for the step so far; ERROR: 1 if such a call
-    # failed
+    # With WORKING, the number of external calls made for the step so far. With ERROR, 1 if an
+    # external call failed.
     calls: int = 0
-    # NOT_YET: when the command is to be sent again at the earliest
+    # With NOT_YET, the minimum delay before the command is sent again.
     retry_after_ms: int = 0
-    # That of the command
+    # The execution of the command that this reply answers.
     execution: int = 0
-    # WORKING: set if the step waits for a lock
+    # With WORKING, the lock that the step is waiting for, if any.
     lock: LockWait | None = None
 
 
@@ -124,13 +127,14 @@ class CommandBatch(Wire, frozen=True):
     sender: str
     incarnation: str
     commands: list[Command]
-    # The log's retention watermark, Unix ms, and the older transactions that it does not apply to
+    # The log's retention watermark in Unix ms, and the older transactions that are exempt from it.
     watermark_ms: int = 0
     exempt: list[str] = []
-    # The highest log sequence that the shard has heard of, and the history that it belongs to
+    # The highest log sequence that the shard has seen, and the history that it belongs to.
     stamp: int = 0
     history: str = ""
-    # In answer to inquiries: these flows sleep, so the service stops asking about their holds
+    # In a reply to inquiries, the flows that are asleep. The service stops asking about their
+    # holds.
     asleep: list[str] = []
 
 
@@ -144,27 +148,27 @@ class ReplyBatch(Wire, frozen=True):
 
 
 class Inquiry(Wire, frozen=True):
-    """A participant asks what became of a step that it has prepared."""
+    """A participant's request for the decision on a step that it has prepared."""
 
     transaction: str
     step: str
-    # The highest that the participant has seen for the partition
+    # The highest epoch that the participant has seen for the partition.
     epoch: int
-    # That of the lock row; 0 for a compensating step
+    # The execution of the lock row; 0 for a compensating step.
     execution: int = 0
-    # An older transaction waits for one of the row's locks
+    # Whether an older transaction is waiting for one of the row's locks.
     wound: bool = False
-    # One of the row's keys, for messages: the one that a step waits for, if any does
+    # One of the row's keys, for use in messages. If a step is waiting for a key, it is that key.
     key: str | None = None
 
 
 class SubmitRequest(Wire, frozen=True):
-    # Of the client's request; its answer carries the same
+    # The number of the client's request, which the answer repeats.
     number: int
     key: str
     saga: str
     input: bytes
-    # 0: the saga's own deadline
+    # The time allowed for the decision; 0 means the saga's own deadline.
     duration_ms: int
     # The caller's position in a trace; not part of the fingerprint
     traceparent: str = ""
@@ -182,7 +186,7 @@ class Until(IntEnum):
     """When a lookup is answered, unless the outcome comes first."""
 
     OUTCOME = 0
-    # As soon as the transaction is durable, with ACCEPTED
+    # Answer with ACCEPTED as soon as the transaction is durable.
     ACCEPTED = 1
 
 
@@ -192,7 +196,8 @@ class LookupRequest(Wire, frozen=True):
     number: int
     key: str
     transaction: str = ""
-    # Of saga and input; if given, a transaction with another one is a key conflict
+    # The fingerprint of the saga and input. If given, a transaction with a different fingerprint is
+    # a key conflict.
     fingerprint: bytes = b""
     until: Until = Until.OUTCOME
 
@@ -205,7 +210,7 @@ class SignalRequest(Wire, frozen=True):
     transaction: str
     event: str
     item: str
-    # Msgpack
+    # The event's body as msgpack.
     body: bytes
     sender: str = ""
 
@@ -219,14 +224,14 @@ class ActKind(IntEnum):
 
 
 class ActRequest(Wire, frozen=True):
-    """An operator acts on one transaction; equal requests are one action, sent several times."""
+    """An operator's action on one transaction; equal requests are retries of one action."""
 
     number: int
     kind: ActKind
     transaction: str
     who: str
     reason: str
-    # On the operator's clock, Unix ms
+    # The time of the action on the operator's clock, in Unix ms.
     at_ms: int
     # The step to resolve
     step: str = ""
@@ -236,7 +241,7 @@ class Committing(Wire, frozen=True):
     """A transaction whose COMMIT is in the log, but perhaps not yet in every ledger."""
 
     transaction: str
-    # As in `Decided`
+    # The execution whose lock rows commit, as in `Decided`.
     execution: int = 0
     commits: list[str] | None = None
 
@@ -254,7 +259,7 @@ class QueryRequest(Wire, frozen=True):
     number: int
     # Name of the query
     query: str
-    # Msgpack
+    # The query's request as msgpack.
     request: bytes
 
 
@@ -266,14 +271,14 @@ class QueryBatch(Wire, frozen=True):
 
 
 class QueryReply(Wire, frozen=True):
-    """The answer to a query, or the code of an error; E_NOT_READY: ask again."""
+    """A query's answer or error code; after E_NOT_READY, the client should ask again."""
 
     number: int
-    # Msgpack
+    # The answer as msgpack.
     answer: bytes = b""
     code: str = ""
     message: str = ""
-    # With E_OVERLOADED
+    # Set with E_OVERLOADED.
     retry_after_ms: int = 0
 
 
@@ -297,20 +302,20 @@ class ClientBatch(Wire, frozen=True):
 
     @property
     def empty(self) -> bool:
-        """Whether it has no request, and only fetches answers."""
+        """Whether the batch has no requests, and only fetches answers."""
         return not (self.submits or self.cancels or self.lookups or self.acts or self.signals)
 
 
 class OutcomeStatus(IntEnum):
     COMMITTED = 0
     ABORTED = 1
-    # Definite: nothing was begun for this request
+    # The request definitely began nothing.
     REJECTED = 2
-    # The shard cannot answer now (E_NOT_READY, E_UNAVAILABLE): ask again
+    # The shard cannot answer now (E_NOT_READY, E_UNAVAILABLE), so the client should ask again.
     RETRY = 3
-    # An operator's action is done and sent `attempts` messages; the transaction goes on
+    # An operator's action was performed and sent `attempts` messages. The transaction continues.
     ACTED = 4
-    # The flow sleeps, and the shard has forgotten the request; `results` has those so far
+    # The flow is asleep, and the shard has forgotten the request. `results` has the results so far.
     WAITING = 5
     # The transaction, or the event, is durable
     ACCEPTED = 6
@@ -329,7 +334,7 @@ class FlowWait(Wire, frozen=True):
     # Empty for a timer
     event: str
     item: str
-    # Wall clock, Unix ms
+    # When the wait began, in Unix ms by the wall clock.
     since_ms: int
     until_ms: int
 
@@ -347,13 +352,13 @@ class OutcomeMessage(Wire, frozen=True):
     step: str = ""
     attempts: int = 0
     retry_after_ms: int = 0
-    # COMMITTED: `results` lacks the result of at least one step
+    # With COMMITTED, whether `results` lacks the result of at least one step.
     incomplete: bool = False
-    # COMMITTED or ABORTED: every service has acknowledged its commit or rollback
+    # With COMMITTED or ABORTED, whether every service has acknowledged its commit or rollback.
     applied: bool = False
-    # COMMITTED: what the flow returned, msgpack
+    # With COMMITTED, the flow's return value as msgpack.
     value: bytes = b""
-    # WAITING
+    # With WAITING, the wait in which the flow is sleeping.
     wait: FlowWait | None = None
 
 
@@ -362,11 +367,12 @@ class OutcomeBatch(Wire, frozen=True):
 
     schema: int
     outcomes: list[OutcomeMessage]
-    # Sagas of which to submit nothing for so many ms, since the shard has no room for them
+    # Maps each saga that the shard has no room for to the ms that the client should wait before
+    # submitting it.
     full_ms: dict[str, int] = {}
     # The session: see `raytx.orchestrator.rpc.batching.BatchingServer`
     conversation: str = ""
-    # How many outcomes the shard has sent in this session, these included
+    # How many outcomes the shard has sent in this session, including this batch.
     sent: int = 0
 
 
@@ -377,7 +383,7 @@ def decode_batch(decoder: msgspec.msgpack.Decoder[B], payload: bytes) -> B:
     """Decode a batch of messages.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT: the payload is no such batch, or has another schema.
+        DefiniteError: E_INVALID_INPUT if the payload is not such a batch, or has another schema.
     """
     try:
         batch = decoder.decode(payload)

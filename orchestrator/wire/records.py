@@ -18,7 +18,7 @@ WAKE_DEADLINE_MS = 24 * 3_600_000
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
 # The step of a Parked record that concerns the whole transaction
 WHOLE_TRANSACTION = ""
-# The code in the answer to a step that its flow stopped waiting for, because its gather had failed
+# The answer code of a step that its flow stopped waiting for because its gather had failed.
 UNANSWERED = ErrorCode.ABANDONED.value
 
 
@@ -43,35 +43,37 @@ class LoggedStep(Wire, frozen=True):
     name: str
     service: str
     operation: str
-    # Of operation and request; empty where `request` is given
+    # The fingerprint of the operation and request; empty if `request` is set.
     fingerprint: bytes = b""
-    # None: the default
+    # None means the default policy.
     finish_retry: RetryPolicy | None = None
-    # Only for a step after the commit, msgpack
+    # The request as msgpack, stored only for an after_commit step.
     request: bytes = b""
 
 
 class Begun(Wire, frozen=True, tag="begun"):
-    """Binds a key to a transaction; durable before the first prepare leaves."""
+    """Binds a key to a transaction; it is durable before the first prepare is sent."""
 
     transaction: str
     key: str
-    # Of saga and input, 16 bytes; b"" (a cancel that came before its submit) fits any
+    # The fingerprint of the saga and input, 16 bytes. A cancel that preceded its submit has b"",
+    # which matches any fingerprint.
     fingerprint: bytes
     saga: str
     version: int
     input: bytes
-    # Wall clock, Unix ms
+    # When the transaction began, in Unix ms by the wall clock.
     began_ms: int
-    # Wall clock, Unix ms
+    # The deadline for the decision, in Unix ms by the wall clock.
     deadline_ms: int
     duration_ms: int
     business_key: str = ""
-    # The submitter's position in a trace, also for a shard that recovers the transaction
+    # The submitter's trace context, stored so that a recovering shard can continue the trace.
     traceparent: str = ""
-    # Its steps are in its own records, not in the app's definition
+    # A flow's steps are listed in its own records rather than in the app's definition.
     is_flow: bool = False
-    # A flow's steps after an abort, so that they are parked and not lost if its version is missing
+    # A flow's after_abort steps, stored so that they are parked rather than lost if its version is
+    # missing.
     after_abort: tuple[LoggedStep, ...] = ()
 
 
@@ -79,7 +81,7 @@ class StepAnswer(Wire, frozen=True):
     """How a step of a flow ended: with its result, or with the code of its failure."""
 
     step: str
-    # Msgpack
+    # The step's result as msgpack.
     result: bytes = b""
     code: str = ""
     message: str = ""
@@ -93,14 +95,14 @@ class Staged(Wire, frozen=True, tag="stage"):
     """
 
     transaction: str
-    # From 0
+    # Stages are numbered from 0.
     number: int
     at_ms: int
-    # To the steps of the previous stage, in their order; empty after a wait
+    # The answers to the previous stage's steps, in order; empty after a wait.
     answers: list[StepAnswer]
     steps: list[LoggedStep]
     wait: FlowWait | None = None
-    # Only in stage 0, so that a flow can be cancelled when its version is missing
+    # Set only in stage 0. It is stored so that a flow can be cancelled when its version is missing.
     reversed_rollback: bool = False
     # Steps of earlier stages that can no longer commit, and are rolled back before the decision
     abandoned: list[str] = []  # noqa: RUF012
@@ -121,18 +123,18 @@ class Woken(Wire, frozen=True, tag="woken"):
     stage: int
     at_ms: int
     by_event: bool = False
-    # Never stored. If set, the shard has kept the flow's records, with this many events, and the
-    # answer has only the later ones
+    # This field is never stored. If it is set, the shard has kept the flow's records with this many
+    # events, and the reply contains only later records.
     known_events: int | None = None
 
 
 class Signalled(Wire, frozen=True, tag="signalled"):
-    """An event for a flow; the first of a name and item wins."""
+    """An event for a flow; the first event with a given name and item wins."""
 
     transaction: str
     event: str
     item: str
-    # Msgpack
+    # The event's body as msgpack.
     body: bytes
     sender: str
     at_ms: int
@@ -141,13 +143,13 @@ class Signalled(Wire, frozen=True, tag="signalled"):
 class FlowEnd(Wire, frozen=True):
     """The part of a flow that is logged with its decision."""
 
-    # To the steps of the last stage, and to the locking steps
+    # The answers to the steps of the last stage, and to the locking steps.
     answers: list[StepAnswer] = []  # noqa: RUF012
-    # Those of the last execution
+    # The locking steps of the last execution.
     locking: list[LoggedStep] = []  # noqa: RUF012
     # The steps after the commit, with their requests
     performs: list[LoggedStep] = []  # noqa: RUF012
-    # What the function returned, msgpack
+    # The function's return value as msgpack.
     value: bytes = b""
 
 
@@ -162,12 +164,12 @@ class Decided(Wire, frozen=True, tag="decided"):
     service: str = ""
     step: str = ""
     attempts: int = 0
-    # Of a commit: `Saga.outline`, which says where the results are whatever is deployed later.
-    # Empty in data formats 1 to 3 as they were first released
+    # For a commit, `Saga.outline`, which locates the results even if a different definition is
+    # deployed later. It is empty in data formats 1 to 3 as first released.
     outline: str = ""
     # The execution whose lock rows commit; 0 without locking steps
     execution: int = 0
-    # Of a flow: the steps that commit, locking ones included. All others are rolled back
+    # For a flow, the steps that commit, including locking steps. All other steps are rolled back.
     commits: list[str] | None = None
     flow: FlowEnd | None = None
 
@@ -180,14 +182,14 @@ class Ended(Wire, frozen=True, tag="ended"):
 
 
 class Parked(Wire, frozen=True, tag="parked"):
-    """Says that a step is parked or waits on `NotYet`, or that this is over.
+    """Records that a step has become parked or is waiting on `NotYet`, or that this has ended.
 
-    Use the four constructors. An empty code ends a parking, and an empty message ends a wait. The
-    code of a wait is empty too, so releases that do not know waits read it as not parked.
+    Use the four constructors. An empty code unparks the step, and an empty message ends a wait. A
+    wait also has an empty code, so releases that predate waits read it as not parked.
     """
 
     transaction: str
-    # Or WHOLE_TRANSACTION
+    # The step's name, or WHOLE_TRANSACTION.
     step: str
     code: str
     message: str
@@ -199,7 +201,7 @@ class Parked(Wire, frozen=True, tag="parked"):
     def park(
         cls, transaction: str, step: str, at_ms: int, *, code: str, message: str, service: str = ""
     ) -> Parked:
-        """The step needs an operator, and is retried slowly if at all."""
+        """Record that the step needs an operator, and is retried slowly if at all."""
         return cls(transaction, step, str(code), message, at_ms, service)
 
     @classmethod
@@ -210,7 +212,7 @@ class Parked(Wire, frozen=True, tag="parked"):
     def wait(
         cls, transaction: str, step: str, since_ms: int, *, reason: str, service: str
     ) -> Parked:
-        """The step's service has answered `NotYet` since then."""
+        """Record that the step's service has been answering `NotYet` since the given time."""
         return cls(transaction, step, "", reason, since_ms, service, is_wait=True)
 
     @classmethod
@@ -219,14 +221,14 @@ class Parked(Wire, frozen=True, tag="parked"):
 
     @property
     def event(self) -> str:
-        """What has happened to the step, for people."""
+        """A human-readable description of what happened to the step."""
         if self.is_wait:
             return "waiting" if self.message else "wait over"
         return "parked" if self.code else "unparked"
 
 
 class CancelledKey(Wire, frozen=True, tag="cancelled_key"):
-    """A cancel by key: a key that is not bound is bound to a transaction that was aborted."""
+    """A cancel by key, which binds an unused key to an aborted transaction."""
 
     transaction: str
     key: str
@@ -238,17 +240,18 @@ class Resolved(Wire, frozen=True, tag="resolved"):
 
     transaction: str
     step: str
-    # What the step has come to; the log stores the record only if its own decision is the same
+    # The outcome that the operator asserts. The log stores the record only if its own decision
+    # matches.
     decision: Decision
     who: str
     reason: str
     at_ms: int
-    # Whether the step's ledger is still to agree. False for a perform, which holds nothing
+    # Whether the step's ledger has yet to agree. This is false for a perform, which holds nothing.
     awaited: bool = True
 
 
 class Act(Wire, frozen=True, tag="act"):
-    """What an operator did, when and why; durable before it is done."""
+    """An operator's action with its time and reason; it is durable before it is performed."""
 
     # Empty if a saga or a service was paused or resumed
     transaction: str
@@ -281,7 +284,7 @@ class FlowRecords(Wire, frozen=True):
         return None if self.wake_ms is None else self.stages[-1].wait
 
     def event(self, name: str, item: str) -> Signalled | None:
-        # Mostly it is one of the latest
+        # Search backwards, because the event is usually one of the latest.
         for one in reversed(self.events):
             if one.item == item and one.event == name:
                 return one
@@ -309,33 +312,34 @@ class FlowRecords(Wire, frozen=True):
 
 
 class StoredTransaction(Wire, frozen=True):
-    """A transaction as the log has it."""
+    """A transaction as it is stored in the log."""
 
     begun: Begun
     state: TransactionState
     decided: Decided | None = None
     ended_ms: int = 0
     parked: list[Parked] = []  # noqa: RUF012
-    # Crashes of its shard since its last record; stops and deploys do not count
+    # The number of shard crashes since the transaction's last record. Stops and deploys do not
+    # count.
     recoveries: int = 0
-    # Only those whose ledger does not agree yet
+    # The resolved steps whose ledger does not agree yet.
     resolved: list[Resolved] = []  # noqa: RUF012
     # The latest record of each step that waits
     waits: list[Parked] = []  # noqa: RUF012
-    # In the answer to a take or a `Woken`: a failover or restore may have lost its decision
+    # Set in the reply to a take or a `Woken` if a failover or restore may have lost the decision.
     predates_loss: bool = False
     # Set if and only if `begun.is_flow`
     flow: FlowRecords | None = None
-    # Only in the answer to a `LoadRequest`: the log's sequence at the time, see `Position`. A
-    # fenced shard can learn its successor's decisions this way
+    # The log's sequence at the time of reading (see `Position`), set only in the reply to a
+    # `LoadRequest`. It is needed because a fenced shard can load its successor's decisions.
     stamp: int = 0
-    # Only in the answer to a `Woken`: an operator has retried it after an E_FAILOVER
+    # Set in the reply to a `Woken` if an operator has retried the transaction after an E_FAILOVER.
     retried_after_loss: bool = False
 
 
 class AppendStatus(IntEnum):
-    # The record is durable now, or was before. The answer to a Decided has the stored decision,
-    # which may be another one
+    # The record is now durable, or already was. The reply to a Decided has the stored decision,
+    # which may differ from the proposed one.
     STORED = 0
     # The key is bound to the transaction in `stored`, which has the same fingerprint
     BOUND = 1
@@ -381,7 +385,7 @@ class AppendRequest(Wire, frozen=True):
 
 
 class Pause(Wire, frozen=True):
-    # Empty if a service is paused, as `service` is if a saga is
+    # The paused saga. Exactly one of `saga` and `service` is non-empty.
     saga: str
     service: str
     who: str
@@ -406,7 +410,7 @@ class AppendReply(Wire, frozen=True):
     results: list[AppendResult]
     watermark_ms: int = 0
     exempt: list[str] = []  # noqa: RUF012
-    # The sequence was stale, and the records were not processed
+    # True if the sequence was stale, so that the records were not processed.
     dropped: bool = False
     # The version of `Pauses`
     pauses: int = 0
@@ -418,18 +422,19 @@ class DueRequest(Wire, frozen=True):
     """A shard asks which sleepers of its partitions are due."""
 
     partitions: list[int]
-    # Wall clock, Unix ms
+    # The current time, in Unix ms by the wall clock.
     now_ms: int
-    # At most so many undecided ones of each saga, the earliest first. Decided ones do not count
+    # The maximum number of undecided sleepers per saga, earliest first. Decided sleepers do not
+    # count.
     limit: int
-    # The sagas that have another limit
+    # Overrides `limit` for individual sagas.
     limits: dict[str, int] = {}  # noqa: RUF012
 
 
 class DueSleeper(Wire, frozen=True):
     transaction: str
     stage: int
-    # Empty for one that was cancelled, which no limit applies to
+    # Empty for a cancelled sleeper, to which no limit applies.
     saga: str = ""
 
 
@@ -438,15 +443,15 @@ class LoadRequest(Wire, frozen=True):
 
     keys: list[str]
     transactions: list[str]
-    # For an undecided sleeper, the answer has only its id. After a start, services ask about the
-    # holds of all sleepers, and reading their records would slow down new transactions
+    # If true, the reply has only the id of each undecided sleeper. After a start, services ask
+    # about the holds of all sleepers, and reading their records would slow down new transactions.
     sleepers_by_id: bool = False
-    # The answer leaves out the stages, wakes and events of flows, which may be many
+    # If true, the reply omits the stages, wakes and events of flows, which can be numerous.
     is_brief: bool = False
 
 
 class TakeRequest(Wire, frozen=True):
-    """A shard's incarnation takes its partitions: their epochs rise, and it gets what is open."""
+    """A shard's request to own its partitions, raise their epochs and get their open work."""
 
     schema: int
     shard: int
@@ -455,25 +460,25 @@ class TakeRequest(Wire, frozen=True):
     pid: int
     # Changes at every `up`; restarts are counted within one run
     deployment_run: str
-    # Continues a reply that `has_more`: the id of its last transaction
+    # To continue a reply that had `has_more` set, the id of that reply's last transaction.
     after: str = ""
 
 
 class TakeReply(Wire, frozen=True):
     schema: int
-    # In the order of the requested partitions. None: the shard belongs to another run than the log,
-    # and has taken nothing
+    # The epochs, in the order of the requested partitions. The list is empty if the shard belongs
+    # to a different run than the log, and so has taken nothing.
     epochs: list[int]
     open: list[StoredTransaction]
     watermark_ms: int
-    # Of this shard
+    # How often this shard has restarted in the current run.
     restarts: int
     exempt: list[str] = []  # noqa: RUF012
     pauses: Pauses = NOTHING_PAUSED
     # The log's sequence and history: see `Position`
     stamp: int = 0
     history: str = ""
-    # More transactions are open than one reply can carry
+    # True if more transactions are open than one reply can carry.
     has_more: bool = False
 
 

@@ -1,8 +1,8 @@
 """The trace of a transaction: W3C Trace Context's `traceparent`, and the ids of the spans.
 
-The format is in https://www.w3.org/TR/trace-context/ section 3.2. Span ids are derived from the ids
-of the transaction and its steps. So a shard that recovers a transaction, and a service that never
-saw the shard's spans, name the same parents.
+The format is defined in https://www.w3.org/TR/trace-context/ section 3.2. Span ids are derived from
+the ids of the transaction and its steps. A shard that recovers a transaction, and a service that
+never saw the shard's spans, therefore name the same parents.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class TraceParent(NamedTuple):
 
 
 def parse(text: object) -> TraceParent | None:
-    """Parse a `traceparent`, also of a later version; None if it is not valid."""
+    """Parse a `traceparent`, including later versions; return None if it is invalid."""
     if not isinstance(text, str) or len(text) > TEXT_MAX:
         return None
     match = _SHAPE.fullmatch(text)
@@ -59,7 +59,7 @@ def parse(text: object) -> TraceParent | None:
 
 
 def problem_of(text: object) -> str | None:
-    """What is wrong with a caller's `traceparent`, as a message; None if it is valid."""
+    """Return an error message if a caller's `traceparent` is invalid, or None if it is valid."""
     found = parse(text)
     if found is None or found.is_root:
         return (

@@ -2,7 +2,7 @@
 
 - `run` drives a flow's function, and replays it from the log.
 - `stages` logs the steps that it asks for, sends them, and collects their answers.
-- `progress` is the state of an awake flow, and `abandoned_steps` rolls steps back early.
+- `progress` holds the state of a running flow, and `abandoned_steps` rolls steps back early.
 - `sleepers` puts flows to sleep and wakes them, with `wake_quota` and `resident_flows`.
-- `signals` takes the events that they wait for.
+- `signals` accepts the events that flows wait for.
 """

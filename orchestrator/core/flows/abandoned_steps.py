@@ -1,9 +1,9 @@
 """Rolls back the steps that a flow has abandoned, without waiting for its decision.
 
-A step is rolled back only when a durable stage names it, so that no successor can commit it. The
-flow goes on meanwhile, except that its later steps at the same service wait, because they might be
-refused by the old hold. Each stage records the rollbacks that have been acknowledged since the one
-before. The others are sent again after a restart or a wake, and answer a service's inquiry.
+A step is rolled back only after a durable stage names it, so that no successor can commit it. The
+flow continues meanwhile, but its later steps at the same service wait, because the old hold might
+cause them to be refused. Each stage records the rollbacks acknowledged since the previous stage.
+The remaining rollbacks are resent after a restart or wake, and in reply to a service's inquiry.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raytx.orchestrator.wire.records import Staged
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
-    """The abandoned steps to roll back now; in reverse order, only those of the latest stage."""
+    """Return the abandoned steps to roll back now (the latest stage's, if order is reverse)."""
     steps = [txn.steps[name] for name in flow.unreleased]
     if flow.rolls_back_in_reverse:
         latest = max(map(_stage_of, steps), default=0)
@@ -26,20 +26,20 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
 
 
 def note_reply(flow: FlowProgress, progress: StepProgress) -> None:
-    """A service has acknowledged a rollback, or said that it is not done yet."""
+    """Record a service's reply to a rollback, which may say that it is not done yet."""
     name = progress.step.name
     if progress.phase is Phase.DONE:
         del flow.unreleased[name]
         flow.released.append(name)
     elif flow.unreleased[name]:
-        # Without a yes vote, no hold is known. Its provider may be down, or a cancelled call may
-        # take a minute to settle, and the fallback must wait for neither.
+        # A step that did not vote yes has no known hold, so the fallback does not wait for its
+        # rollback. Its provider may be down, or a cancelled call may take a minute to settle.
         answers = logged_answers(flow.records)
         flow.unreleased[name] = any(one.step == name and not one.code for one in answers)
 
 
 def must_wait(txn: Transaction, flow: FlowProgress, service: str) -> bool:
-    """Whether a new step at this service has to follow a rollback that is not done."""
+    """Whether a new step at this service must wait for an unfinished rollback."""
     return any(
         holds_up and txn.steps[name].step.service == service
         for name, holds_up in flow.unreleased.items()

@@ -23,7 +23,7 @@ from raytx.orchestrator.wire.records import (
     StepAnswer,
 )
 
-# The stage of a step that belongs to none in the log: a locking step, or a perform
+# The stage number of locking steps and performs, which belong to no logged stage.
 UNLOGGED = -1
 
 
@@ -44,30 +44,30 @@ class StagedStep(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def label(self) -> str:
-        """Its name in metrics; the names of a flow's steps are unbounded."""
+        """The step's label in metrics, used because flows can generate unlimited step names."""
         return self.operation
 
 
 class FlowProgress:
-    """What a shard knows about one awake flow.
+    """The in-memory state of one flow that is awake.
 
     Attributes:
-        records: those that are durable.
-        loaded_events: how many of their events came with them, and so are in the log's order.
+        records: the flow's durable records.
+        loaded_events: how many events were loaded with the records, and are thus in log order.
         run: the function, while it runs or waits for answers.
         staging: the steps to send once the stage that is on its way to the log is durable.
-        answers: to the steps that the function waits for, in their order; None until one is known.
-        has_failure: one of those steps has failed.
-        has_new_refusal: one was refused, and the function has not been tried with that answer.
-        is_marked: the log has the whole flow as parked.
+        answers: the answers to the awaited steps, in order; an entry is None until it is known.
+        has_failure: whether an awaited step has failed.
+        has_new_refusal: whether an awaited step was refused and the function has not seen that yet.
+        is_marked: whether the log records the whole flow as parked.
         rollbacks: (stage, step) of the rollbacks that others wait for, the latest last.
         unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
             holds up later steps at its service.
-        released: those whose acknowledgement the next stage will record.
-        sleep: the stage of a wait that is postponed until those steps are rolled back.
-        due_ms: when to sleep all the same, to give up on the steps beside a failed one, or to retry
-            the parked flow; 0 for never.
-        retries: how often it has been retried automatically.
+        released: the steps whose acknowledged rollback the next stage will record.
+        sleep: the stage of a wait that is postponed until the abandoned steps are rolled back.
+        due_ms: when to sleep regardless, give up on a failed step's siblings, or retry the parked
+            flow; 0 for never.
+        retries: how often the parked flow has been retried automatically.
         attempts: by step, the attempts before those retries.
     """
 
@@ -112,7 +112,7 @@ class FlowProgress:
         return bool(self.records.stages) and self.records.stages[0].reversed_rollback
 
     def stop(self) -> None:
-        """Close the function, if it runs."""
+        """Close the flow's function if it is running."""
         if self.run is not None:
             self.run.close()
         self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0

@@ -18,22 +18,22 @@ from raytx.orchestrator.wire.records import Begun, FlowRecords
 # Shorter flows are cheap to replay
 STAGES_MIN = 8
 FLOWS_MAX = 256
-# Of the results and events of all of them
+# Limits the total size of the results and events of all resident flows.
 BYTES_MAX = 64 * 1024 * 1024
 
 
 class Resident(NamedTuple):
-    """A function that is open in its wait, with the flow's records up to that wait."""
+    """A flow function suspended in a wait, with the flow's records up to that wait."""
 
     run: FlowRun
     records: FlowRecords
     size: int
-    # Its spans are built from the log's answer to the wake, which must therefore be complete
+    # A traced flow needs all its records at each wake, because its spans are built from them.
     is_traced: bool
 
 
 class ResidentFlows:
-    """The flows that fell asleep last, within the limits above."""
+    """Caches the flows that most recently went to sleep, up to a count and size limit."""
 
     def __init__(self) -> None:
         self._flows: dict[str, Resident] = {}

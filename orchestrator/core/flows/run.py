@@ -1,8 +1,9 @@
 """Drives a flow's function: replays its logged stages, then says what the shard must do next.
 
-A stage is the steps that the function awaits together, or one wait. Compensating steps are logged
-before they are sent, and their answers with the next record. Locking steps are never logged as a
-stage: they have no effect before the decision, and run again in every execution.
+A stage is either one wait or a group of steps that the function awaits together. Compensating steps
+are logged before they are sent, and their answers are logged with the next record. Locking steps
+are never logged as a stage, because they have no effect before the decision and run again in every
+execution.
 
 A step that has failed, or belongs to a failed `gather`, is abandoned. The next record names it, so
 that the shard can roll it back before the decision. If a wait or locking steps come next, the
@@ -102,11 +103,12 @@ Next = Send | Sleep | Commit | Fail
 class FlowRun:
     """One transaction of a flow in a shard's memory.
 
-    After anything but `Send`, the function is closed, and only `end_of_abort` may be called. With
-    `stays_open`, it survives a `Sleep`, and the caller must `wake` or `close` it.
+    The function is closed after any result other than `Send`, and only `end_of_abort` may then be
+    called. With `stays_open`, the function survives a `Sleep`, and the caller must `wake` or
+    `close` it.
 
     Attributes:
-        stages: those from the log, and those that it has proposed since.
+        stages: the stages loaded from the log, followed by those proposed since.
         has_slept: whether the flow has woken from a wait.
         size: the bytes of all results and events so far.
     """
@@ -124,7 +126,7 @@ class FlowRun:
         self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
         self._wakes = {woken.stage: woken for woken in records.wakes}
         self._events = {(one.event, one.item): one.body for one in records.events}
-        # By the number of the stage that they answer
+        # The logged answers, keyed by the number of the stage that they answer.
         self._answers = {stage.number - 1: stage.answers for stage in self.stages[1:]}
         self._function: Coroutine[Any, Any, Any] | None = None
         self._locking: list[FlowStep] = []
@@ -132,7 +134,7 @@ class FlowRun:
 
     @property
     def is_asleep(self) -> bool:
-        """Whether the function has stayed open in a wait."""
+        """Whether the function is still open and suspended in a wait."""
         return self._function is not None and self._is_asleep
 
     def start(self, wall_ms: int) -> Next:
@@ -145,14 +147,14 @@ class FlowRun:
         self._position = self.size = self._waits = 0
         # The events that waits have received
         self._delivered: set[tuple[str, str]] = set()
-        # The abandoned steps that no stage names yet, and all others
+        # The abandoned steps that are not yet named in a stage, and those that are.
         self._unlogged: dict[str, None] = {}
         self._abandoned: set[str] = set()
         self._is_premature = False
         self._locking = []
         self._locks_ended = False
         self._sent: list[FlowStep] = []
-        # The compensating steps of a stage with both kinds, while its locking steps run
+        # In a mixed stage, the compensating steps are held here while the locking steps run.
         self._held_back: list[FlowStep] = []
         return self._advance(wall_ms)
 
@@ -176,10 +178,10 @@ class FlowRun:
         return self._advance(wall_ms, following)
 
     def answer_early(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next | None:
-        """Like `answer`, but some steps are `UNANSWERED`; None if the function needs one of them.
+        """Like `answer`, with some steps `UNANSWERED`; return None if the function needs those.
 
-        That shows only when it runs. Its branches have then run in another order than they would
-        on replay, so it is replayed up to the last `Send`.
+        The only way to find out is to run the function. Its branches have then run in a different
+        order than they would on replay, so the function is replayed up to the last `Send`.
         """
         number, locking = self._position - 1, {step.name: step for step in self._locking}
         following = self.answer(answers, wall_ms)
@@ -222,7 +224,7 @@ class FlowRun:
         function, self._function, fault = self._function, None, None
         if function is None:
             return None
-        # Python would warn about those that were never awaited
+        # Close the remaining coroutines, or Python would warn that they were never awaited.
         for coroutine in unfinished([function, *self._asked.awaitables]):
             try:
                 self._loop.run(self._context, coroutine.close)
@@ -242,11 +244,11 @@ class FlowRun:
         if isinstance(following, Send) or (self.stays_open and self._is_asleep):
             return following
         fault = self.close()
-        # Otherwise it would hold up the shard again at every wait
+        # Fail a flow that had to be interrupted, or it would stall the shard again at every wait.
         return fault if fault and self._is_asleep else following
 
     def _resume(self, wall_ms: int) -> Next | None:
-        """Run the function up to its next await; None if the log has the answer to that."""
+        """Run the function to its next await; return None if the log has that await's answer."""
         function, asked, stages = self._function, self._asked, self.stages
         assert function is not None
         asked.is_running, asked.is_replaying = True, self._is_replaying
@@ -257,7 +259,8 @@ class FlowRun:
         try:
             self._ask = ask = self._loop.run(self._context, function.send, None)
             if not isinstance(ask, Ask):
-                # Raised inside the function, so that the traceback has its line
+                # The error is raised inside the function, so that the traceback shows the offending
+                # line.
                 asked.fatal = asked.fatal or FlowError(ASYNCIO_IN_A_FLOW)
                 self._loop.run(self._context, function.throw, asked.fatal)
         except StopIteration as stop:
@@ -269,7 +272,7 @@ class FlowRun:
         return self._broken_rule() or self._follow(ask, wall_ms)
 
     def _broken_rule(self) -> Fail | None:
-        """Check a function that has returned or reached an await."""
+        """Check whether the function broke a rule before it returned or reached an await."""
         asked = self._asked
         if asked.fatal:
             return self._failure(asked.fatal)
@@ -333,7 +336,7 @@ class FlowRun:
                 steps[0].site,
             )
         later = self.stages[self._position :]
-        # Under the name of a logged step, it would take the place of that step's rollback
+        # A locking step that reused a logged step's name would displace that step's rollback.
         taken = {step.name for stage in later for step in stage.steps}
         if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
@@ -465,7 +468,8 @@ class FlowRun:
             if step.answer and not step.answer.code and not step.abandoned
         ]
         performs = [_performed(step) for step in asked.performs if not step.abandoned]
-        # They are all in the decision's record, which every other append would wait for
+        # These requests all go into the decision record, and a huge record would delay other
+        # appends.
         if (size := sum(len(step.request) for step in performs)) > FLOW_BYTES_MAX:
             message = (
                 f"the requests of tx.after_commit have {size} bytes together, at most "
@@ -516,7 +520,8 @@ class FlowRun:
         where = f" ({site})" if site else location_of(self._flow.run)
         found = f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
         if self._locking:
-            # No bug: the data that the locking steps read has changed since the crash
+            # This is not a bug in the flow: the data that the locking steps read has changed since
+            # the crash.
             return Fail(
                 ErrorCode.FINGERPRINT, clipped(f"after its locking steps ran again, {found}")
             )
@@ -547,7 +552,7 @@ def _performed(step: FlowStep) -> LoggedStep:
 
 
 def _identity(step: LoggedStep) -> tuple[str, str, str, bytes]:
-    """What a replay must reproduce; retry policies and timeouts may change."""
+    """Return the fields that a replay must reproduce; retries and timeouts may change."""
     return step.name, step.service, step.operation, step.fingerprint
 
 

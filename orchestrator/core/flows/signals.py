@@ -1,8 +1,8 @@
 """Events for flows: each is validated against its transaction's version, then sent to the log.
 
-The log decides whether an event is the first of its name and whether it is in time. An event
-whose wait has timed out is held here while the flow runs, because the flow may wait for it again.
-It goes to the log once more when the flow next waits or is decided.
+The log decides whether an event is the first with its name and whether it arrived in time. If its
+wait has timed out, the event is held here while the flow runs, because the flow may wait for it
+again. It is resent to the log when the flow next waits or is decided.
 
 To accept an event, the shard needs none of the flow's other records. It loads them only before a
 refusal, since the event may be a repeat of one that was accepted under an older model.
@@ -41,7 +41,8 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
 )
 
-# The sender of an event that is held for this long is asked to send it again, as it may be gone
+# After an event has been held this long, its sender is asked to resend it, in case the sender has
+# gone away.
 HELD_MS_MAX = 10_000
 
 
@@ -106,7 +107,7 @@ class Signals:
                 self._call.reject(caller, *_refusal(record, result))
 
     def release(self, transaction: str) -> None:
-        """A flow has begun to wait or is decided: the log can now answer its held events."""
+        """Resend a flow's held events to the log, now that the flow waits or is decided."""
         for record, _ in self.held.pop(transaction, []):
             self._call.append(record)
 
@@ -118,7 +119,7 @@ class Signals:
                 del self.held[transaction]
 
     def hand_over(self, partitions: Collection[int]) -> None:
-        """Another shard owns these partitions: ask the callers to send their events again."""
+        """Ask callers to resend their events, because another shard owns these partitions."""
         for record in [one for one in self._senders if partition_of(one.transaction) in partitions]:
             self.held.pop(record.transaction, None)
             self._ask_to_retry(record, NOT_THE_OWNER)
@@ -146,11 +147,11 @@ class Signals:
         first = records.event(request.event, request.item)
         flow = self._sagas.get((begun.saga, begun.version))
         if first is not None and first.body in (request.body, without_notes(request.body)):
-            # It was accepted before, perhaps under another model
+            # The event was accepted earlier, perhaps under a different model.
             return first.body
         if not isinstance(flow, Flow):
             if first is not None or stored.decided is not None:
-                # The log will refuse it, and say why
+                # The log will refuse this event and give the reason.
                 return request.body
             raise DefiniteError(
                 ErrorCode.UNKNOWN_SAGA,
@@ -167,7 +168,7 @@ class Signals:
 
 
 def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
-    """Whether a body equals the first one, which an earlier release may have encoded otherwise."""
+    """Whether a body equals the first one, allowing for an earlier release's encoding."""
     try:
         return same_content(first, body) or same_content(encode_again(event, first), body)
     except DefiniteError:

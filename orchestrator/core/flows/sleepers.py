@@ -40,13 +40,13 @@ from raytx.orchestrator.wire.records import (
     Woken,
 )
 
-# How often the shell calls `poll`, which finds the timeouts of long waits. An app without flows may
-# have sleepers of a version that was removed
+# How often the shell calls `poll` to find long waits that have timed out. Even an app without flows
+# polls, because it may have sleepers of a removed version.
 POLL_MS = 1_000
 POLL_WITHOUT_FLOWS_MS = 60_000
 # A shorter wait gets a timer of its own
 TIMER_MS_MAX = 10_000
-# How often to look for room while a saga's quota is full, and when to report that
+# How often to check for capacity while a saga's quota is full, and after how long to report it.
 FULL_CHECK_MS = 100
 FULL_REPORT_MS = 5_000
 ABOUT_TO_WAKE = "the flow is about to continue"
@@ -75,16 +75,16 @@ class Sleepers:
         self.wakes = 0
         # The callers of each flow whose Woken is on its way to the log
         self._waking: dict[str, list[Subscriber]] = {}
-        # The saga of each flow whose ABORT is on its way while it is not in memory
+        # The saga of each sleeping flow whose ABORT is being appended to the log.
         self._aborting: dict[str, str] = {}
-        # Those of them whose functions have stayed open
+        # The waking flows whose functions have stayed open.
         self._resuming: dict[str, Resident] = {}
-        # When to ask the log next; at most one question is under way
+        # When to query the log next. At most one query is in flight.
         self._ask_ms, self._is_asking = NEVER_MS, False
-        # Since when the quota of each saga has been full, and when to look at those again
+        # When each saga's quota became full, and when to check the full quotas again.
         self._full: dict[str, int] = {}
         self._check_ms = NEVER_MS
-        # The ends of short waits, in `INTERVAL_MS`
+        # The times at which short waits expire, in units of `INTERVAL_MS`.
         self._timeouts: set[int] = set()
 
     def count_recovered(self, transactions: Iterable[StoredTransaction]) -> None:
@@ -94,12 +94,12 @@ class Sleepers:
 
     @property
     def crowded(self) -> list[str]:
-        """The sagas whose sleepers have had no room to wake for some time."""
+        """The sagas whose sleepers have been unable to wake for a while for lack of capacity."""
         before_ms = self._call.now_ms - FULL_REPORT_MS
         return [saga for saga, since_ms in self._full.items() if since_ms <= before_ms]
 
     def on_asleep(self, txn: Transaction, record: Staged, wait: FlowWait) -> None:
-        """The stage of a wait is durable: forget the flow and its callers."""
+        """Forget the flow and its callers, now that the stage of its wait is durable."""
         assert txn.flow is not None
         records = txn.flow.records
         records.stages.append(record)
@@ -126,7 +126,7 @@ class Sleepers:
             self._delivery.arm_tick(due * INTERVAL_MS)
 
     def answer(self, stored: StoredTransaction, subscribers: Iterable[Subscriber]) -> None:
-        """Answer callers about a flow that is neither in memory nor has ended, or cancel it."""
+        """Answer callers about an open flow that is not in memory, or cancel that flow."""
         identity, flow = stored.begun.transaction, stored.flow
         assert flow is not None
         fitting = self._recovery.fitting(stored, subscribers)
@@ -143,7 +143,7 @@ class Sleepers:
             self._report_waiting(identity, flow, flow.wait, fitting)
 
     def on_decided(self, record: Decided, stored: Decided | None) -> None:
-        """The log has answered the ABORT of a flow that was not in memory."""
+        """Handle the log's reply to the ABORT of a flow that was not in memory."""
         saga = self._aborting.pop(record.transaction, None)
         if saga is not None and stored == record:
             self._protocol.finishing.counts.decide(
@@ -151,7 +151,7 @@ class Sleepers:
             )
 
     def ask_soon(self, after_ms: int = 0) -> None:
-        """Ask the log for due sleepers, since there may be one."""
+        """Schedule an early query of the log, because a sleeper may be due."""
         if self._call.now_ms + after_ms < self._ask_ms:
             self._ask_ms = self._call.now_ms + after_ms
             if after_ms:
@@ -181,7 +181,7 @@ class Sleepers:
             self._call.effects.due = DueRequest(partitions, wall_ms, self._quota.room(), rooms)
 
     def on_due(self, due: Sequence[DueSleeper]) -> None:
-        """Wake the sleepers that the log has named, as far as there is room for all together."""
+        """Wake the sleepers that the log returned, as far as the shared capacity allows."""
         self._is_asking = False
         for one in due:
             identity = one.transaction
@@ -192,7 +192,7 @@ class Sleepers:
                 self._wake(identity, one.stage, [])
 
     def on_woken(self, record: Woken, result: AppendResult) -> None:
-        """The log has answered a Woken: resume the flow from the records in that answer."""
+        """Resume a flow from the records in the log's reply to its Woken record."""
         subscribers = self._waking.pop(record.transaction, [])
         txn = self._open.by_id.get(record.transaction)
         resident, stored = self._resuming.pop(record.transaction, None), result.stored
@@ -205,7 +205,7 @@ class Sleepers:
                 records = resident.records.extended((*stored.flow.wakes, *stored.flow.events))
                 stored = replace(stored, flow=records)
             txn = self._recovery.restore_now(stored, resident.run if resident else None)
-            # More may be due than the log has named
+            # More sleepers may be due than the log has returned.
             self.ask_soon(INTERVAL_MS)
         elif resident is not None:
             resident.run.close()
@@ -215,7 +215,7 @@ class Sleepers:
             self._recovery.join(txn, subscribers)
 
     def hand_over(self, partitions: Collection[int]) -> None:
-        """Another shard owns these partitions: have the callers ask there."""
+        """Redirect callers to the shard that now owns these partitions."""
         for identity in [one for one in self._waking if partition_of(one) in partitions]:
             self._aborting.pop(identity, None)
             self._ask_to_retry(self._waking.pop(identity))

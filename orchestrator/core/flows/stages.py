@@ -23,7 +23,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.tx import FlowStep
 from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
 
-# How long a failed step waits for the others of its stage before the function sees the failure
+# How long to wait for a failed step's siblings before the function sees the failure.
 SIBLINGS_WAIT_MS = 1_000
 # How long a flow stays awake for the rollbacks of its abandoned steps
 ROLLBACK_WAIT_MS = 1_000
@@ -52,12 +52,12 @@ class FlowStages:
         assert isinstance(txn.saga, Flow)
         flow.run = FlowRun(txn.saga, txn.begun, txn.input, flow.records, self._call.new_context)
         flow.run.stays_open = len(flow.records.stages) >= resident_flows.STAGES_MIN
-        # The function may modify it, so the steps after an abort read the stored one
+        # The function may modify the input, so steps after an abort must read the stored copy.
         txn.input = None
         self._follow(txn, flow.run.start(wall_ms))
 
     def on_staged(self, txn: Transaction, record: Staged) -> None:
-        """A stage without a wait is durable: go on, unless the flow was stopped meanwhile."""
+        """Continue once a stage without a wait is durable, unless the flow has been stopped."""
         flow = _flow_of(txn)
         flow.records.stages.append(record)
         steps, flow.staging = flow.staging, None
@@ -78,7 +78,7 @@ class FlowStages:
         """Resume the function once all steps that it awaits have voted or failed."""
         flow = _flow_of(txn)
         progress.timeout_ms = NEVER_MS
-        # A timeout must not take the place of an earlier refusal
+        # A timeout must not replace an earlier refusal.
         is_timeout = answer.code in STEP_TIMEOUTS
         if is_timeout and flow.has_new_refusal and self._answer_early(txn):
             return
@@ -92,14 +92,14 @@ class FlowStages:
             return
         flow.due_ms = 0
         if txn.waits:
-            # Before the next record, with which the flow may leave memory
+            # Update the waits first, because the flow may leave memory after its next record.
             self._protocol.attempts.review_waits(txn)
         assert flow.run is not None
         answers = [one for one in flow.answers.values() if one is not None]
         self._follow(txn, flow.run.answer(answers, self._call.wall_ms))
 
     def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
-        """Go on with the rollbacks, steps or sleep that have waited for an abandoned step."""
+        """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
         flow, service = _flow_of(txn), progress.step.service
         abandoned_steps.note_reply(flow, progress)
         if txn.deciding is not None:
@@ -120,7 +120,7 @@ class FlowStages:
             self._protocol.decisions.hold_if_failing(txn, progress)
 
     def on_due(self, txn: Transaction) -> None:
-        """The flow's own timer is due; see `FlowProgress.due_ms`."""
+        """Handle the flow's own timer; see `FlowProgress.due_ms`."""
         flow = _flow_of(txn)
         flow.due_ms = 0
         if txn.run_state is RunState.HELD:
@@ -131,7 +131,7 @@ class FlowStages:
             self._answer_early(txn)
 
     def _answer_early(self, txn: Transaction) -> bool:
-        """Abandon the unanswered steps if a failed one ends their gather; returns whether so."""
+        """Abandon unanswered steps if a failure ends their gather; return whether it did."""
         flow = _flow_of(txn)
         assert flow.run is not None
         flow.has_new_refusal = False
@@ -159,7 +159,7 @@ class FlowStages:
             self._fail(txn, following)
         elif isinstance(following, Sleep) and flow.unreleased:
             flow.sleep, now_ms = following.record, self._call.now_ms
-            # The deadline must not pass meanwhile
+            # Wait for the rollbacks, but not so long that the deadline passes.
             self._set_timer(txn, min(now_ms + ROLLBACK_WAIT_MS, (now_ms + txn.expires_ms) // 2))
         elif isinstance(following, Sleep):
             self._sleep(txn, following.record)
@@ -203,10 +203,11 @@ class FlowStages:
                 step.request,
             )
             progress = txn.add_step(staged)
-            # After a recovery, it continues its wait on `NotYet`
+            # After recovery, a step that was waiting on `NotYet` continues to wait.
             progress.waits = step.name in txn.waits
             if flow.attempts and (before := flow.attempts.get(step.name)):
-                # The numbers go on, but the earlier attempts do not count towards a limit
+                # Attempt numbers keep increasing, but the earlier attempts do not count towards a
+                # limit.
                 progress.attempt = progress.answered_attempt = progress.polls = before
                 progress.first_sent_ms = self._call.now_ms
             if step.timeout_ms:

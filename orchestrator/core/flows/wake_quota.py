@@ -1,8 +1,8 @@
-"""How many sleepers of each saga may wake, so that no saga keeps the others asleep.
+"""Limits how many sleepers of each saga may wake, so that no saga starves the others.
 
-Undecided flows that have woken share half of a shard's slots. A saga may use as many of those as it
-leaves free: alone, that is a quarter of the shard's slots, and every further saga finds room too.
-As at admission, a parked or polling flow takes an eighth of a slot.
+Undecided flows that have woken share half of a shard's slots. A saga may use only as many of those
+slots as it leaves free. A single saga thus gets a quarter of the shard's slots, and other sagas
+always find some room. As in admission, a parked or polling flow takes an eighth of a slot.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class WakeQuota:
         self._woken.add(transaction)
 
     def measure(self) -> dict[str, int]:
-        """Count again, and return the room of each saga that has woken flows."""
+        """Recount the woken flows, and return the remaining capacity of each of their sagas."""
         by_id, is_idle = self._open.by_id, self._open.is_idle
         self._woken = {one for one in self._woken if one in by_id and by_id[one].decided is None}
         self._used.clear()
@@ -35,7 +35,7 @@ class WakeQuota:
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
     def room(self, saga: str = "") -> int:
-        """How many more flows of a saga may wake now; by default, of one that has none awake."""
+        """How many more flows of a saga may wake; the default is a saga with none awake."""
         used = self._used[saga]
         free = (self._shared - self._used.total() - used) // (2 * PARKED_PER_SLOT)
         return max(min(BATCH_MAX, free), 0 if used else 1)

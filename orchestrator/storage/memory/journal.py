@@ -1,4 +1,4 @@
-"""The simulated disk of most schedules: a journal of batches that are written, then synced."""
+"""The simulated disk of most simulations: a journal of batches that are written, then synced."""
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum
@@ -16,15 +16,16 @@ class Point(StrEnum):
 class Journal:
     """The durable data of one role.
 
-    `entries` are the committed batches, oldest first; the first `synced` of them survive a power
-    loss. Journals with the same initial entries share their `beginning`. `owner` counts the
-    openings, which fences earlier owners. While `is_full`, new work is refused and open work uses
-    reserved space. `at` is called at every point of every commit, and may raise a disk error.
+    `entries` are the committed batches, oldest first, and the first `synced` of them survive a
+    power loss. Journals with the same initial entries share their `beginning`. `owner` counts how
+    often the journal was opened, and is used to fence earlier owners. While `is_full` is set, new
+    work is refused and open work uses reserved space. `at` is called at every point of every
+    commit, and may raise a disk error.
     """
 
     def __init__(self, name: str, entries: Iterable[Any] = ()) -> None:
         self.name = name
-        # `tuple` returns the same object where it gets a tuple.
+        # `tuple` does not copy an argument that is already a tuple, so the entries stay shared.
         self.beginning: tuple[Any, ...] = tuple(entries)
         self.entries = list(self.beginning)
         self.synced = len(self.entries)
@@ -40,7 +41,7 @@ class Journal:
         self.at(self, Point.SYNCED)
 
     def lose_unsynced(self, kept: int) -> int:
-        """Lose power: the first `kept` unsynced batches survive; return how many are lost."""
+        """Simulate a power loss that spares `kept` unsynced batches; return how many are lost."""
         length = min(self.synced + kept, len(self.entries))
         lost = len(self.entries) - length
         del self.entries[length:]

@@ -32,7 +32,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
 )
 
-# By value; faster than a call of the enum
+# Looking up a state by its value here is faster than calling the enum.
 _STATES: Final = {state.value: state for state in TransactionState}
 
 
@@ -51,7 +51,7 @@ class LogContents(Contents):
         self.owners: dict[int, Columns] = {}
         self.shards: dict[int, Columns] = {}
         self.stores: dict[str, Columns] = {}
-        # By transaction; see `OpenTransaction`
+        # The sequence of each transaction's last record; see `OpenTransaction`.
         self._last_sequences: dict[str, int] = {}
         self._taken_sequences: dict[str, int] = {}
 
@@ -89,7 +89,7 @@ class LogContents(Contents):
         return Counter({one.begun.transaction: len(msgspec.msgpack.encode(one)) for one in found})
 
     def close(self) -> None:
-        """Do nothing: as `LogLookups`, the contents hold no resource."""
+        """Do nothing; `LogLookups` requires this method, but there is nothing to release."""
 
     def by_key(self, key: str) -> StoredTransaction | None:
         return self.transactions.get(self.keys.get(digest_of_key(key), ""))

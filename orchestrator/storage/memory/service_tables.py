@@ -22,7 +22,7 @@ _STATE: Final = LEDGER_COLUMNS.split(", ").index("state")
 
 
 class ServiceContents(Contents):
-    """A service's data, as rows of the port; the ledger is indexed by transaction and step."""
+    """A service's data in the port's row format, with the ledger keyed by transaction and step."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The owner of a journal, and the contents that its entries add up to."""
+"""The owner of a journal, and the contents that result from applying its entries."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import LogChanges, ServiceChanges, SupersededError, Tables
 
 _BEGINNINGS_MAX = 64
-# The contents of first entries by their identity, since thousands of simulated journals share them
+# Caches the contents of initial entries by their identity, because thousands of simulated journals
+# share them.
 _beginnings: dict[int, tuple[tuple[Turn, ...], Contents]] = {}
 
 
@@ -92,7 +93,7 @@ class MemoryTables(Tables, Generic[C]):
         self._purged: Any = ()
         self._changes: LogChanges | ServiceChanges | None = None
         self.epoch = journal.owner = journal.owner + 1
-        # Syncs an earlier owner's writes before any answer depends on them
+        # This entry syncs an earlier owner's writes before any reply can depend on them.
         opening = Turn(opened_in=run)
         journal.commit(opening)
         self.contents.apply(opening)

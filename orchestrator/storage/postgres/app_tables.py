@@ -1,8 +1,9 @@
 """A service's store whose write transactions also write the app's own tables.
 
-The first handler of a batch begins the database transaction, which first claims the store's next
-number. Such a transaction cannot be sent again. After a lost connection, the claim shows whether it
-was committed; if not, `TransactionLostError` tells the caller to run the handlers again.
+The first handler of a batch begins the database transaction, which starts by claiming the store's
+next commit number. Such a transaction cannot simply be resent. After a lost connection, the claim
+shows whether it was committed. If it was not, `TransactionLostError` tells the caller to run the
+handlers again.
 """
 
 from __future__ import annotations
@@ -27,13 +28,15 @@ from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTa
 
 T = TypeVar("T")
 
-# Statements that restore the session's settings: all, and those that decide when the server ends it
+# Statements that restore the session's settings: first all of them, then only those that control
+# when the server closes the session.
 _SETTINGS: Final = """
 SELECT 'SELECT ' || string_agg(one, ', '),
     'SELECT ' || string_agg(one, ', ') FILTER (WHERE name ~ '^(tcp|idle|transaction)_')
 FROM pg_settings, format('set_config(%L, %L, false)', name, setting) one
 WHERE source = 'session' AND name !~ '^transaction_(isolation|read_only|deferrable)'"""
-# It excludes nobody: it shows a successor which session has a write transaction open
+# This shared lock blocks no one. It only shows a successor which session has a write transaction
+# open.
 _MARK: Final = "pg_advisory_xact_lock_shared('turns'::regclass::oid::int, {store})"
 _END_MARKED: Final = """
 SELECT pg_terminate_backend(pid) FROM pg_locks
@@ -44,7 +47,7 @@ WHERE locktype = 'advisory' AND classid = 'turns'::regclass AND objid::bigint = 
 
 class AppTables(PostgresServiceTables):
     _transaction: AppTransaction | None = None
-    # Whether the session may have the app's settings or its transaction
+    # Whether the session may still have the app's settings or an open app transaction.
     _is_lent = False
 
     def transaction(self, timeouts: Timeouts) -> AppTransaction:
@@ -95,7 +98,8 @@ class AppTables(PostgresServiceTables):
         def commit(connection: PostgresConnection) -> bool:
             if connection is not transaction.connection:
                 return self._was_committed(connection)
-            # The SQL function claims the number itself; others wait for this transaction anyway
+            # Delete the early claim, because the SQL function claims the number itself. Competing
+            # claims wait for this transaction anyway.
             transaction.finish(
                 f"{self._own_settings}; DELETE FROM turns "  # noqa: S608 - numbers
                 f"WHERE store = {self._store.number} AND number = {self._turn + 1}"
@@ -112,7 +116,7 @@ class AppTables(PostgresServiceTables):
         self._days.update(days)
 
     def _was_committed(self, connection: PostgresConnection) -> bool:
-        """Claim the number again, which waits for the transaction that has claimed it."""
+        """Check by claiming the number again, which waits for the earlier claim's transaction."""
         connection.script("BEGIN")
         is_free = connection.value(self._claim_statement())
         connection.script("ROLLBACK" if is_free else "COMMIT")
@@ -122,20 +126,20 @@ class AppTables(PostgresServiceTables):
         return f"SELECT claim({', '.join(map(str, self._claim(self._decisions)))})"
 
     def _take_over(self, connection: PostgresConnection, run: str) -> None:
-        # A frozen predecessor holds its claim and the app's rows. That of another role keeps them
-        # until `idle_in_transaction_session_timeout`.
+        # Terminate a frozen predecessor's session, which locks its claim and the app's rows. A
+        # session of another role keeps them until `idle_in_transaction_session_timeout`.
         store = find_store(connection, self._url, self._kind)
         with suppress(psycopg.errors.InsufficientPrivilege):
             connection.rows(_END_MARKED, [store.number, run])
         super()._take_over(connection, run)
 
     def _give_up(self, connection: PostgresConnection) -> NoReturn:
-        # The claim that was refused has left a failed transaction
+        # The refused claim has left the connection in a failed transaction.
         connection.script(ROLLBACK)
         super()._give_up(connection)
 
     def _attempt(self, work: Callable[[PostgresConnection], T]) -> T:
-        # Also where a query's time limit has interrupted `read`, at any line
+        # This also covers a query's time limit, which can interrupt `read` at any line.
         if self._is_lent:
             self._disconnect()
             self._is_lent = False

@@ -1,8 +1,8 @@
-"""A transaction in which an app's own SQL runs, one savepoint after the other.
+"""A database transaction that runs an app's own SQL in a series of savepoints.
 
-A savepoint is always open, so that a handler costs one round trip besides its own statements:
-`keep` or `undo`. Both reset the session, so the app's code sees the settings of its role, and
-nothing that an earlier handler has set. It cannot commit, and writes nothing outside the
+A savepoint is always open, so a handler costs only one round trip besides its own statements:
+`keep` or `undo`. Both reset the session, so the app's code sees the settings of its role and
+nothing that an earlier handler has set. The app's code cannot commit, or write outside the
 transaction.
 """
 
@@ -23,22 +23,23 @@ T = TypeVar("T")
 
 READ_ONLY: Final = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _READ_WRITE: Final = "READ WRITE"
-# An audit and a test may take any time. The second setting exists since PostgreSQL 17.
+# Audits and tests may take arbitrarily long. The second setting was added in PostgreSQL 17.
 _NO_TIMEOUTS: Final = """SET idle_in_transaction_session_timeout = 0;
 SELECT set_config('transaction_timeout', '0', false)
 WHERE current_setting('transaction_timeout', true) IS NOT NULL"""
 _MUST_NOT_END: Final = (
     "must not end the transaction: return to keep the changes, raise to undo them"
 )
-# Statements after a handler's own ROLLBACK would commit at once, so they are read-only
+# Default to read-only, because statements after a handler's own ROLLBACK would commit at once.
 _BEGIN: Final = "BEGIN; SET default_transaction_read_only = on; COMMIT; BEGIN {mode}"
 ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
-# COMMIT evaluates a cursor WITH HOLD, and this one fails: only `finish` allows a commit
+# COMMIT evaluates every cursor WITH HOLD, and this cursor fails when evaluated. That prevents any
+# commit until `finish` allows it.
 _FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
-# With `_RELEASE` this is DISCARD ALL, which cannot run in a transaction and would drop the
-# statements that psycopg has prepared
+# Together with `_RELEASE`, this replaces DISCARD ALL, which cannot run in a transaction and would
+# drop psycopg's prepared statements.
 _RESET: Final = (
     "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
 )
@@ -46,8 +47,9 @@ _RESET: Final = (
 _RELEASE: Final = """
 SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
 FROM pg_prepared_statement() WHERE from_sql; DISCARD SEQUENCES"""
-# No statement returns constraints to their declared timing, so all are deferred and these are made
-# immediate by name. That needs access to the schema, and a name that no deferred constraint has.
+# No statement restores the declared timing of constraints, so all are deferred and the ones
+# selected here are then made immediate by name. That requires access to the schema, and a name that
+# no deferred constraint shares.
 _INITIALLY_IMMEDIATE: Final = """
 SELECT string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ')
         FILTER (WHERE has_name),
@@ -65,8 +67,8 @@ JOIN pg_locks ON relation = conrelid AND pid = pg_backend_pid() AND mode = 'RowE
 WHERE oid IN ({triggers})"""
 _SAVEPOINT: Final = "SAVEPOINT raytx_handler"
 _ENDING_METHODS: Final = ("commit", "rollback", "close")
-# By the beginning of their SQLSTATE: errors whose first line names objects, and quotes no value.
-# The text of P0, a RAISE, is the app's own.
+# SQLSTATE prefixes of errors whose first line names objects but quotes no values. The text of P0
+# (RAISE) is written by the app itself.
 _WITHOUT_VALUES: Final = ("0A", "21", "23", "25", "3", "40", "42", "53", "54", "55", "57", "P0")
 
 
@@ -86,7 +88,7 @@ class TransactionLostError(StoreError):
 
 
 class TransactionMisusedError(TransactionLostError):
-    """The app's code has ended the transaction, and would do so again."""
+    """The app's code ended the transaction, and would do so again on a retry."""
 
 
 class AppTransaction:
@@ -107,8 +109,8 @@ class AppTransaction:
         first: str = "",
     ) -> None:
         self.connection, self.timeouts, self._settings = connection, timeouts, settings
-        # Lists in SQL: the names of the deferrable constraints that are initially immediate, and
-        # the ids of such triggers that cannot be named
+        # Two SQL lists: the names of deferrable constraints that are initially immediate, and the
+        # ids of such constraint triggers that cannot be addressed by name.
         self._immediate = self._unnamed = None
         begin, rest = _BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
         if mode == _READ_WRITE:
@@ -122,7 +124,7 @@ class AppTransaction:
         self._immediate, self._unnamed = self.connection.first_row(_INITIALLY_IMMEDIATE)
 
     def call(self, handler: Callable[..., T], *arguments: Any) -> T:
-        """Call the app's code with psycopg's connection; `keep` or `undo` has to follow."""
+        """Call the app's code with psycopg's connection; call `keep` or `undo` afterwards."""
         with _without_values(), _guarded(self.connection.driver) as driver:
             return handler(driver, *arguments)
 
@@ -144,7 +146,8 @@ class AppTransaction:
                 "INITIALLY DEFERRED constraint in its schema has, and grant USAGE on that schema"
             )
         with _without_values():
-            # At COMMIT, a violation would fail the steps of other transactions too
+            # Check deferred constraints now. A violation at COMMIT would fail other transactions'
+            # steps too.
             self._next_savepoint(after="SET CONSTRAINTS ALL IMMEDIATE")
 
     def undo(self) -> None:
@@ -197,7 +200,7 @@ class AppTransaction:
 
 
 def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
-    """Call the app's code with a read-only connection that shows the moment of a snapshot."""
+    """Call the app's code with a read-only connection that sees the given snapshot."""
     url, moment = snapshot.export()
     with closing(PostgresConnection(url, "audit")) as connection:
         transaction = AppTransaction(
@@ -225,7 +228,7 @@ def is_conflict(error: BaseException) -> bool:
 
 @contextmanager
 def _guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]]:
-    """Lend the connection itself: libraries check its type, and a cursor leads past a proxy.
+    """Lend the real connection, since libraries check its type and cursors bypass a proxy.
 
     The borrower gets copies of the adapters and the lists of callbacks, and every attribute is
     restored afterwards. psycopg has no public way to unregister an adapter.
@@ -249,7 +252,7 @@ def _refuse_to_end() -> NoReturn:
 
 @contextmanager
 def _without_values() -> Iterator[None]:
-    """Take the values of rows out of database errors, whose texts are logged and stored."""
+    """Strip row values from database errors, because error texts are logged and stored."""
     try:
         yield
     except BaseException as raised:
@@ -265,7 +268,7 @@ def _without_values() -> Iterator[None]:
 
 def _text_of(error: psycopg.Error) -> str:
     state = error.sqlstate
-    # Without a position it is the syntax of a value, such as the argument of `to_tsquery`
+    # A syntax error without a position is about a value, such as the argument of `to_tsquery`.
     of_value = isinstance(error, psycopg.errors.SyntaxError) and not error.diag.statement_position
     if (
         of_value

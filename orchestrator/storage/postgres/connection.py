@@ -23,7 +23,7 @@ from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Columns, Sql
 
-# Unless the URL says otherwise: a server that has vanished is given up within seconds
+# These defaults detect a vanished server within seconds. The URL can override them.
 _DEFAULTS: Final = {
     "connect_timeout": os.environ.get("PGCONNECT_TIMEOUT", "3"),
     "target_session_attrs": "read-write",
@@ -51,8 +51,8 @@ WHERE current_setting(name, true) IS NOT NULL;
 SELECT set_config('synchronous_commit', 'on', false)
 WHERE current_setting('synchronous_commit') <> 'remote_apply'
 """
-# By the beginning of their SQLSTATE: connection, read-only server, idle session, deadlock, no disk
-# or memory, lock, shutdown or cancel, I/O
+# SQLSTATE prefixes of transient errors: connection failure, read-only server, idle session,
+# deadlock, out of disk or memory, lock, shutdown or cancel, and I/O.
 _PASSING: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 _OIDS: Final = {"bigint": 20, "bytea": 17, "text": 25}
 _ESCAPED = re.compile("\1([\1\2])")
@@ -112,7 +112,7 @@ class PostgresConnection(PostgresSql):
 
 
 class Array(NamedTuple):
-    """An array in PostgreSQL's binary form; the statement has to say of which type."""
+    """An array in PostgreSQL's binary format; the statement must specify its type."""
 
     data: bytes
 
@@ -120,7 +120,7 @@ class Array(NamedTuple):
 def array(kind: str, values: Sequence[Any]) -> Array:
     """Encode values of type "bigint", "bytea" or "text".
 
-    psycopg's own encoding of lists runs Python code for each element, several times.
+    This is faster than psycopg's list encoding, which runs Python code several times per element.
     """
     header = _pack_header(1, 0, _OIDS[kind], len(values), 1)
     if kind == "bigint":

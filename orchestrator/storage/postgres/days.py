@@ -1,9 +1,9 @@
 """Daily partitions, so that old transactions are removed by `DROP TABLE` without dead rows.
 
-A row belongs to the day (UTC) of its transaction's id. The first write transaction that needs a day
-creates it, without waiting for readers. An expired day is dropped. If a few of its rows must stay,
-such as those of a parked transaction, smaller partitions with those rows replace it. If many must
-stay, such as those of sleeping flows, the other rows are deleted instead.
+A row belongs to the day (UTC) of its transaction's id. The first write transaction that needs a
+day's partitions creates them, without waiting for readers. An expired day is dropped. If a few of
+its rows must stay, such as those of a parked transaction, smaller partitions with those rows
+replace it. If many must stay, such as those of sleeping flows, the other rows are deleted instead.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -21,9 +21,9 @@ from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry
 from raytx.orchestrator.wire.ids import oldest_id
 
 DAY_MS: Final = 86_400_000
-# A day has a whole number of the time index's buckets
+# A day divides evenly into buckets of the time index.
 _BUCKETS_A_DAY: Final = DAY_MS // 256
-# Examining a day reads all its kept rows, of which sleeping flows can leave very many
+# Examining a day reads all of its kept rows, and sleeping flows can leave very many of those.
 MANY_KEPT: Final = 1_000
 _PAUSE_MS_PER_MANY_KEPT: Final = 30_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
@@ -40,13 +40,13 @@ class Kept(NamedTuple):
 class Rewrites:
     """Limits the rewriting of expired days, which copies all rows that have to stay.
 
-    A day is rewritten when half of it can go, and otherwise at most once a day.
+    A day is rewritten when half of its rows can be dropped, and otherwise at most once a day.
     """
 
     def __init__(self) -> None:
         # The watermark at the last rewrite by this process, by day
         self._last_ms: dict[int, int] = {}
-        # The watermark from which a day with many kept rows is examined again
+        # The watermark at which each day with many kept rows is examined again.
         self._next_ms: dict[int, int] = {}
 
     def candidates(self, days: Iterable[int], watermark_ms: int) -> list[int]:
@@ -92,7 +92,7 @@ def days_of(transactions: Iterable[str]) -> set[int]:
 
 
 def expired(days: Iterable[int], watermark_ms: int) -> list[int]:
-    """The days whose transactions have all ended before the watermark, unless they are late."""
+    """The days whose transactions, except late ones, all ended before the watermark."""
     return sorted(day for day in days if (day + 1) * DAY_MS + LATE_MS <= watermark_ms)
 
 
@@ -118,7 +118,8 @@ def create_partitions(
 ) -> None:
     suffix = suffix_of(connection, store, day)
     for table in tables:
-        # In two steps: `CREATE TABLE ... PARTITION OF` would wait for every reader
+        # Create and attach separately, because `CREATE TABLE ... PARTITION OF` would wait for every
+        # reader.
         connection.script(f"CREATE TABLE {table}{suffix} (LIKE {table})")
         _attach(connection, table, suffix, day)
 
@@ -138,7 +139,8 @@ def drop_day(
         connection.script(f"DROP TABLE {', '.join(table + old for table in kept)}")
         connection.rows(f"DELETE FROM days {_THE_DAY}", [store.number, day])
         return
-    # Under the old names, a pg_dump that has just begun would find them empty, and not fail
+    # Give the new partitions new names. Otherwise a pg_dump that has just started would see empty
+    # tables instead of failing.
     connection.rows(f"UPDATE days SET rewrites = rewrites + 1 {_THE_DAY}", [store.number, day])
     new = suffix_of(connection, store, day)
     for table, (column, kind, values) in kept.items():
@@ -154,7 +156,7 @@ def drop_day(
 
 @contextmanager
 def unless_read(connection: PostgresConnection) -> Iterator[None]:
-    """Roll the block back if a reader holds a table for long: writes must not wait for an audit."""
+    """Roll the block back if a reader holds a table too long, so audits cannot stall writes."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
         # Only a custom plan can hash a large array of values
         connection.script(

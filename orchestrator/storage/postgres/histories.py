@@ -1,11 +1,10 @@
 """Protection against a database that has lost its latest commits.
 
 A lagging standby or a backup lacks the last commits. Its stores agree with each other, but shards
-remember decisions that it does not have, and would tell services to commit them. So a new *history*
-begins whenever a different server process, or a different set of tables, answers. In one
-transaction, before any write, it raises every epoch of the log and the services to a *floor* above
-all epochs ever issued. That fences every shard, and the successors work from the database's
-contents.
+remember decisions that it does not have, and would tell services to commit them. A new *history*
+therefore begins whenever the server process or the set of tables changes. Before any write, one
+transaction raises every epoch of the log and the services to a *floor* above all epochs ever
+issued. That fences every shard, and their successors start from the database's contents.
 
 A plain restart also begins a history, because it looks the same as a restored volume snapshot.
 """
@@ -25,13 +24,13 @@ from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import PARTITIONS
 
-# A restart keeps it; a promotion and a restored dump change it
+# The lineage survives a restart, but changes with a promotion or a restored dump.
 _LINEAGE: Final = (
     "(SELECT system_identifier FROM pg_control_system()) || '/' || "
     f"left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || {TABLES_ID}"
 )
-# Epochs that were lost are unknown. They rise by less than one a second, so the clock is above
-# them; the margin is for bursts, and for a clock that is behind.
+# Lost epochs are unknown, but epochs rise by less than one per second, so the clock gives an upper
+# bound. The margin allows for bursts and for a clock that is behind.
 _MARGIN: Final = 64
 _FLOOR: Final = f"""
 SELECT greatest(greatest(max(floor), (SELECT max(epoch) FROM partitions), ?) + {_MARGIN},
@@ -57,13 +56,15 @@ ORDER BY h.floor"""
 def enter_history(connection: PostgresConnection, ended: int = -_MARGIN) -> int:
     """Return the floor of the current history, beginning a new one if the server has changed.
 
-    `ended` is a history that is over and that the database may have lost; the result is above it.
+    `ended` is a finished history that the database may have lost. The result is higher than
+    `ended`.
     """
     present = f"SELECT floor FROM histories WHERE floor = {PRESENT} AND floor >= {ended + _MARGIN}"
     if (floor := connection.value(present)) is not None:
         return int(floor)
     with connection.driver.transaction():
-        # Waits for write transactions in progress, and for another owner that begins the history
+        # The lock waits for write transactions in progress, and for any other owner that is
+        # beginning the history.
         connection.script("LOCK TABLE turns IN EXCLUSIVE MODE")
         if (floor := connection.value(present)) is not None:
             return int(floor)
@@ -80,9 +81,10 @@ def enter_history(connection: PostgresConnection, ended: int = -_MARGIN) -> int:
 def replaced_tables(
     connection: PostgresConnection, store: StoreEntry, names: set[str]
 ) -> list[str]:
-    """Return the tables that were dropped, or restored alone, since a store was opened last.
+    """Return the tables that were dropped or individually restored since a store was last opened.
 
-    A restored table has a new id. In another lineage all may have, so there ids are only noted.
+    A restored table has a new id. In a new lineage every table may have a new id, so the ids are
+    then only recorded.
     """
     lineage = connection.value(f"SELECT lineage FROM histories WHERE floor = {PRESENT}")
     ids = {name: one for name, one in connection.rows(_TABLE_IDS) if name in names}
@@ -105,7 +107,7 @@ def report_loss(
     The owner held the store during `history`. `turn` is its last confirmed number, and `decisions`
     is the count up to that number. The connection must be in a later history.
     """
-    # Where the database has more than one unconfirmed commit, a successor owned the store
+    # If the database has more than one unconfirmed commit, a successor has owned the store.
     ((turns, lost_decisions),) = connection.rows(
         "UPDATE losses SET lost_turns = greatest(lost_turns, ? - turn, 0), "
         "lost_decisions = greatest(lost_decisions, ? - decisions, 0) "
@@ -126,7 +128,7 @@ def report_loss(
 
 
 def read_losses(connection: PostgresConnection) -> list[Loss]:
-    """Every failover and restore that lost something, or may have, the oldest first."""
+    """Return every failover and restore that lost or may have lost commits, oldest first."""
     return [Loss(*row[1:]) for row in connection.rows(_LOSSES)]
 
 
@@ -157,6 +159,6 @@ def _lineage(connection: PostgresConnection) -> str:
     except psycopg.Error as error:
         if may_pass(error):
             raise
-        # Managed servers hide or refuse these functions (Aurora with SQLSTATE 55000). There a
-        # restart counts as a failover.
+        # Managed servers hide or refuse these functions (Aurora with SQLSTATE 55000). On those
+        # servers, a restart counts as a failover.
         return str(connection.value(f"SELECT {ORIGIN}"))

@@ -25,22 +25,22 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 
 RENEW_S = 1.0
-# A lease that is not renewed for so long, while the database answers, may be taken
+# A lease may be taken over if it goes unrenewed for this long while the database is reachable.
 LEASE_S = 5.0
-# Between two reads by a process that waits; notifications would not pass a connection pooler
+# How often a waiting process polls. Notifications would not pass through a connection pooler.
 POLL_S = 0.25
-# A request to the holder; any other one names the code to reload
+# Asks the lease holder to stop. Any other request names the code to reload.
 STOP: Final = "stop"
-# By the clock too: a failover may have lost the newest term
+# The term also follows the clock, because a failover may have lost the newest term.
 _NEXT_TERM: Final = "term = greatest(term + 1, (extract(epoch FROM now()) * 1000)::bigint)"
-# A record counts in the database that it was written to, and under its writer's URL, which
-# outlasts a failover. Anywhere else it is in a clone, and names the actors of the original.
+# A record is valid in the database that it was written to, and under its writer's URL, which
+# survives a failover. A record found anywhere else is in a clone, and names the original's actors.
 _HERE: Final = f"{ORIGIN} || '/' || current_database()"
 _READ: Final = f"""
 SELECT url = ? OR origin = {_HERE}, record, holder, term, renewals,
     extract(epoch FROM now() - renewed)::float8, request
 FROM deployment"""
-# An unchanged record keeps its stored value, which is not written again
+# An unchanged record keeps its stored value, so that PostgreSQL does not write it again.
 _RENEW: Final = f"""
 UPDATE deployment SET term = $1, holder = $2, renewals = renewals + 1, renewed = now(),
     record = CASE WHEN $3 IN ('', record) THEN record ELSE $3 END,
@@ -92,7 +92,7 @@ def send_request(url: DatabaseUrl, request: str) -> None:
 
 
 def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:
-    """Write the record without the lease, which its holder loses."""
+    """Write the record without holding the lease; the current holder loses the lease."""
     with borrowed(url) as connection:
         connection.rows(
             f"UPDATE deployment SET {_NEXT_TERM}, holder = '', record = ?, url = ?, "
@@ -113,7 +113,8 @@ class Lease:
         self.request, self.is_lost, self.saw_renewal = "", False, False
         self._term, self._holder = 0, _json(this_process())
         self._record = self._run = self._answered = ""
-        # Changes of these values, and how many of them the database has
+        # How often these values have changed, and how many of those changes the database has
+        # stored.
         self._changes = self._written = 0
         self._renewed_s = 0.0
         self._seen: tuple[int, int] | None = None
@@ -123,8 +124,8 @@ class Lease:
     def try_take(self, state: LeaseState) -> bool:
         """Take the lease if it is free, or if repeated calls have seen no renewal for `LEASE_S`.
 
-        `state` must be fresh. Its age proves nothing, since every lease is old after a database
-        outage.
+        `state` must be freshly read. The lease's age proves nothing, since every lease is old after
+        a database outage.
         """
         now_s, seen = time.monotonic(), (state.term, state.renewals)
         self.saw_renewal |= self._seen not in (None, seen)
@@ -148,7 +149,7 @@ class Lease:
 
     @property
     def is_current(self) -> bool:
-        """Whether it was renewed so recently that no other supervisor can have taken it."""
+        """Whether the lease was renewed so recently that no other supervisor can have taken it."""
         return not self.is_lost and time.monotonic() - self._renewed_s < LEASE_S
 
     def write(
@@ -172,7 +173,7 @@ class Lease:
             return self._written == self._changes
 
     def release(self, wait_s: float) -> None:
-        """Let another supervisor take the lease at once; without the database, it expires."""
+        """Let another supervisor take the lease at once; if that fails, the lease just expires."""
         with self._changed:
             if self._term and self._holder:
                 self._holder = ""

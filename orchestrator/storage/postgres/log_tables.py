@@ -40,7 +40,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         def forget(connection: PostgresConnection) -> None:
             connection.rows(FORGET_ACTS, [acts_before_ms, limit])
             with unless_read(connection):
-                # One day per write transaction, which limits how long appends wait
+                # Drop only one day per write transaction, to limit how long appends wait.
                 for day in self._rewrites.candidates(self._days, watermark_ms):
                     if self._drop(connection, day, watermark_ms):
                         dropped.add(day)
@@ -77,7 +77,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             f"txn >= ? AND txn < ? AND {none_of('txn', 'text')}",
             [*bounds_of(day), array("text", ids)],
         )
-        # Below the base, records may have gaps
+        # Record sequences may have gaps only below the base sequence.
         newest = connection.value(
             f"SELECT sequence FROM records WHERE {others} ORDER BY sequence DESC LIMIT 1", values
         )

@@ -19,7 +19,7 @@ from raytx.orchestrator.storage.postgres.schema import (
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.telemetry.event_log import log_event
 
-# Claims the next number of every store for an owner that does not exist
+# Fences the current owners by claiming every store's next number for a nonexistent owner.
 _FENCE_OWNERS: Final = """
 INSERT INTO turns SELECT DISTINCT ON (store) store, number + 1, -1, decisions, at
 FROM turns ORDER BY store, number DESC"""
@@ -28,15 +28,18 @@ FROM turns ORDER BY store, number DESC"""
 def migrate(connection: PostgresConnection, url: DatabaseUrl) -> None:
     if not _outdated(connection, url):
         return
-    # First, because the number of commits that a failover lost is counted from the last claims
+    # This must come first, because the commits that a failover lost are counted from the last
+    # claims.
     enter_history(connection)
     with connection.driver.transaction():
-        # Waits for write transactions in progress, and for another process that migrates
+        # The lock waits for write transactions in progress, and for any other process that is
+        # migrating.
         connection.script("LOCK TABLE turns IN EXCLUSIVE MODE")
         if stores := _outdated(connection, url):
             for store in stores:
                 _migrate_store(connection, store)
-            # An owner of the earlier release would create and drop days without the new tables
+            # Fence the earlier release's owners, which would create and drop days without the new
+            # tables.
             connection.script(_FENCE_OWNERS)
             connection.rows("UPDATE deployment SET schema = ?", [SCHEMA_VERSION])
             versions = f"from version {stores[0].version} to {SCHEMA_VERSION}"

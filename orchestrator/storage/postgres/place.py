@@ -49,9 +49,10 @@ from raytx.orchestrator.storage.tables import (
     service_of,
 )
 
-# How long a supervisor waits until the database has its record, and a new run
+# How long a supervisor waits for the database to store its record, and to store a new run.
 WRITE_S_MAX, BEGIN_S_MAX = 2.0, 30.0
-# A deployment that ends with its supervisor counts as ended when that is silent for so long
+# A deployment that is tied to its supervisor counts as stopped once the supervisor has been silent
+# for this long.
 SILENT_S_MAX = 15.0
 
 
@@ -141,11 +142,11 @@ class PostgresPlace(Place):
             raise unreachable_error(f"{self.data}: no run can begin: {why}")
 
     def end_run(self, services: Iterable[str]) -> None:
-        """Open every store under a run without actors, which fences any actor that is left."""
+        """Open every store under a run that has no actors, to fence any remaining actor."""
         self.begin_run(run := uuid.uuid4().hex)
         try:
             for service in ("", *services):
-                # No actor can open a damaged store either
+                # A damaged store can be skipped, because no actor can open it either.
                 with suppress(DefiniteError):
                     (self.open_service(service, run) if service else self.open_log(run)).close()
         except StoreError as error:
@@ -221,7 +222,7 @@ class PostgresPlace(Place):
         return rows[0][0] if rows else None
 
     def _running_here(self) -> DeploymentRecord | None:
-        """A deployment that is owned by a local process can be found without the server."""
+        """Find a deployment that a local process owns, without contacting the server."""
         record = super().record()
         if record is None or record.state == "stopped" or record.on_cluster:
             return None

@@ -1,8 +1,9 @@
 """Detect a connection pooler that shares server sessions between its clients.
 
 raytx sets parameters and prepares statements for a whole session. Behind PgBouncer in transaction
-or statement mode it would lose them, and other programs would get them. A pooler does not report
-its mode to ordinary clients, so two connections ask which server process they have.
+or statement mode it would lose them, and other programs would inherit them. A pooler does not
+report its mode to ordinary clients, so this module opens two connections and compares their server
+processes.
 """
 
 import select
@@ -12,12 +13,14 @@ from typing import Any, Final
 
 import psycopg
 
-# In a busy pool, two clients may keep their server processes for a few statements by chance
+# Check several times, because in a busy pool two clients may keep their server processes for a few
+# statements by chance.
 ROUNDS: Final = 4
-# A pool in session mode that has no free session leaves the second connection waiting
+# Limit the wait, because a full pool in session mode leaves the second connection waiting.
 WAIT_MS_MAX: Final = 500
-# The SET is undone. It makes a proxy such as RDS Proxy pin the session, as raytx's own would.
-# PgBouncer sets a client's application_name, and leaves it to the next client that has none.
+# The SET is undone afterwards. It makes a proxy such as RDS Proxy pin the session, as raytx's own
+# settings would. PgBouncer sets a client's application_name, and leaves it in place for the next
+# client that has none.
 _ASK: Final = (
     b"SELECT pg_backend_pid(); BEGIN; SET search_path = ''; ROLLBACK; RESET application_name"
 )
@@ -29,7 +32,7 @@ def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str,
     Call it in autocommit mode, with the connection's options, before anything is set on it.
     """
     info = driver.info
-    # A pooler invents the process id that it announces, since cancel requests have to go to it
+    # A pooler announces a made-up process id, because it has to receive cancel requests itself.
     if (process := _process_of(driver)) == info.backend_pid:
         return
     same_pooler = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
@@ -49,16 +52,17 @@ def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str,
 def _is_shared(
     driver: psycopg.Connection[Any], process: int, other: psycopg.Connection[Any]
 ) -> bool:
-    """Whether the first connection loses its server process, or the other one gets it too."""
+    """Whether the first connection loses its server process, or shares it with the second."""
     answer = select.poll()
     answer.register(other, select.POLLIN)
     for _ in range(ROUNDS):
         other.pgconn.send_query(_ASK)
         answer.poll(WAIT_MS_MAX)
-        # Twice, for a pool that hands out its two sessions in turn
+        # Check twice, in case the pool alternates between two sessions.
         if _process_of(driver) != process or _process_of(driver) != process:
             return True
-        # A shared pool serves its clients in order, so by now it has served the other one
+        # A shared pool serves its clients in order, so it would have served the second connection
+        # by now.
         if not answer.poll(0):
             return False
         first, *_rest = iter(other.pgconn.get_result, None)

@@ -1,7 +1,8 @@
 """The tables of a deployment in PostgreSQL.
 
-Those of the log and of a service have the names and columns that they have in SQLite, so that one
-reader serves both. `records` and `keys` name the transaction too, by which they are partitioned.
+The tables of the log and the services have the same names and columns as in SQLite, so that one
+reader serves both engines. `records` and `keys` also have a transaction column, by which they are
+partitioned.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -19,13 +20,13 @@ from raytx.orchestrator.storage.tables import LOG_KIND, Sql, service_of
 
 FIRST_VERSION: Final = 1
 SERVER_VERSION_MIN: Final = 14
-# A transaction that takes longer to end is in the index `transactions_late`
+# A transaction that takes longer than this to end is added to the index `transactions_late`.
 LATE_MS: Final = 3_600_000
 # The SQLSTATE of a claim that is refused
 NOT_OWNER: Final = "RX001"
 # SQL expressions for `histories.py`. The first changes when the tables are restored from a dump.
 TABLES_ID: Final = "'histories'::regclass::oid"
-# Identifies the server process and the tables that answer
+# Identifies the current server process and set of tables.
 ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {TABLES_ID}"
 # The current history; NULL until one has begun for this origin
 PRESENT: Final = f"(SELECT max(floor) FROM histories WHERE origin = {ORIGIN})"
@@ -34,7 +35,8 @@ _CREATED: Final = re.compile(r"CREATE TABLE (\w+)")
 # Ids and keys are sorted by their bytes, as in Python and SQLite
 _TEXT: Final = 'text COLLATE "C" NOT NULL'
 _NUMBER: Final = "bigint NOT NULL"
-# These three scripts are the first version. Never edit their tables: append to MIGRATIONS.
+# These three scripts define the first schema version. Never edit their tables; append to MIGRATIONS
+# instead.
 _DEPLOYMENT: Final = f"""
 CREATE TABLE deployment (
     one boolean PRIMARY KEY DEFAULT true CHECK (one),
@@ -247,7 +249,7 @@ def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
 
 
 def find_store(sql: Sql, url: DatabaseUrl, kind: str) -> StoreEntry:
-    """Raises E_STORE_REFUSED if the store is missing."""
+    """Return a store's catalog entry, or raise E_STORE_REFUSED if it is missing."""
     found = read_catalog(sql, url).get(kind)
     if found is None:
         raise damaged(url.text, f"the tables of {kind} are missing")
@@ -282,7 +284,7 @@ def create_deployment(connection: PostgresConnection, url: DatabaseUrl) -> None:
 def create_store(connection: PostgresConnection, kind: str) -> StoreEntry:
     """Create the tables of the log or of a service, in the caller's transaction."""
     number = connection.value("SELECT count(*) FROM catalog")
-    # The number keeps names apart that are the same in what an identifier may have
+    # The store's number keeps prefixes unique even if two names are equal after sanitizing.
     name = re.sub(r"[^a-z0-9]", "_", service_of(kind).lower())[:30]
     entry = StoreEntry(
         number, kind, "" if kind == LOG_KIND else f"s{number}_{name}_", uuid.uuid4().hex
@@ -316,7 +318,7 @@ def write_meta(sql: Sql, store: StoreEntry, name: str, value: Any) -> None:
 
 
 def _script(prefix: str, version: int) -> str:
-    """The SQL that creates a store; a new one cannot differ from a migrated one."""
+    """Return the SQL that creates a store, built so that new and migrated stores are identical."""
     first = (_META + (_SERVICE if prefix else _LOG)).format(p=prefix)
     return first + _migrations(prefix, MIGRATIONS[: version - FIRST_VERSION])
 

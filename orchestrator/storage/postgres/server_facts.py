@@ -6,7 +6,8 @@ from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
-# A ? stands for the schema. Without pg_monitor, most columns of other roles' sessions are NULL.
+# Each ? is a placeholder for the schema. Without pg_monitor, most columns of other roles' sessions
+# are NULL.
 _FACTS: Final = {
     "version": "current_setting('server_version_num')::int / 10000",
     "role": "current_user::text",

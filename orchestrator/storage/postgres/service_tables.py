@@ -16,14 +16,14 @@ PURGE_EVERY_MS = 10_000
 
 
 class PostgresServiceTables(PostgresTables, SqlServiceTables):
-    # An entry of an index has at most 2,700 bytes, and a character up to four
+    # An index entry holds at most 2,700 bytes, and a character takes up to four.
     key_length_max = 600
     _STATEMENTS = statements_of(ServiceChanges)
     _watermark_ms = _purged_ms = 0
     _exempt: Collection[str] = ()
 
     def values(self, keys: Sequence[object]) -> list[Columns]:
-        # A handler may ask with any object; as in SQLite, a number finds its text
+        # A handler may pass any object as a key. As in SQLite, an integer matches its text form.
         texts = [str(key) if type(key) is int else key for key in keys]
         return super().values(
             [key for key in texts if isinstance(key, str) and len(key) <= self.key_length_max]
@@ -35,7 +35,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
 
     def commit(self) -> None:
         super().commit()
-        # Only now is the watermark durable, which refuses messages for the purged rows
+        # Purge only after the commit, because the watermark must be durable to reject messages for
+        # the purged rows.
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
             self._purged_ms = self._watermark_ms
             if self._rewrites.candidates(self._days, self._watermark_ms):

@@ -23,9 +23,9 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Columns, StoreError, StoreSnapshot
 
 FETCH_ROWS: Final = 1_000
-# Connections that a process keeps for later: a new one costs the server more than most reads
+# How many idle connections a process keeps. Connecting costs the server more than most reads.
 IDLE_MAX: Final = 2
-# By process, since a forked child must not use its parent's
+# Idle connections are kept per pid, because a forked child must not use its parent's.
 _idle: dict[int, list[tuple[DatabaseUrl, PostgresConnection]]] = {}
 
 
@@ -64,7 +64,8 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
         try:
             self._connection = connection = _borrow(self._url)
             store = find_store(connection, self._url, self._kind)
-            # The lock comes before the snapshot: a day that was dropped after it would look empty
+            # Lock before taking the snapshot, because a day dropped after the snapshot would look
+            # empty.
             connection.script(
                 "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "
                 "SET LOCAL idle_in_transaction_session_timeout = 0; "
@@ -75,7 +76,7 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
             self.meta = {**read_meta(connection, store), "uuid": store.uuid}
             self.prefix = store.prefix
             self._note_missing(store.missing_tables)
-            # A migration may have committed between the look at the catalog and the snapshot
+            # A migration may have committed between reading the catalog and taking the snapshot.
             if self._empty_tables and find_store(connection, self._url, self._kind) != store:
                 self.renew()
         except BaseException as error:
@@ -113,7 +114,7 @@ def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, StoreSnapshot]]:
 
 @contextmanager
 def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
-    """A connection for a few statements.
+    """Borrow a connection for a few statements.
 
     Raises E_DATA_DIR if the server refuses one, and E_UNREACHABLE if it does not answer.
     """
@@ -129,7 +130,7 @@ def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
 
 def _borrow(url: DatabaseUrl) -> PostgresConnection:
     for of, connection in _take_idle():
-        # The server may have gone since
+        # The server may have gone away while the connection was idle.
         with suppress(psycopg.Error):
             if of == url:
                 connection.script("")

@@ -68,13 +68,13 @@ from raytx.orchestrator.telemetry.event_log import log_event
 
 T = TypeVar("T")
 
-# The first retry is immediate; then the pauses double
+# The first retry is immediate, and later delays double up to the maximum.
 RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
-# A call that takes longer counts as waiting for the server
+# A call that takes longer than this is reported as waiting for the server.
 SLOW_S = 2.0
 SIZE_EVERY_S = 30.0
-# An owner finds rows by their keys. Its plans are kept, and one that was made while a day's tables
-# were empty must not read all of them for the rest of that day.
+# Force index scans, because an owner always finds rows by key. Its plans are cached, and a plan
+# made while a day's tables were empty would otherwise scan them for the rest of that day.
 _BY_INDEX: Final = """
 SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off;
 SET enable_hashjoin = off; SET enable_mergejoin = off; SET max_parallel_workers_per_gather = 0"""
@@ -108,13 +108,14 @@ class PostgresTables(Tables, PostgresSql):
         self._owner = secrets.randbits(63)
         # The last confirmed claim, and the number of decisions up to it
         self._turn = self._decisions = 0
-        # Rows written since the newest day began, and how many they were at the last planning
+        # The rows written since the newest day began, and that count when the queries were last
+        # planned.
         self._written = self._planned = 0
         self._rewrites = Rewrites()
         self._changes: LogChanges | ServiceChanges | None = None
-        # When the present call began, and why it failed last
+        # When the current call began, and the reason for its last failure.
         self._call_s, self._problem = 0.0, ""
-        # Once set, every call raises it: a handler may have caught it
+        # Once this error is set, every call raises it, because a handler may have caught it before.
         self._ended: Exception | None = None
         self._size_bytes, self._size_due_s = 0, 0.0
         try:
@@ -135,7 +136,8 @@ class PostgresTables(Tables, PostgresSql):
         return self._call(lambda connection: connection.rows(query, values))
 
     def begin(self) -> None:
-        # No transaction is open while Python runs: the claim shows that the reads were current
+        # No database transaction is open while Python runs. The claim later proves that the reads
+        # were current.
         self._changes = None
 
     def write(self, changes: LogChanges | ServiceChanges) -> None:
@@ -207,7 +209,7 @@ class PostgresTables(Tables, PostgresSql):
         self.rows(self._function.call, [*self._claim(decisions), *arguments])
 
     def _take_over(self, connection: PostgresConnection, run: str) -> None:
-        """Claim the next number, whichever owner has the last one."""
+        """Claim the store's next number, regardless of who owns the last one."""
         migrate(connection, self._url)
         self._store = store = find_store(connection, self._url, self._kind)
         self.uuid, self.prefix = store.uuid, store.prefix
@@ -246,7 +248,7 @@ class PostgresTables(Tables, PostgresSql):
         self._days: set[int] = {day for (day,) in days}
 
     def _plan_again(self, changes: LogChanges | ServiceChanges) -> None:
-        """Drop the plans when the tables may have doubled: one for a few rows reads them all."""
+        """Drop cached plans when the tables may have doubled; plans for tiny tables use scans."""
         self._written += sum(map(len, msgspec.structs.astuple(changes)))
         if self._written > 2 * self._planned:
             self._planned = self._written
@@ -300,7 +302,7 @@ class PostgresTables(Tables, PostgresSql):
                 # A commit whose wait for the standby is cancelled succeeds with a warning
                 raise psycopg.OperationalError(self._warnings[0])  # noqa: TRY301 - retried like a lost answer
         except BaseException:
-            # Also where a query's time limit interrupts the driver
+            # Also disconnect if a query's time limit interrupts the driver.
             self._disconnect()
             raise
         return result
@@ -313,7 +315,7 @@ class PostgresTables(Tables, PostgresSql):
         self._problem = describe(error)
 
     def _give_up(self, connection: PostgresConnection) -> NoReturn:
-        """Stop this owner, whose last claim is not the store's last in the current history."""
+        """Stop this owner, because its last claim is no longer the store's latest."""
         is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
         if not is_cut and present == [(self._history, self._origin)]:

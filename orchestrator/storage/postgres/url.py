@@ -1,7 +1,7 @@
 """The URL of a deployment in PostgreSQL, and the directory that belongs to it on this machine.
 
-A password is taken out of the URL at once. It is kept in the environment alone, where the
-processes that this one starts find it, so that no record, message or command line has it.
+The password is removed from the URL at once and kept only in the environment, where child processes
+inherit it. It therefore appears in no record, message or command line.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from urllib.parse import unquote
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 DEFAULT_SCHEMA: Final = "raytx"
-# In a directory: the URL of the deployment that it belongs to
+# This file holds the URL of the deployment that a directory belongs to.
 URL_FILE: Final = "database.url"
 # The parameters of libpq 18 that authenticate a client
 _SECRETS: Final = (
@@ -25,7 +25,8 @@ _SECRETS: Final = (
     "scram_client_key",
     "scram_server_key",
 )
-# With or without the name of a driver, as SQLAlchemy has it; or libpq's other form, to refuse it
+# Matches a URL with or without a SQLAlchemy-style driver name. It also matches libpq's key=value
+# form, so that it can be refused.
 _SCHEME = re.compile(
     rf"\s*postgres(?:ql)?(?:\+\w+)?:/|(\w+=\S* +)+({'|'.join(_SECRETS)})=", re.IGNORECASE
 )
@@ -82,7 +83,7 @@ def has_password(data: str) -> bool:
 
 
 def find_url(data: Path | str) -> DatabaseUrl | None:
-    """The URL that `--data` is, or that its directory belongs to; None for a data directory.
+    """Return the URL given by `--data` or by its directory; None for a SQLite data directory.
 
     The E_DATA_DIR for an invalid URL does not show the URL, which may contain a password.
     """

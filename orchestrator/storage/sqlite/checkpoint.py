@@ -1,4 +1,4 @@
-"""Checkpoints, which copy the write-ahead log into the database, made by hand so that errors show.
+"""Explicit checkpoints (copies of the write-ahead log into the database) that report errors.
 
 The checkpoint that SQLite makes after a commit ignores its own errors, and that can lose data:
 
@@ -7,10 +7,10 @@ The checkpoint that SQLite makes after a commit ignores its own errors, and that
    not on the disk. Nothing writes them again.
 3. The log, which still has them, is overwritten.
 
-So every connection of raytx switches the automatic checkpoint off (`Files.connect`), and the owner
-of the database makes it here. An error ends the process like any other error of the disk, and its
-successor copies database and log (`disk_failure.py`): the log still has
-every page since the last complete checkpoint.
+Every raytx connection therefore disables automatic checkpoints (`Files.connect`), and the
+database's owner runs them here. An error makes the process exit like any other disk error, and its
+successor copies the database and the log (`disk_failure.py`). The log still has every page since
+the last complete checkpoint.
 
 SQLite also makes a checkpoint when the last connection is closed. After an error, the connection is
 therefore closed without one (`Files.abandon`).
@@ -25,25 +25,26 @@ from typing import Final
 from raytx.orchestrator.storage.sqlite.disk import Files
 from raytx.orchestrator.telemetry.event_log import log_event
 
-# Pages in the log when a checkpoint is due while the disk is full.
+# While the disk is full, a checkpoint is due once the log has this many pages.
 WAL_PAGES_FULL: Final = 200
-# While readers prevent a complete checkpoint, the next one follows after 1/16 of the usual pages.
+# While readers prevent a complete checkpoint, it is retried after 1/16 of the usual pages.
 _RETRIES: Final = 16
-# At this many times the usual length, the owner waits for the readers, and names them in the log.
+# When the write-ahead log reaches this multiple of its usual length, the owner waits for the
+# readers and reports them.
 _HELD: Final = 4
-# How long it waits for them.
+# How long the owner waits for readers.
 READERS_MS_MAX: Final = 100
 _BUSY_TIMEOUT: Final = "PRAGMA busy_timeout"
 # https://sqlite.org/fileformat2.html#the_write_ahead_log: the log's header and the header of each
 # frame hold the same salts, which change whenever the log is filled from its beginning again.
 _HEADER_BYTES, _FRAME_BYTES, _SALTS_BYTES = 32, 24, 8
 _SALTS_OF_HEADER, _SALTS_OF_FRAME = 16, 8
-# Bytes of the log's index that readers lock.
+# The bytes of the write-ahead log's index that readers lock.
 _READ_LOCKS: Final = range(123, 128)
 
 
 class WriteAheadLog:
-    """The write-ahead log of one database, for its writer, which must have read once already.
+    """A database's write-ahead log, as seen by its writer, which must already have read once.
 
     `held_bytes` is the log's length if readers have let it grow to several times its usual size,
     and otherwise 0.
@@ -63,9 +64,9 @@ class WriteAheadLog:
         self._held = _HELD * pages
 
     def is_due(self) -> bool:
-        """Whether a checkpoint is due; it takes two small reads."""
+        """Whether a checkpoint is due; the check costs two small reads."""
         salts = self._file.read(_SALTS_BYTES, _SALTS_OF_HEADER)
-        # New salts: the log is filled from its beginning again.
+        # New salts mean that the log has restarted from its beginning.
         if salts != self._salts:
             self._salts = salts
             self.limit(self._pages)
@@ -75,17 +76,18 @@ class WriteAheadLog:
     def checkpoint(self) -> None:
         """Copy the log into the database, except for what a reader still needs.
 
-        Where everything is copied, the next commit fills the log from its beginning again.
+        If everything is copied, the next commit restarts the log from its beginning.
 
         Raises:
-            sqlite3.Error: the disk is full, and nothing is lost; or it failed, and the kernel may
-                have marked pages clean that are not on it.
+            sqlite3.Error: either the disk is full and nothing is lost, or it failed and the kernel
+                may have marked unwritten pages as clean.
         """
-        # Set first, so that it holds also where the checkpoint fails.
+        # Set this first, so that it applies even if the checkpoint fails.
         self._due += max(self._pages // _RETRIES, 1)
         _, pages, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if pages >= self._held:
-            # Readers that come and go leave a gap soon; one that stays, such as a backup, does not.
+            # Short-lived readers soon leave a gap for the checkpoint; a long one, such as a backup,
+            # does not.
             comes_and_goes = copied != self._copied
             copied = self._wait_for_readers(pages, READERS_MS_MAX if comes_and_goes else 0)
         self._copied = copied

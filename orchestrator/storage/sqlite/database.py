@@ -4,9 +4,9 @@ A database is created once, durably, by the deployment; an actor only opens it. 
 it at a time: a lock file keeps others out, and every write transaction checks the owner epoch that
 is stored in the database. Any number of processes may read it meanwhile.
 
-A database is refused where it is missing, damaged, of another kind, or older than its high-water
-mark. The mark's file is created before the database, so a missing one shows that files were moved,
-and is refused too.
+A database is refused if it is missing, damaged, of another kind, or older than its high-water mark.
+A missing mark is refused too: the mark is created before the database, so its absence means that
+files were moved.
 """
 
 import contextlib
@@ -56,15 +56,16 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
 
 SQLITE_VERSION = sqlite3.sqlite_version_info
-# Every database has this table. It stores the names below, and what its kind adds to them.
+# Every database has this table. It stores the names below, plus any that are specific to the kind
+# of database.
 _META_TABLE = "CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;"
 _GET_META = "SELECT value FROM meta WHERE name = ?"
 _META_TYPES = {"kind": str, "uuid": str, "schema": int, "epoch": int, "sequence": int}
-# Set at every opening: another program may have changed what the file stores.
+# These are set on every open, because another program may have changed the file's settings.
 _PRAGMAS = (
     "PRAGMA journal_mode = WAL",
     "PRAGMA synchronous = FULL",
-    # In KiB: bounds the memory, however long the history is.
+    # The size is in KiB. It bounds memory use however long the history is.
     "PRAGMA cache_size = -24576",
     "PRAGMA journal_size_limit = 67108864",
     "PRAGMA temp_store = MEMORY",
@@ -76,7 +77,7 @@ _BEGIN_SNAPSHOT = (
     # The first read of a transaction fixes its snapshot.
     "SELECT value FROM meta WHERE name = 'uuid'",
 )
-# SQLite's own check of a larger file would take too long while callers wait.
+# Larger files skip SQLite's quick check, which would keep callers waiting too long.
 QUICK_CHECK_BYTES_MAX = 64 << 20
 # Errors that say nothing about the content of the file.
 _ACCESS_ERRORS = frozenset(
@@ -155,11 +156,12 @@ def _create(
         first = {"uuid": uuid, "kind": kind, "schema": schema, "epoch": 0, "sequence": 0}
         connection.executemany("INSERT INTO meta VALUES (?, ?)", first.items())
         connection.execute("COMMIT")
-        # By hand: SQLite ignores errors of the checkpoint that it makes on closing.
+        # Checkpoint explicitly, because SQLite ignores errors in the checkpoint that it runs on
+        # closing.
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     with contextlib.closing(files.open(draft)) as file:
         file.sync()
-    # Before the rename: a database always has a mark.
+    # Create the mark before the rename, so that a database never exists without one.
     create_mark(mark_path(path), uuid, files)
     files.sync_directory(path.parent)
     files.rename(draft, path)
@@ -238,7 +240,7 @@ class OwnedDatabase:
         except (sqlite3.Error, OSError) as error:
             self._note(error)
             if lacks_index(error):
-                # The next owner needs the room to open the database.
+                # Release the reserved space, which the next owner needs to open the database.
                 self._reserved.release(error)
             raise
         self._committed = True
@@ -251,7 +253,7 @@ class OwnedDatabase:
     def has_room(self, now_ms: int) -> bool:
         """Whether new work may begin: the reserved space is held, or could be reserved again.
 
-        Reserving is tried once a second; `now_ms` may come from any clock.
+        Reserving is retried once a second; `now_ms` may come from any clock.
         """
         if self._reserved.is_due(now_ms) and self._checkpoint() and self._reserved.refill():
             self.wal.limit(self.files.wal_pages)
@@ -289,7 +291,7 @@ class OwnedDatabase:
             self._sync_mark_and_directory()
 
     def _take_over(self, run: str) -> tuple[int, int]:
-        """Become the owner, if need be on the reserved space; returns epoch and restarts."""
+        """Become the owner, using reserved space if necessary; return the epoch and restarts."""
         try:
             return self._raise_epoch(run)
         except (sqlite3.Error, OSError) as error:
@@ -304,11 +306,11 @@ class OwnedDatabase:
             ) from error
 
     def _raise_epoch(self, run: str) -> tuple[int, int]:
-        """Commit a higher owner epoch, which ends the rights of earlier owners.
+        """Commit a higher owner epoch, which fences earlier owners.
 
-        The commit is a real fsync: from then on, no answer rests on a page that an earlier process
-        wrote and never synced. Missing migrations run in the same transaction, so the database has
-        the old schema or the new one, and only its owner migrates it.
+        The commit includes a real fsync, so afterwards no reply depends on a page that an earlier
+        process wrote but never synced. Missing migrations run in the same transaction, so the
+        database has either the old schema or the new one, and only its owner migrates it.
         """
         self.connection.execute("BEGIN IMMEDIATE")
         self._check_machine(run)
@@ -348,8 +350,8 @@ class OwnedDatabase:
     def _checkpoint(self) -> bool:
         """Make a checkpoint; returns whether there was room for it.
 
-        Where there was none, the write-ahead log still has every commit. A log that readers hold
-        counts as a full disk as soon as the database has no room for all of it.
+        If there was no room, the write-ahead log still has every commit. When readers hold the log,
+        the disk counts as full as soon as it has no room to copy the whole log into the database.
         """
         try:
             self.wal.checkpoint()
@@ -381,7 +383,7 @@ class OwnedDatabase:
             self.connection.close()
 
     def _sync_mark_and_directory(self) -> None:
-        """Sync the mark, and the directory that names the write-ahead log.
+        """Sync the mark, and the directory that contains the write-ahead log.
 
         SQLite also syncs the directory of a new log, but ignores errors there. A lack of space (a
         thin volume, a server's quota) is raised as EIO: any failed sync leaves pages that are
@@ -397,10 +399,10 @@ class OwnedDatabase:
             raise
 
     def _note(self, error: Exception) -> None:
-        """Find the cause of an error, and leave a note where the next owner must copy the database.
+        """Find an error's cause, and leave a note if the next owner must copy the database.
 
-        A failed write alone loses nothing. Where the disk accepts other writes again, the next
-        owner continues with the file, unless the file has accepted no commit at all.
+        A failed write alone loses nothing. If the disk accepts other writes again, the next owner
+        continues with the same file, unless that file has accepted no commit at all.
         """
         known = name_cause(self.files, self.path, error)
         if is_io_error(error) and (known or not self._committed):
@@ -464,7 +466,7 @@ def _check_pages(connection: sqlite3.Connection, path: Path, files: Files) -> No
         connection.execute("SELECT name, value FROM meta").fetchall()
         if files.size(path) > QUICK_CHECK_BYTES_MAX:
             return
-        # The check reads every page, and would leave the cache full of old ones
+        # The check reads every page, and would otherwise leave the cache full of old pages.
         (cache_size,) = connection.execute("PRAGMA cache_size").fetchone()
         connection.execute("PRAGMA cache_size = -1024")
         (answer,) = connection.execute("PRAGMA quick_check(1)").fetchone()
@@ -476,9 +478,9 @@ def _check_pages(connection: sqlite3.Connection, path: Path, files: Files) -> No
 def _check(
     connection: sqlite3.Connection, path: Path, kind: str, mark: HighWaterMark, expected_uuid: str
 ) -> str:
-    """Refuse a database that is damaged, an older copy or another one; returns its uuid."""
+    """Refuse a damaged, outdated or substituted database; otherwise return its uuid."""
     found = _checked_meta(connection, path, kind)
-    # In a page with damaged order, a scan finds rows that a look-up by key does not.
+    # If a page's ordering is corrupt, a scan finds rows that a lookup by key does not.
     for name in _META_TYPES:
         if connection.execute(_GET_META, (name,)).fetchone() != (found[name],):
             raise refused(path, f"it is damaged: its meta value {name!r} cannot be looked up")
@@ -520,7 +522,7 @@ def scratch_database() -> sqlite3.Connection:
 
 
 def _refuse_other_machine(path: Path, files: Files) -> None:
-    """Refuse to read what another machine has open.
+    """Refuse to read a database that another machine has open.
 
     Even a reader writes into the index of the write-ahead log, which machines do not share.
     """
@@ -538,8 +540,9 @@ def _snapshot(path: Path, files: Files) -> sqlite3.Connection:
     if not files.identity(path):
         raise refused(path, "it is missing")
     failure: sqlite3.Error | None = None
-    # Only a writer may recover the write-ahead log that a crash left, so "rw" is tried second. Not
-    # after a disk error: on closing, a writer would copy that log into the failed file.
+    # Only a writer can recover a write-ahead log left by a crash, so "rw" is tried second. It is
+    # skipped after a disk error, because a writer would copy that log into the failed file on
+    # closing.
     modes: tuple[Literal["ro", "rw"], ...] = ("ro",) if has_failed(files, path) else ("ro", "rw")
     for mode in modes:
         try:
@@ -579,7 +582,7 @@ def refuse_damaged(path: Path) -> Iterator[None]:
             raise unusable(path, cause) from error
         raise refused(path, f"it cannot be read: {cause}") from error
     except (TypeError, ValueError, msgspec.MsgspecError) as error:
-        # A column holds a value of another type or form than it should.
+        # A column holds a value of an unexpected type or format.
         raise refused(path, f"it is damaged: {type(error).__name__}: {error}") from error
 
 

@@ -21,7 +21,7 @@ BUSY_TIMEOUT_S: Final = 5.0
 WAL_PAGES: Final = 4_000
 # Prepared statements that a connection keeps.
 STATEMENTS_MAX: Final = 256
-# Connections that cannot be closed without a checkpoint: the kernel closes them with the process.
+# Connections that cannot be closed without a checkpoint stay open until the process exits.
 _LEFT_OPEN: Final[list[sqlite3.Connection]] = []
 _ERRORS: Final[dict[int, type[sqlite3.Error]]] = {
     sqlite3.SQLITE_CORRUPT: sqlite3.DatabaseError,
@@ -30,7 +30,7 @@ _ERRORS: Final[dict[int, type[sqlite3.Error]]] = {
     sqlite3.SQLITE_MISUSE: sqlite3.ProgrammingError,
 }
 
-# What `Files.connect` returns.
+# The type that `Files.connect` returns.
 Connection = sqlite3.Connection
 
 
@@ -45,7 +45,7 @@ class DataFile(Protocol):
         """Up to `size` bytes; fewer at the end of the file."""
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write all of `data`; it is in the page cache, not on the disk."""
+        """Write all of `data` to the page cache, without syncing it to disk."""
 
     def allocate(self, size: int) -> None:
         """Reserve disk space for a file of this many bytes; durable only once synced."""
@@ -85,8 +85,8 @@ class Files(Protocol):
         return connection
 
     def abandon(self, connection: sqlite3.Connection, path: Path) -> None:
-        """Close a connection after a disk error, without the checkpoint that SQLite makes then."""
-        # A read-only connection is closed last, since it makes no checkpoint
+        """Close a connection after a disk error, skipping SQLite's checkpoint on close."""
+        # Close a read-only connection last, because it does not run a checkpoint.
         try:
             last = self.connect(path, "ro")
             last.execute("BEGIN")
@@ -98,7 +98,7 @@ class Files(Protocol):
         last.close()
 
     def open(self, path: Path, *, create: bool = False) -> DataFile:
-        """Open a file; with `create`, a new and empty one replaces what was there."""
+        """Open a file; with `create`, replace any existing file with an empty one."""
         flags = os.O_CREAT | os.O_TRUNC if create else 0
         return _RealFile(os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600))
 
@@ -121,7 +121,7 @@ class Files(Protocol):
         return found.f_bavail * found.f_frsize
 
     def make_directory(self, path: Path) -> None:
-        """Create a private directory, with the missing ones above it."""
+        """Create a private directory and any missing parents."""
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def network(self, path: Path) -> str:
@@ -129,7 +129,7 @@ class Files(Protocol):
         return _network(path.parent)
 
     def held_elsewhere(self, path: Path) -> str:
-        """The process of another machine that holds a lock file; empty without one."""
+        """Describe the process on another machine that holds a lock file; empty if none."""
         holder = held_elsewhere(path)
         return f"process {holder.pid}" if holder else ""
 

@@ -1,21 +1,21 @@
 """Handles a full disk (see `ReservedSpace`) and a failing one.
 
-After a disk error, the database is copied into new files before anything else is written.
-After a failed fsync the kernel marks the pages clean although they are not on the disk. A later
-fsync succeeds and writes nothing, and whatever is committed to the same file after that is lost
-with those pages at the next loss of power. So a process that meets such an error leaves a note
-beside the database (`NAME.failed`) and ends. The next process that opens the database finds the
-note, and writes every byte into files that never failed. The note itself need not survive a loss of
-power: what is read after one was on the disk.
+After a disk error, the database is copied into new files before anything else is written. The
+reason is that a failed fsync makes the kernel mark pages clean although they are not on the disk. A
+later fsync succeeds without writing them, so the next power loss destroys those pages and
+everything committed to the file since. A process that hits such an error therefore leaves a note
+beside the database (`NAME.failed`) and exits. The next process to open the database finds the note,
+and copies every byte into fresh files. The note need not survive a power loss, because anything
+read after a power loss comes from the disk.
 
-The files are copied as bytes, the write-ahead log with the database, and SQLite opens only the
-copy. A connection to the failed file would copy the write-ahead log into it when it is closed,
-which is safe only where that log is on the disk.
+The database and its write-ahead log are copied as bytes, and SQLite opens only the copy. Closing a
+connection to the failed file would copy the write-ahead log into it, which is safe only if that log
+is on the disk.
 
     NAME.rescue    an incomplete copy, which the next attempt deletes
-    NAME.rescued   a complete copy: from now on it is the database, whatever else is there
+    NAME.rescued   a complete copy, which takes precedence over any other file
 
-Once the second name exists, the next opening continues from there.
+If `NAME.rescued` exists, the next open resumes the replacement from that point.
 """
 
 import errno
@@ -36,7 +36,7 @@ _SIDES: Final = ("-wal", "-shm", "-journal")
 _NO_INDEX: Final = frozenset(
     {sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMMAP, sqlite3.SQLITE_IOERR_SHMOPEN}
 )
-# The write-ahead log (16 MiB) copied into a database that grows by all of it, and some reserve.
+# Enough for the database to grow by a whole write-ahead log (16 MiB), plus a margin.
 RESERVED_BYTES: Final = 24 << 20
 REFILL_EVERY_MS: Final = 1_000
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -62,7 +62,7 @@ def replace_failed(files: Files, path: Path) -> bool:
         _copy(files, path)
     for suffix in _SIDES:
         files.remove(_beside(path, suffix))
-    # Before the rename: the old write-ahead log must never be applied to the copy.
+    # Sync before the rename, so that the old write-ahead log can never be applied to the copy.
     files.sync_directory(path.parent)
     files.rename(complete_copy_path(path), path)
     renew_mark(mark_path(path), files)
@@ -78,7 +78,7 @@ def has_failed(files: Files, path: Path) -> bool:
 
 
 def note_failure(files: Files, path: Path, error: BaseException) -> None:
-    """Leave the note for the next process; where that fails too, nothing more can be done."""
+    """Leave a note of the failure for the next process, on a best-effort basis."""
     with suppress(OSError), closing(files.open(_note(path), create=True)) as note:
         note.write(str(error).encode(errors="replace"), 0)
         note.sync()
@@ -94,8 +94,8 @@ def is_io_error(error: BaseException) -> bool:
 def lacks_index(error: BaseException) -> bool:
     """Whether SQLite had no room for the index of the write-ahead log, or could not open it.
 
-    The index holds no data. Even so, a commit that fails like this may have happened: SQLite
-    extends the index when the commit is in the write-ahead log already.
+    The index holds no data. Even so, a commit that fails this way may have succeeded, because
+    SQLite extends the index after writing the commit to the write-ahead log.
     """
     return getattr(error, "sqlite_errorcode", 0) in _NO_INDEX
 
@@ -115,7 +115,7 @@ def _copy(files: Files, path: Path) -> None:
         with closing(files.open(draft)) as file:
             file.sync()
     except (sqlite3.Error, OSError):
-        # The failed copy must not take room that others need.
+        # Remove the failed copy, so that it does not use up disk space.
         with suppress(OSError):
             _remove(files, draft)
         raise
@@ -181,7 +181,7 @@ class ReservedSpace:
         self.held = self._reserve()
 
     def release(self, error: BaseException) -> bool:
-        """Release the space because of this error; returns False where it was released before."""
+        """Release the space because of this error; return False if it was already released."""
         if not self.held or not self._size:
             return False
         self.held = False
@@ -196,7 +196,7 @@ class ReservedSpace:
         return True
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether to try to reserve it again: once a second, but not right after its release."""
+        """Whether to retry reserving the space: once a second, but not right after a release."""
         if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
             return False
         first, self._due_ms = not self._due_ms, now_ms + REFILL_EVERY_MS
@@ -211,7 +211,7 @@ class ReservedSpace:
         return self.held
 
     def _reserve(self) -> bool:
-        """Allocate the file, also where it exists: a copied data directory may lack its blocks."""
+        """Allocate the file even if it exists, since a copied directory may lack its blocks."""
         if not self._size:
             return True
         is_new = not self._files.identity(self._path)

@@ -1,9 +1,9 @@
-"""Find the file system that a path lies on, and whether SQLite's write-ahead log is safe there.
+"""Finds a path's file system, and whether SQLite's write-ahead log is safe on it.
 
 The log has an index in shared memory, guarded by file locks, and every process that opens the
-database must see both. On a network file system each machine has its own
-(https://sqlite.org/wal.html, "Disadvantages"). Some file systems keep neither of them coherent even
-on one machine: folders that a virtual machine or Docker Desktop shares with its host, and most file
+database must see the same index and locks. On a network file system, each machine has its own
+(https://sqlite.org/wal.html, "Disadvantages"). Some file systems keep neither coherent even on one
+machine: folders that a virtual machine or Docker Desktop shares with its host, and most file
 systems in user space (FUSE).
 """
 
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.storage.processes import boot_id
 
-# The kernel's numbers, from statfs(2): some mounts have a type name that says nothing.
+# Magic numbers from statfs(2), needed because some mounts have an uninformative type name.
 _BY_MAGIC: Final = {
     0x6969: "nfs",
     0xFF534D42: "cifs",
@@ -47,7 +47,7 @@ UNSAFE: Final = frozenset(
         *("pvfs2", "wekafs", "davfs"),
         # Folders that a virtual machine or Docker Desktop shares with its host
         *("v9fs", "virtiofs", "drvfs", "grpcfuse", "osxfs", "fakeowner"),
-        # File systems in user space that reach a server
+        # FUSE file systems that are backed by a server.
         *("fuse", "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs"),
         *("fuse.sshfs", "fuse.grpcfuse", "fuse.osxfs", "fuse.vmhgfs-fuse"),
     }
@@ -165,7 +165,7 @@ def mount_of(place: Path, mounts: Iterable[Mount], number: int = 0) -> Mount | N
 
 
 def this_machine() -> str:
-    """Identify this machine for `is_same_machine`: by its boot, and by what a reboot keeps."""
+    """Identify this machine for `is_same_machine`, by boot id and by a permanent identity."""
     name = os.uname().nodename
     with contextlib.suppress(OSError):
         name = f"{Path('/etc/machine-id').read_text(encoding='ascii').strip()}/{name}"
@@ -199,7 +199,7 @@ def _mount_number(place: Path) -> int:
 
 
 def _magic(place: Path) -> int:
-    """The file system's number: the first word that statfs(2) fills in."""
+    """Return the file system's magic number, the first word that statfs(2) fills in."""
     found = ctypes.create_string_buffer(512)
     with contextlib.suppress(AttributeError, OSError):
         if ctypes.CDLL(None).statfs(os.fsencode(place), found) == 0:

@@ -2,9 +2,9 @@
 
 A copy of the database that is older than its mark is refused.
 
-The mark file has two checksummed slots, in sectors of their own, which are overwritten in turn: a
-torn write costs one slot and never the older value. The mark is written after each commit and not
-synced, so it may lag behind the database but is never ahead of it.
+The mark file has two checksummed slots in separate sectors. They are overwritten alternately, so a
+torn write damages one slot and leaves the older value intact. The mark is written after each commit
+and not synced, so it may lag behind the database but is never ahead of it.
 """
 
 import struct
@@ -58,7 +58,7 @@ def read_mark(path: Path, files: Files = REAL_FILES) -> tuple[str, int]:
 
 
 def create_mark(path: Path, uuid: str, files: Files = REAL_FILES, sequence: int = 0) -> None:
-    """Create a mark of so many commits, synced; the caller syncs the directory."""
+    """Create and sync a mark with the given commit count; the caller syncs the directory."""
     with closing(files.open(path, create=True)) as file:
         file.write(_encode(uuid, sequence).ljust(_SLOT_STRIDE, b"\0") * 2, 0)
         file.sync()

@@ -27,7 +27,7 @@ def schema_after(migrations: tuple[Migration, ...]) -> int:
 
 
 def statements(*sql: str) -> Migration:
-    """A migration of SQL statements, one each, since `executescript` would end the transaction."""
+    """Build a migration from single statements, since `executescript` would end the transaction."""
 
     def apply(connection: sqlite3.Connection) -> None:
         for one in sql:

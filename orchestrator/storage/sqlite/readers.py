@@ -19,7 +19,7 @@ from raytx.orchestrator.storage.tables import ADDED_TABLES, LOG_KIND, Columns, S
 
 
 class SqliteSnapshot(SqliteSql, StoreSnapshot):
-    """A lock-free snapshot of a database file; raises E_STORE_REFUSED if that is unreadable."""
+    """A lock-free snapshot of a database file; raises E_STORE_REFUSED if the file is unreadable."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
         self._path, self._files = path, files
@@ -30,14 +30,15 @@ class SqliteSnapshot(SqliteSql, StoreSnapshot):
 
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
         try:
-            # Not `yield from`: it would close the cursor, perhaps after its connection
+            # Avoid `yield from`, which would close the cursor, possibly after its connection is
+            # closed.
             for row in self.connection.execute(self._with_missing(query), values):  # noqa: UP028
                 yield row
         except sqlite3.Error as error:
             raise store_error(error) from error
 
     def renew(self) -> None:
-        # After a disk error a copy replaces the file
+        # After a disk error, the file may have been replaced by a copy.
         if self._files.identity(self._path) != self._identity:
             self.close()
             self._open()
@@ -88,11 +89,11 @@ class SqliteLogSnapshot(SqliteSnapshot):
 
 class SqliteServiceSnapshot(SqliteSnapshot):
     def _check(self) -> None:
-        # Migrations have only added indexes and tables
+        # Older schemas are readable, because migrations have only added indexes and tables.
         check_readable(self._path, self.meta.get("schema"), STORE_MIGRATIONS, FIRST_SCHEMA)
         self.connection.text_factory = _text
 
 
 def _text(stored: bytes) -> str:
-    """Decode text also where damage has made it invalid UTF-8; its checksum shows the damage."""
+    """Decode text even if corruption made it invalid UTF-8; the checksum reports the damage."""
     return stored.decode("utf-8", "backslashreplace")

@@ -8,8 +8,8 @@ from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
 from raytx.orchestrator.storage.sqlite.migrations import Migration, statements
 from raytx.orchestrator.storage.tables import LOG_KIND, service_kind
 
-# The first schema, which never changes: tables change by a migration. A change of the records'
-# schema needs a migration too, if only an empty one, so that older programs refuse the database.
+# This first schema never changes; alter tables with a migration. A change to the record schema also
+# needs a migration, even an empty one, so that older programs refuse the database.
 LOG_SCHEMA = """
 CREATE TABLE records (
     sequence INTEGER PRIMARY KEY,  \
@@ -162,7 +162,7 @@ SCHEMA_SQL: Final = (
     "CREATE TABLE epochs (partition INTEGER PRIMARY KEY, epoch INTEGER NOT NULL);\n"
 )
 STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
-    # For rows that are ASKED, a state that the first release does not know
+    # This index covers rows in the ASKED state, which the first release does not know.
     statements("CREATE INDEX ledger_asked ON ledger (txn) WHERE state = 5"),
     statements(
         """CREATE TABLE locks (  -- the yes votes of a serializable service

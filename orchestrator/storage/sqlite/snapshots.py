@@ -1,10 +1,10 @@
 """Snapshots of several databases that all show the same moment, taken while others write to them.
 
-A reader of SQLite's write-ahead log sees one snapshot, and no writer waits for it. Snapshots that
-are opened one after the other show different moments, though: a later one may have the
-consequences of a commit that an earlier one lacks. So each is compared with its database again, and
-renewed where that has committed since. Once a pass over all of them finds every snapshot current,
-they all show the moment at which that pass began.
+A reader of SQLite's write-ahead log sees one snapshot, and no writer waits for it. However,
+snapshots opened one after the other show different moments: a later one may include the
+consequences of a commit that an earlier one lacks. Each snapshot is therefore compared with its
+database again, and renewed if the database has committed since. Once a pass finds every snapshot
+current, they all show the moment at which that pass began.
 """
 
 import sqlite3
@@ -21,15 +21,15 @@ from raytx.orchestrator.storage.sqlite.disk_failure import name_cause
 from raytx.orchestrator.storage.sqlite.high_water_mark import create_mark, mark_path
 from raytx.orchestrator.storage.sqlite.tables import store_error
 
-# A pass takes some microseconds for each database, much less than a commit, so a few are enough.
+# A pass takes microseconds per database, much less than a commit, so a few passes usually suffice.
 ALIGN_S_MAX: Final = 10.0
-# This many pages are copied, then synced: a long sync would delay those of the owners.
+# Sync after copying this many pages, because one long sync would delay the owners' syncs.
 _PAGES: Final = 256
 _SEQUENCE: Final = "SELECT value FROM meta WHERE name = 'sequence'"
 
 
 class QuerySnapshot:
-    """A renewable snapshot of a database; raises E_STORE_REFUSED if that is unreadable."""
+    """A renewable snapshot of a database; raises E_STORE_REFUSED if it cannot be read."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
         self.path, self._files = path, files
@@ -37,7 +37,7 @@ class QuerySnapshot:
         with ExitStack() as undo:
             self._snapshot = open_reader(path, files)
             undo.callback(self._snapshot.close)
-            # Outside of a transaction, it always sees the newest commit.
+            # This connection stays outside a transaction, so it always sees the newest commit.
             self._newest = open_reader(path, files)
             self._newest.execute("COMMIT")
             with refuse_damaged(path):
@@ -46,7 +46,7 @@ class QuerySnapshot:
 
     @property
     def size(self) -> int:
-        """Bytes of a copy."""
+        """The size in bytes that a copy will have."""
         (pages,) = self._snapshot.execute("PRAGMA page_count").fetchone()
         (page_bytes,) = self._snapshot.execute("PRAGMA page_size").fetchone()
         return int(pages * page_bytes)
@@ -82,7 +82,7 @@ class QuerySnapshot:
             progress(size * (pages - left) // max(pages, 1))
 
         try:
-            # A copy that is interrupted is deleted, so a journal would protect nothing.
+            # An interrupted copy is deleted anyway, so it needs no journal.
             copy.execute("PRAGMA journal_mode = OFF")
             copy.execute("PRAGMA synchronous = OFF")
             self._snapshot.backup(copy, pages=_PAGES, progress=copied)
@@ -104,8 +104,8 @@ def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Que
     """Take snapshots of databases that all show the same moment.
 
     Raises:
-        DefiniteError: E_STORE_REFUSED where one cannot be read; E_OVERLOADED where they are written
-            so quickly that no common moment was found.
+        DefiniteError: E_STORE_REFUSED if a database cannot be read; E_OVERLOADED if they are
+            written so often that no common moment was found.
     """
     with ExitStack() as undo:
         snapshots = []

@@ -1,4 +1,4 @@
-"""The port on SQLite: how the owners of the log and of a service write and purge their tables."""
+"""The SQLite implementation of the storage port, which writes and purges an owner's tables."""
 
 # ruff: noqa: S608 - statements are made of constants
 
@@ -49,12 +49,13 @@ from raytx.orchestrator.telemetry.metrics import database_bytes
 from raytx.orchestrator.wire.ids import oldest_id
 
 _SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
-# Numbers of values in a statement: with few different ones, prepared statements are used again.
+# Statements take a fixed number of values. Using only a few sizes lets prepared statements be
+# reused.
 _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1))
 _ROWS_AT_ONCE = 32
-# With FAIL, SQLite keeps no journal to undo one statement alone
+# With FAIL, SQLite does not need a statement journal to undo a single statement.
 _ON_CONFLICT: Final = {"insert": "FAIL", "add": "IGNORE", "upsert": "REPLACE"}
-# Rows purged per batch, few enough not to delay it
+# The number of rows purged per batch, small enough not to delay the batch.
 PURGE_ROWS_MAX = 256
 _PURGEABLE = (
     "SELECT txn, step, state FROM ledger WHERE (txn, step) > (?, ?) AND txn < ? "
@@ -70,7 +71,8 @@ def _statements_of(changes: type[LogChanges | ServiceChanges]) -> Mapping[str, s
 
 def _statement(write: Write) -> str:
     if write.verb in _ON_CONFLICT:
-        # Only PostgreSQL, which partitions these two tables by it, stores their transaction
+        # Only PostgreSQL stores the `txn` column in these two tables, because it partitions them by
+        # it.
         columns = write.columns.removesuffix(", txn" if write.table in ("records", "keys") else "")
         marks = ", ".join("?" for _ in columns.split(", "))
         verb = f"INSERT OR {_ON_CONFLICT[write.verb]}"
@@ -222,13 +224,14 @@ class SqliteTables(Tables):
 
 class SqliteLogTables(SqliteTables, SqlLogTables):
     _MIGRATIONS = LOG_MIGRATIONS
-    # SQLite prefers to read all transactions, which are in order, to sorting the few open ones.
+    # Without the hint, SQLite scans all transactions in order rather than sort the few open ones.
     _OPEN_HINT = "INDEXED BY transactions_open"
     _STATEMENTS = _statements_of(LogChanges)
 
     def __init__(self, path: Path, run: str, **options: Any) -> None:
         super().__init__(path, LOG_KIND, run, **options)
-        # Where the purge continues, so that it passes old sleepers once and not in every call
+        # The purge resumes at this id, so that it scans old sleepers once rather than on every
+        # call.
         self._purged_to = ""
         with self._checking():
             self._check_tail()
@@ -250,7 +253,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
     def _forget_transactions(self, watermark_ms: int, limit: int) -> int:
         """Delete ended transactions below the watermark; returns how many.
 
-        Their records are deleted by `_compact`, except for those that it has passed over.
+        `_compact` deletes their records, except for records that it has already passed.
         """
         base: int = self.meta("base_sequence")
         rows = self.sql.rows(
@@ -286,13 +289,15 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
             )
 
     def _compact(self, watermark_ms: int, limit: int) -> None:
-        """Pass over up to `limit` of the oldest records, and delete those of deleted transactions.
+        """Scan up to `limit` of the oldest records, and delete those of deleted transactions.
 
-        The others (of a transaction that is parked for weeks) remain below the base, and are
-        deleted with their transaction. Only the index shows whether one of them is missing.
+        Other records, such as those of a transaction that is parked for weeks, remain below the
+        base and are deleted with their transaction. Only the index shows whether one of them is
+        missing.
 
-        The pass stops at the transaction that expires next. Stopping at any that has not expired
-        would let an id from a clock that was ahead keep all later records.
+        The scan stops at the transaction that expires next. If it stopped at any unexpired
+        transaction, an id from a clock that was ahead would keep all later records from being
+        deleted.
         """
         base: int = self.meta("base_sequence")
         expiring = self.sql.rows(
@@ -319,9 +324,9 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     def __init__(self, path: Path, service: str, run: str, **options: Any) -> None:
         super().__init__(path, service_kind(service), run, **options)
-        # The purge has passed all rows up to this key
+        # The purge has scanned all rows up to this key.
         self._purged_to = _START
-        # Rows from this key on may have become purgeable since it passed them
+        # Rows from this key on may have become purgeable since the purge scanned them.
         self._next_pass = _END
         self._has_passed_all = True
         self._exempt: Collection[str] = ()
@@ -342,7 +347,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     def write(self, changes: ServiceChanges) -> None:
         self._write(changes)
-        # The purge has passed these rows while they were open or not there: it goes back to them
+        # The purge may have scanned past these rows while they were open or absent, so it must
+        # revisit them.
         written = [row[0] for row in changes.new + changes.replaced]
         written += [row[4] for row in changes.finished]
         if written and (oldest := (min(written), "")) < self._purged_to:
@@ -362,7 +368,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
             # Rows that were exempt may be purged now
             self._next_pass = _START
         self._exempt, end = exempt, oldest_id(watermark_ms)
-        # A pass is finished first: going back at once, it might never get beyond many open rows
+        # Finish the current pass first. If the purge went back at once, it might never get past a
+        # long run of open rows.
         if self._has_passed_all:
             self._purged_to, self._next_pass = min(self._purged_to, self._next_pass), _END
         if self._purged_to[0] >= end:
