@@ -32,7 +32,7 @@ HELP = (
     "Nothing else should use the machine meanwhile.\n\n"
     + "\n\n".join(f"{name}: {str(one.__doc__).splitlines()[0]}" for name, one in BENCHMARKS.items())
 )
-# The benchmarks that also show the values by actor or database, and the prefixes of those
+# These benchmarks also show values per actor or database. The prefixes of those values follow.
 DETAILED = frozenset({"memory", "recovery", "history"})
 _DETAILS = (
     *("bytes_on_disk_per_order.", "bytes_written_per_order.", "commits_per_order."),
@@ -66,7 +66,7 @@ class BenchmarkCommand(BenchmarkOptions):
 
 
 def render(name: str, comparison: Comparison, rounds: Rounds, once: Rounds) -> RenderableType:
-    """Make the tables of a comparison; `once` has its runs before and after the rounds."""
+    """Build a comparison's tables; `once` holds the runs made before and after the rounds."""
     every_run = [run for runs in rounds.values() for run in runs]
     title = f"{name}: medians of {max(map(len, rounds.values()))} runs"
     parts: list[RenderableType] = [title, _medians(rounds, comparison.shown)]
@@ -113,7 +113,7 @@ def _medians(rounds: Rounds, names: Iterable[str], header: str = "", prefix: str
     table = Table(header, *rounds)
     for name in dict.fromkeys(names):
         values = [median_of(runs, prefix + name) for runs in rounds.values()]
-        # A role or detail that only some runs have keeps its row
+        # Keep the row even if only some of the runs have this role or detail.
         if header or any(value is not None for value in values):
             table.add_row(name, *map(_number, values))
     return table
@@ -121,7 +121,7 @@ def _medians(rounds: Rounds, names: Iterable[str], header: str = "", prefix: str
 
 def _ratios(comparison: Comparison, rounds: Rounds) -> Table:
     others = [side for side in rounds if side != comparison.base]
-    title = f"divided by {comparison.base!r}: median (least to most) of the rounds"
+    title = f"divided by {comparison.base!r}: median (min to max) over the rounds"
     table = Table("", *others, title=title, title_justify="left")
     for figure in comparison.shown:
         found = [ratio(rounds, side, comparison.base, figure) for side in others]

@@ -32,9 +32,9 @@ THROUGHPUT = (
 )
 OTHERS = (System.FLOW, System.PLAIN_RAY, *sorted(ON_DBOS))
 FEW_IN_FLIGHT = 16
-# How many transactions SmallBank tries in flight, on raytx and as connections to PostgreSQL
+# The concurrency levels that SmallBank tries: transactions for raytx, connections for PostgreSQL.
 IN_FLIGHT_TRIED, CONNECTIONS_TRIED = (64, 256, 1_024), (2, 4, 8, 16, 32)
-# A rate below this share of the best one is no longer noise
+# A rate below this fraction of the best rate counts as a real drop rather than noise.
 _FALLEN = 0.85
 _USUAL = Plan()
 _OTHER_ORDERS = {"recovery": 10_000, "steps": 20}
@@ -42,10 +42,11 @@ _SHOP_ACTORS = (LOG_ACTOR, shard_actor(0), *map(service_actor, shop.app.by_servi
 
 
 class Comparison(NamedTuple):
-    """Plans that run alternately, by name.
+    """A set of named plans that are run in alternation.
 
-    Results are divided by those of `base`, if set. The table has the `shown` values, the JSON all.
-    The plans in `first` run once before the rounds, and those in `last` once after them.
+    If `base` is set, results are divided by the results of that plan. The table lists only the
+    `shown` values, while the JSON lists all of them. The plans in `first` run once before the
+    rounds, and the plans in `last` run once after them.
     """
 
     sides: Mapping[str, Plan]
@@ -71,7 +72,10 @@ class BenchmarkOptions:
     ] = None
     rounds: Annotated[int, Option(min=1, help="Runs per side.")] = 3
     lines: Annotated[
-        str, Option(metavar="MIN-MAX", help="Lines per order; '': as measured at a real shop.")
+        str,
+        Option(
+            metavar="MIN-MAX", help="Lines per order; '' uses the sizes measured at a real shop."
+        ),
     ] = "1-3"
     seed: Annotated[int, Option(help="Seed of the orders.")] = 1
     setting: Annotated[
@@ -79,12 +83,17 @@ class BenchmarkOptions:
         Option("--set", metavar="NAME=VALUE", help="Setting of the deployments; repeatable."),
     ] = None
     scratch: Annotated[
-        str, Option("--dir", metavar="DIR", help="For temporary data: a real disk, no tmpfs.")
+        str,
+        Option(
+            "--dir", metavar="DIR", help="Directory for temporary data; use a real disk, not tmpfs."
+        ),
     ] = ""
     only: Annotated[
         list[System] | None, Option(help="systems, smallbank: compare raytx only with these.")
     ] = None
-    other_orders: Annotated[int, Option(min=1, help="systems: orders for the slower ones.")] = 3_000
+    other_orders: Annotated[
+        int, Option(min=1, help="systems: number of orders for the slower systems.")
+    ] = 3_000
     transactions: Annotated[
         list[int] | None, Option(min=1, help="history: transactions stored before; repeatable.")
     ] = None
@@ -113,7 +122,7 @@ class BenchmarkOptions:
 
     @cached_property
     def plan(self) -> Plan:
-        """Return the plan of raytx, from which those of all sides are derived."""
+        """Return the plan for raytx, from which every side's plan is derived."""
         orders = self.orders or _OTHER_ORDERS.get(self.name, _USUAL.orders)
         return Plan(
             orders=orders,
@@ -133,7 +142,7 @@ class BenchmarkOptions:
 
 
 def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """A Saga against a Flow, plain Ray actors without durability, and DBOS.
+    """Compare a Saga with a Flow, with non-durable Ray actors, and with DBOS.
 
     The other systems are slower, so they get fewer orders, with the same number in flight. DBOS
     with threads works on 20 of them at a time; the others wait in its queue.
@@ -147,13 +156,13 @@ def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 
 
 def floor(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """A deployment against one plain process that makes the same records durable."""
+    """Compare a deployment with one plain process that stores the same records durably."""
     sides = {"raytx": asked.plan, "floor": replace(asked.plan, system=System.FLOOR, settings=[])}
     return Comparison(sides, "floor", ("orders_per_s", "cpu_us_per_order.total"))
 
 
 def history(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
-    """With --transactions stored already, against an empty data directory."""
+    """Compare a data directory that already holds --transactions with an empty one."""
     span_ms = asked.retention_s * 1_000
     plan = _with_setting(asked.plan, f"retention_ms={span_ms}")
     sides = {"empty": plan}
@@ -167,7 +176,7 @@ def history(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
 
 
 def shards(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """1, 2 and 4 shards, or the numbers given by --count."""
+    """Compare 1, 2 and 4 shards, or the numbers of shards given by --count."""
     sides = {
         f"{count} shard{'s' if count > 1 else ''}": _with_setting(asked.plan, f"shards={count}")
         for count in asked.count or (1, 2, 4)
@@ -176,7 +185,7 @@ def shards(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 
 
 def latency(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """One order at a time, 16 in flight, and an open loop at half the capacity."""
+    """Measure latency with 1 and 16 orders in flight, and in an open loop at half capacity."""
     plan, rate = asked.plan, asked.rate
     if not rate:
         rate = _valid_run(plan).orders_per_s / 2
@@ -192,13 +201,13 @@ def latency(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 
 
 def memory(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """Resident memory of every actor after N orders and after 10 N."""
+    """Measure each actor's resident memory after N orders and after 10 N."""
     plan = replace(asked.plan, further=9 * (asked.plan.orders + asked.plan.warm_up))
     return Comparison({"raytx": plan}, "", ("orders_per_s", "rss_growth_most"))
 
 
 def recovery(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """A shard is killed with all orders open: time until each has its outcome."""
+    """Kill a shard while all orders are open, and measure the time to their outcomes."""
     shown = (
         *("open_at_kill", "kill_to_restart_s"),
         *("restart_to_last_driven_s", "restart_to_last_outcome_s", "kill_to_last_outcome_s"),
@@ -208,7 +217,7 @@ def recovery(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 
 
 def smallbank(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """Two serializable services against one PostgreSQL at SERIALIZABLE."""
+    """Compare two serializable services with one PostgreSQL server at SERIALIZABLE."""
     plan = replace(asked.plan, scenario=LoadKind.SMALLBANK)
     others = _others(asked, (System.POSTGRES, System.POSTGRES_FUNCTIONS))
     sides = {"raytx": _fastest(plan, asked.in_flight or IN_FLIGHT_TRIED)}
@@ -220,16 +229,16 @@ def smallbank(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 
 
 def steps(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """A flow of 1,000 steps against one of 100."""
+    """Compare a flow of 1,000 steps with a flow of 100 steps."""
     alone = replace(asked.plan, scenario=LoadKind.STEPS, concurrency=1)
     sides = {f"{count:,} steps": replace(alone, steps=count) for count in (100, 1_000)}
     return Comparison(sides, next(iter(sides)), ("latency_ms.p50", "cpu_us_per_order.total"))
 
 
 def sleepers(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
-    """A load and a restart beside sleeping flows, which are then approved."""
+    """Measure a load and a restart while flows are sleeping, then approve the flows."""
     with_them = replace(asked.plan, history=_location(asked, undo), sleepers=asked.sleepers)
-    # It first gets as many ordinary orders
+    # The baseline first gets one ordinary order for each sleeper.
     without = replace(asked.plan, history=_location(asked, undo), further=asked.sleepers)
     plans = {"no sleepers": without, f"{asked.sleepers:,} sleepers": with_them}
 
@@ -257,7 +266,7 @@ def progress(text: str) -> None:
 
 
 def missing(system: System) -> str:
-    """Return what has to be installed before that system can run; "" if nothing."""
+    """Return a message about the software that the system lacks, or "" if it can run."""
     for module, needed_by in (("dbos", ON_DBOS), ("psycopg", ON_POSTGRES)):
         if system in needed_by and importlib.util.find_spec(module) is None:
             return f"{module} is not installed: install the extra 'bench'"
@@ -269,10 +278,10 @@ def missing(system: System) -> str:
 def _others(asked: BenchmarkOptions, known: Sequence[System]) -> list[System]:
     chosen = asked.only or known
     if System.RAYTX in chosen:
-        problem = "the others are compared with raytx: drop it, or name another one"
+        problem = "raytx always runs as the baseline: omit it, or name another system"
         raise invalid_input(f"--only: {problem}")
     if unknown := set(chosen).difference(known):
-        problem = f"this benchmark does not run on {min(unknown)}; it has {', '.join(known)}"
+        problem = f"this benchmark does not run on {min(unknown)}; it supports {', '.join(known)}"
         raise invalid_input(f"--only: {problem}")
     for system in filter(missing, chosen):
         progress(f"{system} is left out: {missing(system)}")

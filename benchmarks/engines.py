@@ -26,7 +26,7 @@ _WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'p
 
 
 class Run(NamedTuple):
-    """One load whose audit and history are ok; CPU in microseconds an order."""
+    """A load that passed its audit and history check. CPU times are in microseconds per order."""
 
     orders_per_s: float
     client_us: float
@@ -36,7 +36,7 @@ class Run(NamedTuple):
 
 
 def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -> Run:
-    """Run a load; the server's CPU counts from the first order to the last one's end."""
+    """Run a load. The server's CPU time is counted from the first order to the end of the last."""
     samples = [(0.0, server_cpu_s())]
     command = [str(Path(sys.executable).with_name("raytx")), "load", "--json", "--data", data]
     with subprocess.Popen([*command, *options], stdout=subprocess.PIPE) as load:  # noqa: S603 - raytx itself
@@ -75,7 +75,9 @@ def on_postgres(options: list[str]) -> Run:
 
 
 def main(
-    options: Annotated[list[str], typer.Argument(help="Of `raytx load` for the shop, after --.")],
+    options: Annotated[
+        list[str], typer.Argument(help="Options of `raytx load` for the shop, given after --.")
+    ],
     pairs: Annotated[int, typer.Option(min=1, help="Runs on each engine.")] = 3,
 ) -> None:
     sides, ratios = [("SQLite", on_sqlite), ("PostgreSQL", on_postgres)], []

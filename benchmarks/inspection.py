@@ -32,8 +32,9 @@ _SIZE = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
 class CounterReading(msgspec.Struct, frozen=True):
     """Counters at one moment, by actor or database.
 
-    `rss`, `written` (/proc/PID/io) and `size` are bytes. Each of the `commits` is one fsync.
-    `appends` counts calls to the log. `oldest_ms` is when the oldest stored transaction began.
+    `rss`, `written` (from /proc/PID/io) and `size` are in bytes. Each of the `commits` is one
+    fsync. `appends` counts calls to the log. `oldest_ms` is the start time of the oldest stored
+    transaction.
     """
 
     rss: dict[str, int]
@@ -79,10 +80,10 @@ def event_times_s(data: Path, name: str) -> Iterator[float]:
 
 
 def figures(before: CounterReading, after: CounterReading, orders: int) -> dict[str, float]:
-    """Return the differences between two snapshots per order, some also by database or actor.
+    """Return the per-order differences between two readings, some also by database or actor.
 
-    `forgotten_s.NAME` is how much of its history a database has purged meanwhile, in seconds of
-    that history.
+    `forgotten_s.NAME` is the span of history, in seconds, that a database purged between the
+    readings.
     """
     found = {"log_appends_per_order": (after.appends - before.appends) / orders}
     for figure, earlier, later in (
@@ -104,7 +105,7 @@ def memory(snapshot: CounterReading, prefix: str) -> dict[str, float]:
 
 
 def size_of(data: Path) -> int:
-    """Return the bytes of a directory's files, without the space reserved for a full disk."""
+    """Return the size of a directory's files in bytes, excluding the full-disk reserve."""
     files = (path for path in data.rglob("*") if path.is_file() and path.suffix != ".ballast")
     return sum(file.stat().st_size for file in files)
 
@@ -139,7 +140,7 @@ def check_stored(
             TransactionState.COMMITTED.value,
         ),
     )
-    problem = f"clients received {committed} orders as committed, the log has {stored}"
+    problem = f"clients received {committed} orders as committed, but the log has {stored}"
     measured.require(stored == committed, problem)
 
 
@@ -153,19 +154,21 @@ def check_audit(measured: Measured, data: Path, app: App) -> AuditReport:
 def check_outcomes(measured: Measured, asked: int) -> None:
     """Check that every order has committed, since none is declined or out of stock."""
     found, aborted = measured.orders, measured.orders - measured.committed
-    problem = f"{asked} orders were placed, {found} have an outcome"
+    problem = f"{asked} orders were placed, but only {found} have an outcome"
     measured.require(found == asked, f"{problem}: the others were refused or are unknown")
-    measured.require(not aborted, f"{aborted} orders were aborted, which is less work")
+    measured.require(
+        not aborted, f"{aborted} orders were aborted, and aborts take less work than commits"
+    )
 
 
 def check_transport(measured: Measured, data: Path, began_ms: int) -> None:
-    """Check that no Ray calls replaced direct connections, as they do when one cannot be made.
+    """Check that the actors never fell back from direct connections to Ray calls.
 
     Events of earlier runs on the same data directory do not count.
     """
     indirect = sum(at_s * 1_000 >= began_ms for at_s in event_times_s(data, INDIRECT))
     measured.figures[INDIRECT] = float(indirect)
-    problem = f"{indirect} times a connection could not be made, and Ray calls replaced it"
+    problem = f"a direct connection failed {indirect} times, and Ray calls were used instead"
     measured.require(not indirect, problem)
 
 

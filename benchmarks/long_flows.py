@@ -1,4 +1,4 @@
-"""Flows of many steps, whose cost must grow with their length and no faster.
+"""Flows with many steps, used to check that a flow's cost grows only linearly with its length.
 
 A flow has at most 256 stages, so each stage has four steps.
 """
@@ -33,7 +33,7 @@ class Counter(Service):
         return Count(count=count)
 
     def commit_add(self, state: State, request: Count, result: Count) -> None:
-        """Do nothing: the prepare has added it."""
+        """Do nothing, because the prepare has already added the amount."""
 
     def rollback_add(self, state: State, request: Count, result: Count) -> None:  # noqa: ARG002
         state["count"] -= request.count

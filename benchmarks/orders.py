@@ -25,7 +25,7 @@ def workload_of(plan: Plan) -> ShopWorkload:
 
 
 def arriving(plan: Plan) -> int:
-    """Return how many measured orders to prepare; in an open loop some more than will arrive."""
+    """Return how many measured orders to generate; an open loop gets a few spare ones."""
     return _arrivals(plan).expected if plan.rate_per_s else plan.orders
 
 
@@ -59,7 +59,7 @@ def measure(
 
 
 def expected_outcomes(plan: Plan, tally: Tally) -> int:
-    """Return how many orders must have an outcome: in an open loop, all that arrived."""
+    """Return how many orders must have an outcome. In an open loop, every arrival must."""
     return tally.orders.outcomes.total() if plan.rate_per_s else plan.orders
 
 

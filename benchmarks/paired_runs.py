@@ -1,7 +1,8 @@
 """Run the sides of a comparison alternately, and compute the ratios of their results.
 
-The speed of a shared machine drifts by a factor of two within an hour. So the sides run A B B A,
-and the ratio is that of each round's neighbouring runs, from which the drift divides out.
+The speed of a shared machine drifts by a factor of two within an hour. The sides therefore run in
+the order A B B A, and each ratio is computed from neighbouring runs of one round, so that the drift
+cancels out.
 """
 
 import importlib
@@ -18,14 +19,14 @@ import msgspec
 
 from benchmarks.run_plan import ON_DBOS, LoadKind, Measured, Plan, System
 
-# Limit of one run
+# The time limit for one run.
 TIMEOUT_S = 4 * 3_600.0
 CLEAN_UP_S = 60.0
 _TAIL_LINES = 12
 
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
-# Modules in this package: by system, and for raytx by scenario
+# The module that runs each system, or each scenario in the case of raytx.
 _RUNNERS: dict[System | LoadKind, str] = {
     System.PLAIN_RAY: "systems.plain_ray",
     System.FLOOR: "systems.floor",
@@ -46,7 +47,7 @@ class FailedRunError(Exception):
 
 
 class Ratio(NamedTuple):
-    """One side's value divided by another's, over the rounds."""
+    """The ratio of one side's value to another side's, summarized over all rounds."""
 
     median: float
     least: float
@@ -59,7 +60,7 @@ def alternate(
     execute: Execute,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Rounds:
-    """Run every side once per round, in an order that is reversed from one round to the next."""
+    """Run every side once per round, reversing their order after each round."""
     found: Rounds = {name: [] for name in sides}
     for number in range(rounds):
         names = list(sides)[:: 1 if number % 2 == 0 else -1]
@@ -104,25 +105,26 @@ def execute(plan: Plan) -> Measured:
     with NamedTemporaryFile() as result, TemporaryFile("w+", errors="replace") as output:
         asked = msgspec.json.encode(plan).decode()
         command = [sys.executable, "-m", __spec__.name, asked, result.name]
-        # In a session of its own, an interrupt reaches it only from here
+        # Start a new session, so that the child is interrupted only when this process forwards the
+        # signal.
         process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)  # noqa: S603
         try:
             code = process.wait(TIMEOUT_S)
         except BaseException:
-            # Let it remove its temporary data
+            # Give the child a chance to remove its temporary data.
             process.send_signal(signal.SIGINT)
             process.wait(CLEAN_UP_S)
             raise
         if code or not (encoded := result.read()):
             output.seek(0)
             tail = "".join(output.readlines()[-_TAIL_LINES:])
-            raise FailedRunError(f"{plan.system} ended with exit code {code}:\n{tail}")
+            raise FailedRunError(f"{plan.system} exited with code {code}:\n{tail}")
         return msgspec.json.decode(encoded, type=Measured)
 
 
 def run(plan: Plan) -> Measured:
     module = _RUNNERS.get(plan.system) or _RUNNERS[plan.scenario]
-    # Imported here, since each system needs others: Ray would slow the floor down
+    # Import only the selected system, because importing Ray would slow down the floor benchmark.
     measured: Measured = importlib.import_module(f"benchmarks.{module}").run(plan)
     return measured
 

@@ -1,4 +1,4 @@
-"""The plan and the result of one run, as plain data, since every run has a process of its own."""
+"""The plan and the result of one run. Both are plain data, because each run has its own process."""
 
 import tempfile
 from collections.abc import Iterator
@@ -13,7 +13,8 @@ class LoadKind(StrEnum):
     SHOP = "shop"
     SMALLBANK = "smallbank"
     STEPS = "steps"
-    # On a data location that outlasts the run: place sleepers, load the shop, approve them
+    # These kinds share a data location across runs. They place sleepers, put load on the shop, and
+    # approve the sleepers.
     FALL_ASLEEP = "fall-asleep"
     BESIDE_SLEEPERS = "beside-sleepers"
     APPROVE = "approve"
@@ -37,7 +38,7 @@ ON_POSTGRES = frozenset(system for system in System if "postgres" in system)
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One run; an empty `lines` gives orders as many lines as a real shop has.
+    """The plan of one run. If `lines` is empty, order sizes follow those of a real shop.
 
     `warm_up` orders come before the measured ones and are only audited; `further` orders come after
     them, to show whether memory grows. With `floor`, `concurrency` is the number of orders per
@@ -63,13 +64,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform)
     customers: int = 100_000
     zipf: float = 0.0
-    # The steps of each flow, and the flows that sleep in `history`
+    # The number of steps per flow, and the number of sleeping flows in `history`.
     steps: int = 0
     sleepers: int = 0
 
 
 class Measured(msgspec.Struct, kw_only=True):
-    """The result of one run; `ok` means that the audit (or another system's balances) was right.
+    """The result of one run. `ok` means that the audit, or a rival's balance check, passed.
 
     `orders` counts the measured orders with an outcome, and `wall_s` runs from the first submit to
     the last outcome. `latency_ms` has p50, p90, p99, p999 and the mean, counted from the submit or,
@@ -97,7 +98,7 @@ class Measured(msgspec.Struct, kw_only=True):
             self.notes.append(problem)
 
     def value(self, name: str) -> float:
-        """Return `orders_per_s`, `latency_ms.p99` or the like; KeyError if it was not measured."""
+        """Return a value such as `orders_per_s`, or raise KeyError if it was not measured."""
         if name == "orders_per_s":
             return self.orders_per_s
         group, dot, member = name.partition(".")

@@ -1,9 +1,9 @@
-"""The shop beside sleeping flows, each of which holds stock and money until it is approved.
+"""Benchmark the shop while sleeping flows hold stock and money and wait for approval.
 
-Two data locations last for the whole comparison. One of them gets the sleepers, and the other as
-many ordinary orders, which fill the same bounded caches. The runs that place them report each
-actor's memory afterwards, and its `rss_growth`. Every measured run then restarts one location,
-warms it up and loads it.
+Two data locations are kept for the whole comparison. One gets the sleepers, and the other gets the
+same number of ordinary orders, which fill the same bounded caches. The runs that place them report
+each actor's memory afterwards, and its `rss_growth`. Every measured run then restarts one location,
+warms it up and puts it under load.
 
 After a start, services ask about their holds once, in the background. The measured load runs during
 those inquiries, which is the worst case. `orders_per_s_growth` of the placing run compares a load
@@ -36,7 +36,7 @@ from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import TransactionState
 
-# Otherwise the inquiries after a start would begin only when a short load is over
+# With the default delay, a short load would be over before the startup inquiries began.
 INQUIRE_AFTER_MS = 1_000
 POLL_S = 0.25
 WAIT_S_MAX = 600.0
@@ -144,5 +144,5 @@ def _wait_until(is_done: Callable[[], bool]) -> None:
     until_s = time.monotonic() + WAIT_S_MAX
     while not is_done():
         if time.monotonic() > until_s:
-            raise TimeoutError(f"the deployment has not come to rest within {WAIT_S_MAX:.0f} s")
+            raise TimeoutError(f"the deployment did not become idle within {WAIT_S_MAX:.0f} s")
         time.sleep(POLL_S)

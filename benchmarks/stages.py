@@ -1,13 +1,13 @@
 """Measure an order's CPU time stage by stage, in one process: `python -m benchmarks.stages`.
 
-It uses the product's core, ledgers, stores and messages, without event loops, sockets and other
-processes: what client, shard, log and services compute, and make durable, for groups of orders. It
-needs no Ray and takes seconds, and other processes hardly influence CPU time. To compare two
-versions of the code, run it with each in turn.
+The benchmark runs the product's core, ledgers, stores and messages without event loops, sockets or
+other processes. It measures the work that the client, shard, log and services do for groups of
+orders, including durable writes. It needs no Ray, takes seconds, and is hardly affected by other
+processes. To compare two versions of the code, run it with each in turn.
 
-`models` is what no change of raytx can save: the saga's models and request builders and the
-services' handlers, with the encoding of requests and results, on a state in memory. It has no
-messages, ledgers, log or databases.
+`models` is the cost that no change to raytx can remove: the saga's models and request builders, the
+services' handlers on an in-memory state, and the encoding of requests and results. It excludes
+messages, ledgers, the log and databases.
 """
 
 import time
@@ -57,7 +57,7 @@ _decode = msgspec.msgpack.decode
 
 
 class Stages:
-    """All stages of committed orders, one group at a time."""
+    """Runs committed orders through all stages, one group at a time."""
 
     def __init__(self, stores: BaselineStores) -> None:
         self.cpu_s: defaultdict[str, float] = defaultdict(float)
@@ -142,11 +142,11 @@ class Stages:
 
 
 class Models:
-    """The same orders, with nothing but the app's own code."""
+    """Runs the same orders through the app's own code only."""
 
     def __init__(self, app: App, seed: Sequence[dict[str, Any]]) -> None:
         self._app = app
-        # The writes of a batch are the whole state
+        # There is no store behind the batch, so its pending writes are the whole state.
         self._states = {service.name: BatchState(lambda _: None, tuple) for service in app.services}
         for data in seed:
             self.place(app.saga("open_books"), data)

@@ -38,7 +38,7 @@ DEADLINE_MS = 30_000
 
 
 class BaselineStores:
-    """The log and the four services, open for writing; `now_ms` is in the past for a history."""
+    """The log and the four services, open for writing. A past `now_ms` writes old history."""
 
     def __init__(
         self, data: Path, now_ms: Callable[[], int], retention_ms: int = WEEK_MS, app: str = SHOP
@@ -68,7 +68,7 @@ class BaselineStores:
         partitions = list(range(PARTITIONS))
         take = TakeRequest(SCHEMA_VERSION, SHARD, self._incarnation, partitions, os.getpid(), RUN)
         taken = self.log.take(take, now_ms())
-        assert not taken.open, "a history can only be written where nothing is open"
+        assert not taken.open, "a history can only be written when no transaction is open"
         self.epochs = dict(enumerate(taken.epochs))
 
     def __enter__(self) -> Self:
@@ -78,7 +78,7 @@ class BaselineStores:
         self._closing.close()
 
     def new_id(self, key: str, at_ms: int) -> str:
-        """Return an id in the key's partition, with its present epoch."""
+        """Return an id in the key's partition, with that partition's current epoch."""
         self._counter += 1
         partition = partition_of_key(key)
         return make_id(at_ms, partition, self.epochs[partition], self._counter)

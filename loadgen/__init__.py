@@ -1,4 +1,5 @@
-# Imported under the first release's name: share the modules of the package in raytx
+# If this package is imported under its name from the first release, share the modules of
+# raytx.loadgen.
 if __name__ == "loadgen":
     from raytx.old_names import alias
 

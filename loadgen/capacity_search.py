@@ -14,25 +14,25 @@ from raytx.loadgen.results.schema import CapacityResult, RateResult
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import invalid_input
 
-# Measured seconds of a step where --duration is not given
+# The measured duration of each step, unless --duration is given.
 STEP_S: Final = 5.0
-# The search ends when the lowest failing rate is within 5 % of the highest that holds
+# The search ends when the lowest failing rate is within 5 % of the highest passing rate.
 SEARCH_RATIO: Final = 1.05
-# Factor by which the rate is lowered when it does not hold a second time
+# The rate is multiplied by this factor if it fails the confirmation run.
 RETRY_FACTOR: Final = 0.95
 RATE_MIN: Final = 2.0
-# A step lasts long enough for this many orders: fewer give no meaningful p99
+# Each step lasts for at least this many orders, because the p99 of fewer is meaningless.
 ORDERS_MIN: Final = 100
-# Standard deviations by which the number of arrivals may fall short of the expected one
+# The number of arrivals may fall this many standard deviations below its expected value.
 DEVIATIONS: Final = 3
 Run = Callable[[LoadPlan], PlacedOrders]
 
 
 def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> CapacityResult:
-    """Search by bisection, then confirm the rate in one more run, which is the last one made.
+    """Find the rate by bisection, then confirm it in one final run.
 
-    The plan's duration and warm-up are those of each step. `run` places one load with its own seed
-    data and waits for its end.
+    The plan's duration and warm-up apply to each step. `run` places one load with its own seed data
+    and waits for it to finish.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when no rate, or every rate, is within the bound.
@@ -55,11 +55,13 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
 def _checked(rate: float, p99_ms_max: float) -> float:
     if rate < RATE_MIN:
         raise invalid_input(
-            f"--p99-ms: p99 is above {p99_ms_max:g} ms even at {RATE_MIN:g} orders/s: raise it"
+            f"--p99-ms: p99 is above {p99_ms_max:g} ms even at {RATE_MIN:g} orders/s: raise "
+            "--p99-ms"
         )
     if rate > RATE_MAX:
         raise invalid_input(
-            f"--p99-ms: p99 is within {p99_ms_max:g} ms even at {RATE_MAX:,} orders/s: lower it"
+            f"--p99-ms: p99 is within {p99_ms_max:g} ms even at {RATE_MAX:,} orders/s: lower "
+            "--p99-ms"
         )
     return rate
 
@@ -72,10 +74,10 @@ class _Search:
         self._plan = replace(plan, capacity_p99_ms=None, duration_s=None)
 
     def closed_loop(self) -> float:
-        """Return the throughput of a closed loop, about the most that the deployment can do."""
+        """Return the throughput of a closed loop, which approximates the deployment's maximum."""
         placed = self._run(replace(self._plan, duration_s=self._step_s))
         step, tally = self._record(0.0, placed), placed.tally
-        # A step may end before its warm-up does: then use the rate over the whole run
+        # If the step ended during its warm-up, use the rate over the whole run.
         overall = tally.orders.outcomes.total() / tally.wall_s if tally.wall_s else 0.0
         return max(RATE_MIN, step.told_per_s, overall)
 

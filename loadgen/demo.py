@@ -1,4 +1,4 @@
-"""`raytx demo`: place a shop's orders, kill one shard meanwhile, then audit."""
+"""`raytx demo`: place a shop's orders, kill one shard midway, then audit the result."""
 
 import itertools
 import os
@@ -112,7 +112,7 @@ def _panel_of_actors(statuses: Statuses, took_s: float) -> Panel:
 
 
 def _overview(summary: Summary, recovery: KillAndRecover) -> Table:
-    """Return the story of a run that passed its checks; one that failed shows all details."""
+    """Return the short summary of a successful run. Failed runs show all details instead."""
     result = summary.result()
     totals = result.audit["totals"]
     reasons = [

@@ -39,7 +39,7 @@ END_WAIT_S_MAX = 30.0
 EARLY_END_WAIT_S_MAX = 5.0
 LINE_EVERY_S: Final = 5.0
 CODES_SHOWN: Final = 3
-# A long run should end soon after its last order: larger ledgers are not replayed
+# Ledgers with more rows are not replayed, so that a long run ends soon after its last order.
 REPLAY_ROWS_MAX = 5_000
 
 
@@ -92,7 +92,7 @@ class LoadSession:
     def run(
         self, plan: LoadPlan, prepared: Prepared | None = None, watch: Watch | None = None
     ) -> PlacedOrders:
-        """Load the seed data, place every order, and wait until no transaction of them is open."""
+        """Load the seed data, place every order, and wait until all of them have ended."""
         if ":" in plan.workload:
             plan = replace(plan, first_sample=take_samples(plan.data, plan.samples_max))
             prepared = None
@@ -129,7 +129,7 @@ class LoadSession:
             seed=plan.seed,
             settings={
                 **plan.to_json(),
-                # The steps of a search have no bound of their own
+                # The plans of a search's individual steps do not carry the p99 bound.
                 "capacity_p99_ms": self._plan.capacity_p99_ms,
                 "embedded": deployment.owned,
                 "deployment": deployment.settings.model_dump(mode="json"),
@@ -153,7 +153,8 @@ class LoadSession:
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
             self._placed = place_all(progress=show)
-        # The actors' work after the last outcome is part of an order's cost; the clients only wait
+        # The actors' work after the last outcome is part of an order's cost, but the clients are
+        # idle by then.
         meter.end_clients()
         self._all_ended = self._wait_until_ended(END_WAIT_S_MAX, began_ms)
         self._usage = meter.stop()
@@ -180,7 +181,7 @@ class LoadSession:
                 self._wait_until_ended(EARLY_END_WAIT_S_MAX, self._began_ms)
             audited, checked = self._check()
         except RaytxError as error:
-            # The caller gets the error that ended the run, not this one
+            # Only print this error, so that the caller still gets the error that ended the run.
             say(f"[red]the orders placed so far cannot be checked: {escape(str(error))}[/red]")
             return
         worst = f": {audited.violations:,} violations, worst: {audited.worst_violation}"
@@ -191,7 +192,7 @@ class LoadSession:
 
 @contextmanager
 def connected(plan: LoadPlan) -> Iterator[Client]:
-    """Connect to the running deployment, which must fit the plan, or else embed one."""
+    """Connect to a running deployment that matches the plan, or start an embedded one."""
     settings = plan.settings()
     with connect(plan.data, app=plan.app, settings=settings) as client:
         deployment = client.deployment
@@ -204,7 +205,7 @@ def connected(plan: LoadPlan) -> Iterator[Client]:
 
 
 def _local_time(at_ns: int) -> datetime:
-    """Return the local time, with its zone, of a moment by `time.perf_counter_ns`."""
+    """Convert a `time.perf_counter_ns` value to local time with a time zone."""
     ago = timedelta(microseconds=(time.perf_counter_ns() - at_ns) / 1_000)
     return datetime.now().astimezone() - ago
 
@@ -214,7 +215,7 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
     place = place_at(plan.data)
     where = f"a deployment already runs on {place.data if place.is_shared else plan.data}"
     if plan.faults:
-        problem = f"--fault: {where}; simulated failures need an embedded one"
+        problem = f"--fault: {where}; simulated failures need an embedded deployment"
     elif plan.shards not in (None, running.shards):
         problem = f"--shards: {where} with {running.shards} shards"
     elif plan.transport not in (None, running.transport):
@@ -226,7 +227,7 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
 
 @contextmanager
 def _shown(console: Console, total: int | None, meter: Meter) -> Iterator[Progress]:
-    """Show progress as a bar on a terminal, or else as a line every few seconds; sample the CPU."""
+    """Sample the CPU and show progress, as a bar on a terminal or as periodic lines elsewhere."""
     columns = "orders", BarColumn(), "{task.description}", TimeElapsedColumn()
     bar = ProgressBar(*columns, console=console, disable=not console.is_terminal, transient=True)
     task, lined_s = bar.add_task("", total=total), time.monotonic()

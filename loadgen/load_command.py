@@ -43,7 +43,7 @@ BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 TABLES = "Format of --trace and --arrivals, where it cannot be detected"
-# The options that `LoadPlan` takes as they are
+# These options are passed to `LoadPlan` unchanged.
 _UNPARSED = (
     *("data", "workload", "serializable", "flow", "orders", "concurrency", "processes", "shards"),
     *("transport", "seed", "trace", "returns", "skip_bad", "history", "watch", "chaos"),
@@ -55,7 +55,7 @@ Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save
 @load_cli.callback()
 @dataclass(frozen=True, kw_only=True)
 class LoadCommand:
-    """Place orders under load, audit the stores, check the history; exit 0 if all is ok.
+    """Place orders under load, audit the stores and check the history; exit 0 if all checks pass.
 
     Example: raytx load --orders 5000 --concurrency 64
     """
@@ -78,14 +78,18 @@ class LoadCommand:
     ] = 256
     rate: Annotated[
         float | None,
-        Option(metavar="R", help="Open loop: R orders a second; refused ones are not retried."),
+        Option(metavar="R", help="Open loop: R orders a second; refused orders are not retried."),
     ] = None
     duration: Annotated[
-        float | None, Option(metavar="S", help="Place orders for S seconds; with --rate: 10.")
+        float | None,
+        Option(metavar="S", help="Place orders for S seconds; default with --rate: 10."),
     ] = None
     warm_up: Annotated[
         float | None,
-        Option(metavar="S", help="Unmeasured seconds before --duration; with --find-capacity: 1."),
+        Option(
+            metavar="S",
+            help="Unmeasured seconds before --duration; default with --find-capacity: 1.",
+        ),
     ] = None
     arrivals: Annotated[
         Path | None, Option(metavar="FILE", help="Open loop: arrival times from a table.")
@@ -154,7 +158,8 @@ class LoadCommand:
         Path | None, Option(metavar="FILE", help="Write the result as JSON, like --json.")
     ] = None
     report: Annotated[
-        Path | None, Option(metavar="FILE", help="Write an HTML page with plots (extra `report`).")
+        Path | None,
+        Option(metavar="FILE", help="Write an HTML page with plots (needs the `report` extra)."),
     ] = None
     as_json: Json = False
     dry_run: Annotated[
@@ -193,7 +198,7 @@ class LoadCommand:
     def __post_init__(self) -> None:
         if self.context.invoked_subcommand is not None:
             return
-        # Ray takes a second to import: only where it is needed, so that --help stays fast
+        # Ray takes a second to import, so import it only here to keep --help fast.
         from raytx.loadgen.load import run_load  # noqa: PLC0415
         from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
@@ -256,7 +261,7 @@ class LoadCommand:
         )
         if table != TableFormat() and self.trace is None and self.arrivals is None:
             options = "--encoding, --decimal, --date-order, --time-unit, --sheet and --column"
-            raise invalid_input(f"{options} describe a table: give --trace or --arrivals, too")
+            raise invalid_input(f"{options} describe a table: also give --trace or --arrivals")
         return table
 
     def _write(self, summary: Summary) -> bool:
@@ -297,7 +302,7 @@ def report_result(
 
 
 def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
-    """Refuse files that cannot be written before anything is placed; the load creates `data`."""
+    """Reject unwritable output files before the load starts; `data` need not exist yet."""
     for option, path in (("--save", save), ("--report", report)):
         if path is None or (path.parent == data and not data.exists()):
             continue
@@ -332,7 +337,7 @@ def show(content: Any, *, as_json: bool) -> None:
 
 
 def quiet_stdout() -> redirect_stdout[TextIO]:
-    """Send to stderr what Ray prints, such as that a worker died: stdout is for the result."""
+    """Redirect Ray's messages to stderr, because stdout is reserved for the result."""
     return redirect_stdout(sys.stderr)
 
 
@@ -346,7 +351,8 @@ def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:
             value = int(number) if number.isdigit() else float(number)
         except ValueError:
             raise config_error(
-                f"--fault: {text!r} is not like payment.decline=0.05 (service.failure=number)"
+                f"--fault: {text!r} is not of the form payment.decline=0.05 "
+                "(service.failure=number)"
             ) from None
         faults.setdefault(service, {})[failure] = value
     return faults
@@ -362,14 +368,16 @@ def parse_share(text: str | None) -> Decimal | None:
 def parse_search(
     p99_ms: float | None, warm_up_s: float | None, *, find: bool
 ) -> tuple[float | None, float]:
-    """Return the p99 bound of a capacity search (None: no search) and the warm-up in seconds."""
+    """Return a capacity search's p99 bound (None without a search) and the warm-up seconds."""
     if find:
         return (
             BOUND_MS if p99_ms is None else p99_ms,
             STEP_WARM_UP_S if warm_up_s is None else warm_up_s,
         )
     if p99_ms is not None:
-        raise invalid_input("--p99-ms is the bound of --find-capacity: give that too, or drop it")
+        raise invalid_input(
+            "--p99-ms applies only to --find-capacity: add --find-capacity, or drop --p99-ms"
+        )
     return None, warm_up_s or 0.0
 
 
@@ -381,8 +389,8 @@ def parse_columns(texts: list[str]) -> dict[str, str]:
         wanted, _, name = text.partition("=")
         if plain_name(wanted) not in known or not name.strip():
             message = (
-                f"--column: {text!r} is not like CustomerID=Kunde; before the = must be one of "
-                f"{', '.join(known.values())}"
+                f"--column: {text!r} is not of the form CustomerID=Kunde; the name before the = "
+                f"must be one of {', '.join(known.values())}"
             )
             raise invalid_input(message)
         found[known[plain_name(wanted)]] = name.strip()
@@ -398,7 +406,7 @@ def parse_arrivals(
     trace: Path | None = None,
     table: TableFormat | None = None,
 ) -> Schedule | None:
-    """Return the arrivals of an open loop, by default for 10 s or as recorded; else None."""
+    """Return an open loop's arrivals (10 s or as recorded by default); None for a closed loop."""
     if trace is not None:
         return read_arrivals(
             trace,

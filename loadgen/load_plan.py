@@ -1,4 +1,4 @@
-"""The options of one run of the load generator, and the transactions that they stand for."""
+"""The options of one run of the load generator, and the transactions that they produce."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -33,9 +33,10 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.run_all import CheckPlan, find_sagas
 
 ORDERS_DEFAULT: Final = 10_000
-# Above any deployment's throughput: sizes the seed data of a closed loop with a duration
+# This exceeds any deployment's throughput. It sizes the seed data of a closed loop that runs for a
+# duration.
 ORDERS_PER_S_MAX: Final = 60_000
-# A capacity search prepares the same orders a dozen times
+# Cache the baskets, because a capacity search prepares the same orders a dozen times.
 _cached_baskets = lru_cache(maxsize=2)(make_baskets)
 
 
@@ -45,8 +46,8 @@ class LoadPlan:
 
     Without `arrivals` the loop is closed, and `duration_s` counts from the end of the warm-up.
     `capacity_p99_ms` selects a search for the highest rate within that p99. All processes share
-    `first_sample`, the first example of a user's saga; this one places part `index` (from 0) of
-    `of`.
+    `first_sample`, the number of the first example of a user's saga. The load is split into `of`
+    parts, and this process places part `index`, counted from 0.
     """
 
     data: Path
@@ -82,7 +83,8 @@ class LoadPlan:
     def check(self) -> None:
         """Raise E_INVALID_INPUT, naming the option, if a value is out of range or conflicts."""
         if self.chaos is not None:
-            # Validates the plan with any actors: the deployment's are not known yet
+            # Validate the fault plan with placeholder actors, because the real ones are not known
+            # yet.
             has_files = not place_at(self.data).is_shared
             PlanText.parse(self.chaos).plan(["log", "shard-0"], has_files=has_files)
         checks = self._workload_problems, self._stock_problems, self._loop_problems, self._conflicts
@@ -93,7 +95,7 @@ class LoadPlan:
         is_shop = self.workload in list(OrderProfile)
         if not is_shop and self.workload not in (BANK, APPEND) and ":" not in self.workload:
             known = f"{', '.join(OrderProfile)}, {BANK}, {APPEND}, or your own as MODULE:SAGA"
-            yield f"--workload: there is no {self.workload!r}: name {known}"
+            yield f"--workload: there is no workload {self.workload!r}: choose from {known}"
         if self.returns and self.trace is None:
             yield "--returns needs --trace: generated orders have no credit notes"
         if self.skip_bad and self.trace is None:
@@ -114,9 +116,12 @@ class LoadPlan:
         if share is not None and not (share.is_finite() and share > 0):
             yield f"--stock-share must be above 0, got {share}"
         if share is not None and ":" in self.workload:
-            yield "--stock-share is not for your own saga: its app's `opening` loads the seed data"
+            yield (
+                "--stock-share does not apply to your own saga: its app's `opening` loads the "
+                "seed data"
+            )
         if share is not None and self.workload == APPEND:
-            yield "--stock-share is not for append, which has no stock"
+            yield "--stock-share does not apply to append, which has no stock"
 
     def _loop_problems(self) -> Iterator[str]:
         arrivals, limit = self.arrivals, f"{SECONDS_MAX:,} s"
@@ -129,15 +134,15 @@ class LoadPlan:
         if not 0 <= self.warm_up_s <= SECONDS_MAX:
             yield f"--warm-up must be from 0 to {limit}; got {self.warm_up_s}"
         if not 0 < self.patience_s <= SECONDS_MAX:
-            yield f"--patience must be above 0, at most {limit}; got {self.patience_s}"
+            yield f"--patience must be above 0 and at most {limit}; got {self.patience_s}"
         if arrivals is not None and arrivals.duration_s <= self.warm_up_s:
             yield (
                 f"--warm-up: all arrivals are within {arrivals.duration_s:g} s, so nothing is "
-                f"left to measure after {self.warm_up_s:g} s: lower it, or give --duration, which "
-                "counts from its end"
+                f"left to measure after {self.warm_up_s:g} s: lower --warm-up, or give "
+                "--duration, which starts after the warm-up"
             )
         if self.duration_s is not None and not 0 < self.duration_s <= SECONDS_MAX:
-            yield f"--duration must be above 0, at most {limit}; got {self.duration_s}"
+            yield f"--duration must be above 0 and at most {limit}; got {self.duration_s}"
 
     def _conflicts(self) -> Iterator[str]:
         remedy = f"--processes {self.processes}: raise it or lower --processes"
@@ -167,9 +172,10 @@ class LoadPlan:
 
     @property
     def orders_made(self) -> int:
-        """Return how many orders to generate where no trace gives them.
+        """Return how many orders to generate if there is no trace.
 
-        With `stock_share` exactly those that arrive, since their demand determines the stock.
+        With `stock_share`, generate exactly the orders that will arrive, since their demand
+        determines the stock.
         """
         if self.arrivals is not None and self.stock_share is not None:
             return max(1, sum(1 for _ in self.arrivals.offsets()))
@@ -186,7 +192,7 @@ class LoadPlan:
 
     @property
     def trace_orders(self) -> int | None:
-        """Return how many orders of the trace all processes together may place; None: all."""
+        """Return the limit on trace orders across all processes, or None for no limit."""
         whole = self.orders is None and not self.is_timed
         return None if whole else self.of * self.samples_max
 
@@ -254,7 +260,7 @@ def _part(whole: int, index: int, of: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """The transactions to place, and what is known of the trace they come from."""
+    """The transactions to place, with information about the trace that they came from."""
 
     plan: LoadPlan
     workload: Source
@@ -317,8 +323,8 @@ def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
     trace.check_has_orders()
     if len(trace.baskets) < plan.processes:
         raise invalid_input(
-            f"--processes: {plan.processes} cannot share the {len(trace.baskets)} orders "
-            "of the trace: lower it"
+            f"--processes: {plan.processes} processes cannot share the {len(trace.baskets)} "
+            "orders of the trace: use fewer processes"
         )
     baskets = trace.baskets[plan.index :: plan.of]
     matched: Sequence[Return] = ()
@@ -360,7 +366,7 @@ class DryRun:
         orders = plan.orders if open_end else count
         contents = {} if orders is None else workload.contents(orders)
         self._plain: dict[str, Any] = {"orders": orders, **contents}
-        shown = "as many as have an outcome in time" if orders is None else f"{orders:,}"
+        shown = "as many as complete in the given time" if orders is None else f"{orders:,}"
         self._rows = [("orders", shown), *((name, f"{n:,}") for name, n in contents.items())]
         unmatched = prepared.unmatched_return_lines
         if unmatched is not None and isinstance(workload, ShopWorkload):

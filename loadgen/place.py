@@ -30,7 +30,7 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 SEED_CONCURRENCY: Final = 8
 READY_S_MAX: Final = 300.0
 END_S_MAX: Final = 3.0
-# Delay before the common start, so that all processes have received it
+# The shared start time is this far ahead, so that every process receives it in time.
 HEAD_START_NS: Final = 100_000_000
 
 
@@ -132,8 +132,9 @@ def driver_processes(
 ) -> Iterator[MultiProcessRun]:
     """Start one driver process per history file and wait until all are ready.
 
-    Each process appends a letter to the token `run` and gets a part of `baskets`, or else generates
-    its own orders. They exit with the context. No order is placed if this raises.
+    Each process appends a letter to the token `run`. It gets a part of `baskets`, or else generates
+    its own orders. The processes exit when the context does. No order is placed if this function
+    raises.
     """
     context = get_context("spawn")
     children = []
@@ -161,7 +162,7 @@ def driver_processes(
             child.process.join()
     finally:
         for child in children:
-            # After an error this ends their run, and they still write their histories
+            # After an error, closing the pipe stops the child, which still writes its history.
             child.pipe.close()
         end_s = time.monotonic() + END_S_MAX
         for child in children:
@@ -194,9 +195,9 @@ def _together(parts: Sequence[PlacedOrders], begin_ns: int) -> PlacedOrders:
 
 
 def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
-    # Ray prints to stdout, which belongs to the result
+    # Ray prints to stdout, which is reserved for the result.
     os.dup2(2, 1)
-    # A terminal sends the interrupt to the parent as well, which ends this process
+    # Ignore Ctrl-C: the terminal also sends it to the parent, which then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         baskets = pipe.recv()
@@ -227,5 +228,5 @@ def _send_progress(pipe: Connection, tally: Tally, in_flight: int) -> None:
     try:
         pipe.send((tally, in_flight))
     except ConnectionError:
-        # Handle a closed pipe like an end of the commands
+        # Treat a closed pipe as the end of the parent's commands.
         raise EOFError from None

@@ -98,7 +98,8 @@ __all__ = [
 
 old_names.install()
 
-# Imported on first use: these take most of a second, which a command such as `raytx list` saves
+# These names are imported on first use. Importing them takes most of a second, which commands such
+# as `raytx list` can avoid.
 _LATER = {
     **dict.fromkeys(
         (

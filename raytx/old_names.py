@@ -55,7 +55,7 @@ MOVED = {
     "orchestrator.testing.simulation.options": "testing.simulation.fault_options",
     "orchestrator.testing.simulation.story": "testing.simulation.simulator",
     "orchestrator.testing.simulation.sweep": "testing.simulation.crash_sweep",
-    # After commit 2762885
+    # These modules moved after commit 2762885.
     "actors.testing": "testing.benches",
     "loadgen.cli": "cli.main",
     "orchestrator.checkers": "checkers",
@@ -85,9 +85,10 @@ MOVED = {
 
 
 def install() -> None:
-    """Make the old names inside of `raytx` importable."""
+    """Make the old module names within `raytx` importable."""
     if not any(isinstance(finder, _OldNames) for finder in sys.meta_path):
-        # Before the finder of files, which would load a second copy from the package's folder.
+        # Insert this ahead of the path finder, which would load a second copy from the package's
+        # folder.
         sys.meta_path.insert(0, _OldNames())
 
 
@@ -101,7 +102,7 @@ def alias(name: str) -> None:
 
 
 class _OldNames(MetaPathFinder):
-    """Finds modules that have moved, and those such as `actors.service` once `alias` was called."""
+    """Finds moved modules and, after `alias`, old top-level names such as `actors.service`."""
 
     def find_spec(
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
@@ -118,7 +119,7 @@ class _OldNames(MetaPathFinder):
 
 
 class _SameModule(Loader):
-    """Returns the module of raytx instead of a new one."""
+    """A loader that returns the existing raytx module instead of creating a new one."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = import_module(current_name(_old_name(spec.name)))
@@ -150,10 +151,10 @@ def current_name(name: str) -> str:
 
 
 def _old_name(name: str) -> str:
-    """Return the old name that an import means.
+    """Return the old module name that an import refers to.
 
-    `from actors import inventory` asks for `raytx.actors.inventory`, since Python appends the name
-    to the package's own one.
+    `from actors import inventory` asks for `raytx.actors.inventory`, since Python appends the
+    submodule's name to the package's real name.
     """
     return _in_current_packages().get(name, name)
 

@@ -11,6 +11,7 @@ and H-Store's SendPayment, with the mix and the amounts of BenchBase:
     WriteCheck       15 %  takes 5.00 from the checking account, and a penalty of 1.00 if both
                            accounts together do not cover it
 
-Customers are named by their numbers, so there is no table of names. Both systems get the same
-transactions. One that is not covered is a business abort: it is not retried, and is no commit.
+Customers are identified by number, so there is no table of names. Both systems get the same
+transactions. A transaction with insufficient funds is a business abort: it is not retried and does
+not count as a commit.
 """

@@ -25,7 +25,7 @@ class Request(BaseModel):
     customer: str
     other: str = ""
     amount_minor: int = 0
-    # What the transaction has found in the customer's savings account
+    # The balance that the transaction read from the customer's savings account.
     savings_minor: int = 0
 
 

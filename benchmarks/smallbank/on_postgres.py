@@ -27,13 +27,14 @@ from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
 from raytx.testing.postgres_server import PostgresServer
 
-# What a transaction returns
+# The possible results of a transaction.
 ABORTED, COMMITTED, OVERDRAWN = -1, 0, 1
-# Transactions that a client takes at once
+# The number of transactions that a client claims at a time.
 CHUNK = 16
 START_S_MAX = 120.0
 
-# With room in each page, an update adds no index entry, and so conflicts with no index reader
+# Leave free space in each page, so that an update adds no index entry and cannot conflict with
+# readers of the index.
 _TABLE = """
 CREATE TABLE {name} (id integer PRIMARY KEY, balance bigint NOT NULL) WITH (fillfactor = 70);
 INSERT INTO {name} SELECT id, {balance} FROM generate_series(0, {customers} - 1) AS id
@@ -75,7 +76,7 @@ def run(plan: Plan) -> Measured:
         plan.scratch,
         default_transaction_isolation="serializable",
         max_connections=str(max(100, 2 * plan.concurrency)),
-        # It would write every serialization failure to a file
+        # Otherwise the server would log every serialization failure.
         log_min_messages="fatal",
     ) as server:
         create_tables(server.url, plan.customers)
@@ -165,7 +166,7 @@ class Teller:
         return self._end(OVERDRAWN if is_overdrawn else COMMITTED)
 
     def _end(self, result: int) -> int:
-        """An abort has written nothing. It commits too, so that its read is checked."""
+        """Commit even after a business abort, which wrote nothing, so that its read is checked."""
         self._execute("COMMIT")
         return result
 
@@ -177,7 +178,7 @@ class Teller:
 
 
 class _Report(NamedTuple):
-    """What one client has done: kind, result and latency in µs of each of its transactions."""
+    """One client's results: the kind, result and latency in µs of each transaction."""
 
     outcomes: list[tuple[str, int, int]]
     retries: int
@@ -192,7 +193,7 @@ class _Load(NamedTuple):
     cpu_s: dict[str, float]
 
 
-# Inherited by the forked clients: the calls, the index of the next one, and the starting line
+# The forked clients inherit the calls, the index of the next call, and the start barrier.
 _shared: dict[str, Any] = {}
 
 

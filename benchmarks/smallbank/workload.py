@@ -22,14 +22,14 @@ AMOUNTS_MINOR = {
     "transact_savings": 2_020,
     "write_check": 500,
 }
-# Of each account
+# The opening balance of each account.
 OPENING_MINOR = 3_000_000
 # The transactions that bring money into the bank, or take it out
 _SIGNS = {"deposit_checking": 1, "transact_savings": -1, "write_check": -1}
 
 
 class BankRequest(NamedTuple):
-    """One transaction. `other` differs from `customer`; only two kinds use it."""
+    """One transaction. `other` is a second customer, which only two kinds of transaction use."""
 
     kind: str
     customer: int
@@ -39,7 +39,7 @@ class BankRequest(NamedTuple):
 
 def calls_of(plan: Plan) -> list[BankRequest]:
     chance = random.Random(plan.seed)
-    # Popular customers are scattered, so that they share no page of a table or an index
+    # Scatter the popular customers, so that they do not share a table or index page.
     customers = chance.sample(range(plan.customers), plan.customers)
     weights = list(accumulate(rank**-plan.zipf for rank in range(1, plan.customers + 1)))
     calls: list[BankRequest] = []

@@ -25,7 +25,8 @@ from raytx.loadgen.clients.cpu_usage import Meter, Usage
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER
 from raytx.testing.postgres_server import PostgresServer
 
-# Connections to its database, and maximum number of threads: more would wait for a connection
+# The size of both the connection pool and the thread pool. Extra threads would only wait for a
+# connection.
 POOL = 20
 
 
@@ -144,7 +145,7 @@ def _on_a_loop(shop: Shop) -> AsyncPort:
 
 
 def _step(work: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a step; each is a new function, since DBOS stores attributes on it."""
+    """Create a new function for a step, because DBOS stores attributes on the function."""
 
     def step(*arguments: Any) -> Any:
         return work(*arguments)

@@ -1,8 +1,8 @@
 """The floor: one plain process that makes the same records durable, with group commit.
 
 It writes the same log records, ledger rows and values into the product's own tables, with
-checksums, the check of the owner and an `fsync` per commit, but has no protocol, messages or
-handlers. What raytx takes beyond it is the price of being distributed.
+checksums, the ownership check and one `fsync` per commit, but it has no protocol, messages or
+handlers. Any time that raytx needs beyond this is the cost of being distributed.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ def run(plan: Plan) -> Measured:
         with BaselineStores(data, _now_ms) as stores:
             stores.seed(workload)
             writer = OrderWriter(stores)
-            # As the actors do: otherwise garbage collection of the prepared orders takes a fifth of
-            # the time
+            # Use the actors' setting. Otherwise garbage collection of the pregenerated orders takes
+            # a fifth of the time.
             collect_garbage_rarely()
             _write(writer, placed[: plan.warm_up], plan.concurrency)
             wall_s, cpu_s = _write(writer, placed[plan.warm_up :], plan.concurrency)
@@ -69,7 +69,7 @@ def _now_ms() -> int:
 
 
 GROUP = 2_000
-# Age of the newest transaction: the ids of a deployment must be newer
+# The age of the newest stored transaction. A deployment's ids must be newer than that transaction.
 MARGIN_MS = 1_000
 
 
@@ -87,7 +87,8 @@ def write_history(
     """
     workload = orders.workload_of(Plan(orders=transactions, lines=plan.lines, seed=plan.seed))
     begin_ms = _now_ms() - span_ms
-    # The log is idle for a period first, since a new log has no watermark until then
+    # Start with one idle retention period, because a new log has no watermark until that period has
+    # passed.
     written = -2 * transactions
 
     def past_ms() -> int:
@@ -108,7 +109,7 @@ def write_history(
 
 _encode = msgspec.msgpack.Encoder().encode
 RESERVE, AUTHORIZE, SHIP, NOTIFY = "reserve", "authorize", "ship", "notify"
-# Service and operation by step
+# The service and operation of each step.
 OPERATIONS: Mapping[str, tuple[str, str]] = {
     RESERVE: ("inventory", "reserve"),
     AUTHORIZE: ("payment", "authorize"),
@@ -174,7 +175,7 @@ class OrderWriter:
         store = self._stores.services[OPERATIONS[step][0]]
         store.begin()
         store.write(rows, was, values, {})
-        # Without the store's own commit, which updates caches that are not read here
+        # Bypass the store's own commit, which updates caches that this benchmark never reads.
         store.tables.commit()
 
     def _reserved(self, placed: Sequence[_Placed]) -> Values:

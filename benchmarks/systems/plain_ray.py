@@ -27,7 +27,7 @@ SERVICES: Mapping[str, type] = {
     "notification": rivals.Outbox,
 }
 _SERVERS = ("gcs_server", "raylet")
-# Like the environment of raytx's own Ray head
+# This matches the environment of raytx's own Ray head.
 _ENVIRONMENT = {"RAY_worker_niceness": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 
@@ -41,7 +41,7 @@ def run(plan: Plan) -> Measured:
 
 
 class PlainSaga:
-    """The orders and the seed data over the four actors."""
+    """Places orders and loads seed data by calling the four actors."""
 
     def __init__(self, actors: Mapping[str, Any]) -> None:
         self._stock, self._money = actors["inventory"], actors["payment"]

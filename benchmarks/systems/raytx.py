@@ -28,10 +28,10 @@ from raytx.orchestrator.transaction_log.store import LogStore
 
 STATUS_S = 5.0
 END_WAIT_S_MAX = 60.0
-# Then the time limit was measured
+# If this happens, the run has measured the time limit instead of the deployment.
 STILL_OPEN = f"transactions were still open {END_WAIT_S_MAX:.0f} s after the last outcome"
 KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
-# Below an order's deadline of 30 s
+# This must stay below an order's deadline of 30 s.
 OPEN_S_MAX = 25.0
 POLL_S = 0.02
 # A shard allows half of its open transactions to wait for one service
@@ -61,7 +61,7 @@ def deploy(plan: Plan, data: Path | str, app: str) -> Client:
     open_max = max(settings.open_transactions_max, ROOM * plan.orders if plan.kill else 0)
     settings = settings.model_copy(update={"open_transactions_max": open_max})
     client = connect(data, app=app, settings=settings)
-    # The client's connections log, too
+    # The client's connections also write log events.
     configure_logging(CLIENT, place.path, LogLevel.WARNING, stderr=False)
     return client
 
@@ -84,7 +84,7 @@ def metered(
 
 
 class _Run:
-    """The part of a run between the start and the end of the deployment; it begins warmed up."""
+    """The measured part of a run, which starts with a deployment that is already warmed up."""
 
     def __init__(self, client: Client, plan: Plan, data: Path) -> None:
         self._client, self._plan, self._data = client, plan, data
@@ -101,7 +101,8 @@ class _Run:
         of_ray = Meter(lambda: daemons)
         tally = orders.measure(client, self._workload, plan, lambda *_: meter.sample())
         ray_cost = of_ray.stop().us_per_order(tally.orders.decided).get(RAY, 0.0)
-        # The actors' work after the last outcome is part of the cost; the client only waits
+        # The actors' work after the last outcome is part of the cost, but the client is idle by
+        # then.
         meter.end_clients()
         self._wait_until_ended()
         measured = summary(tally, meter.stop())
@@ -159,7 +160,7 @@ class _Run:
         return memory(after, "rss_mb_further") | grown | {"rss_growth_most": max(grown.values())}
 
     def _place_all(self) -> tuple[Tally, float]:
-        """Place all orders at once; also return the time of the last outcome, Unix s."""
+        """Place all orders at once, and also return the Unix time of the last outcome."""
         first, count = self._plan.warm_up, self._plan.orders
         return orders.place(self._client, self._workload, first, count, count), time.time()
 
@@ -191,14 +192,14 @@ def _log_open_s(data: Path) -> float:
 
 
 def last_prepared(data: Path, service: str) -> float:
-    """Return when a service got the last of its prepares, Unix s: then all orders run again."""
+    """Return the Unix time of a service's last prepare, by which all orders had resumed."""
     path = DataDirectory(data).service_path(service)
     return float(select_value(path, "SELECT MAX(prepared_ms) FROM ledger")) / 1_000
 
 
 def served_again(data: Path, after_s: float) -> float:
-    """Return when the log assigned the partitions to the successor, Unix s: then it serves."""
+    """Return the Unix time at which the successor got its partitions and began to serve."""
     for at_s in event_times_s(data, "partitions_taken"):
         if at_s > after_s:
             return at_s
-    raise TimeoutError(f"{KILLED} did not serve again")
+    raise TimeoutError(f"{KILLED} did not resume serving")

@@ -1,4 +1,4 @@
-"""Shared by the systems that raytx is compared with: ports for the drivers, and a simple shop."""
+"""Driver ports and a simple shop, shared by the systems that raytx is compared with."""
 
 import asyncio
 import threading
@@ -19,7 +19,8 @@ from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import unreachable_error
 
 REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
-# Functions that run one order: key and input to the code of an abort, "" if it committed
+# These functions run one order, given its key and input. They return the abort code, or "" for a
+# commit.
 PlaceAsync = Callable[[str, dict[str, Any]], Awaitable[str]]
 Place = Callable[[str, dict[str, Any]], str]
 
@@ -121,7 +122,7 @@ class Stock:
             self._received += line["quantity"]
 
     def take(self, order_id: str, lines: Lines) -> bool:
-        """Sell every line or none; return whether it did."""
+        """Sell either all lines or none, and return whether they were sold."""
         units: dict[str, int] = {}
         for line in lines:
             units[line["sku"]] = units.get(line["sku"], 0) + line["quantity"]
@@ -138,7 +139,7 @@ class Stock:
             self._on_hand[sku] += quantity
 
     def adds_up(self, orders: int) -> bool:
-        """Return whether every unit is on hand or sold, by that number of orders."""
+        """Return whether every unit is in stock or was sold by the given number of orders."""
         sold = sum(quantity for lines in self._sold.values() for _, quantity in lines)
         return len(self._sold) == orders and sum(self._on_hand.values()) + sold == self._received
 
@@ -168,7 +169,7 @@ class Money:
             self._balance[account] += amount_minor
 
     def adds_up(self, orders: int) -> bool:
-        """Return whether every penny is in an account or paid, for that number of orders."""
+        """Return whether all money is in an account or was paid by the given number of orders."""
         paid = sum(amount for _, amount in self._paid.values())
         return len(self._paid) == orders and sum(self._balance.values()) + paid == self._deposited
 

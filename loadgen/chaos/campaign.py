@@ -44,19 +44,19 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 
 # Approximate duration of a round in which a node or a database fails
 ROUND_S = 30.0
-# More than can be placed, so that the orders do not run out
+# This exceeds any achievable rate, so the run never runs out of orders.
 ORDERS_PER_S = 3_000
 DRAIN_S_MAX = 60.0
 END_WAIT_S_MAX = 120.0
 POLL_S = 0.02
-# Limit of each process of the deployment
+# The memory limit for each process of the deployment.
 RSS_MB_MAX = 1_024
-# The counts of the check that the report shows
+# The report shows these counts from the history check.
 SHOWN = (
     *("serial_transactions", "serial_refusals", "serial_snapshots", "list_transactions"),
     *("events_accepted", "events_too_late", "woken_by_event", "woken_without_event"),
 )
-# Few simulated failures of the services, so that the injected faults dominate
+# Keep the services' simulated failures rare, so that the injected faults dominate.
 SIMULATED: Mapping[str, Mapping[str, float]] = {
     "payment": {"decline": 0.02, "lose_reply": 0.002},
     "inventory": {"transient": 0.002},
@@ -69,7 +69,7 @@ class Fault(ABC):
 
     # Set by the runner before the first round
     campaign: Campaign
-    # The fault that every round must have had, if there is one
+    # If set, every round must have injected a fault of this kind.
     kind: FaultKind | None = None
 
     def __init__(self, options: ChaosOptions, rounds: int) -> None:
@@ -77,7 +77,7 @@ class Fault(ABC):
         self.counts: Counter[str] = Counter()
         self.required = RequiredFaults(others={self.kind: rounds} if self.kind else {})
         self.draw = random.Random(options.seed)
-        # The outcomes without which the run proves nothing
+        # A run with fewer outcomes than these proves nothing.
         self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
 
     def settings(self, **more: object) -> Settings:
@@ -106,14 +106,14 @@ class Fault(ABC):
         return False
 
     def heal(self) -> None:  # noqa: B027 - optional
-        """End any fault that still lasts; also called when a round has raised."""
+        """End any fault that is still active. This is also called after a round has raised."""
 
     def amend(self, history: History) -> None:  # noqa: B027 - optional
         """Mark the outcomes that the fault may lose, before the history is checked."""
 
     @abstractmethod
     def verify(self) -> Iterator[str]:
-        """Complete `counts`, and yield the failures that are particular to this kind of run."""
+        """Add to `counts`, and yield the failures that are specific to this kind of run."""
 
 
 def run_campaign(fault: Fault, console: Console) -> ChaosReport:
@@ -143,8 +143,8 @@ def run_campaign(fault: Fault, console: Console) -> ChaosReport:
 class CliDeployment:
     """A deployment that is started with `raytx up`; a `with` block runs it.
 
-    It joins the Ray cluster at `address`, or else starts its own head. `command` is a prefix such
-    as `ip netns exec NAME`. The load driver gets the same prefix and environment.
+    It joins the Ray cluster at `address`, or else starts its own head. `command` is a command
+    prefix such as `ip netns exec NAME`. The load driver gets the same prefix and environment.
     """
 
     def __init__(
@@ -285,7 +285,9 @@ class Campaign:
         report.counts |= {name: checked.counts[name] for name in SHOWN if name in checked.counts}
         if self._isolates:
             report.counts["locks_left"] = offline.locks
-            report.failures += [f"{offline.locks} lock rows are left"] if offline.locks else []
+            report.failures += (
+                [f"{offline.locks} lock rows were left behind"] if offline.locks else []
+            )
         report.checks["offline audit"] = offline
         report.counts["operations"] = len(history.operations)
         report.counts["rss_mb_max"] = max(self._rss_mb.values(), default=0)
@@ -296,9 +298,10 @@ class Campaign:
         return report
 
     def _required_counts(self) -> Iterator[str]:
-        """Yield the counts of the check that must not be 0, or else the run proves too little."""
+        """Yield the checker's counts that must be nonzero for the run to be meaningful."""
         load = self._load_options
-        # After a loss, the positions of the snapshots belong to another history of the database
+        # Once a failover has lost commits, earlier snapshot positions refer to a discarded history
+        # of the database.
         if load.snapshots and not self._fault.options.lag_ms:
             yield from ("serial_replays", "serial_snapshots")
         if self._isolates:
@@ -345,7 +348,8 @@ class Campaign:
 def terminal_s_max(app: App) -> float:
     """Return how long after the last fault a transaction may still be open.
 
-    The rollback of an unknown effect at a provider waits for its service's `call_ms_max`.
+    When the outcome of a call to a provider is unknown, its rollback waits for the service's
+    `call_ms_max`.
     """
     waits_ms = [
         operation.call_ms_max

@@ -1,6 +1,7 @@
-"""What the driver of a chaos run sends: transactions, probes, retries, cancels, events, snapshots.
+"""The requests of a chaos run: transactions, probes, retries, cancels, events and snapshots.
 
-Everything follows from a transaction's number or key, so a restarted driver repeats it exactly.
+Every request is derived from a transaction's number or key, so a restarted driver repeats it
+exactly.
 """
 
 import heapq
@@ -38,19 +39,20 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.wire.ids import partition_of_key
 
 BASKETS = 10_000
-# Reserved orders, each of which is placed once, right after a kill
+# The number of orders reserved as probes. Each is placed once, right after a kill.
 PROBES = 10_000
-# One of so many SKUs is scarce, and has this fraction of the stock that is ordered
+# One SKU in SCARCE_ONE_IN is scarce: its stock covers only 1/SCARCE_PART of the demand.
 SCARCE_ONE_IN, SCARCE_PART = 8, 200
-# One of so many orders is submitted twice, and one of so many is cancelled
+# One order in TWICE_ONE_IN is submitted twice, and one in CANCELLED_ONE_IN is cancelled.
 TWICE_ONE_IN, CANCELLED_ONE_IN = 40, 80
-# One of so many flows waits for an event, for at most this long
+# One flow in WAITS_ONE_IN waits for an event, for at most WAIT_MS.
 WAITS_ONE_IN, WAIT_MS = 32, 1_500
-# When the event is sent after the submit: before the wait, during it, as it ends, late, or never
+# Delays between a submit and its event. The event arrives before the wait, during it, at its end,
+# too late, or never.
 EVENT_DELAYS_S = (0.0, 0.0, 0.5, 0.5, 1.2, 1.5, 3.0, None)
-# By flow: the field of its input that makes it wait, and its event
+# For each flow, the input field that makes it wait and the event that it waits for.
 _WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
-# Orders and lists that one snapshot reads
+# The number of orders and lists that one snapshot reads.
 SNAPSHOT_ORDERS, SNAPSHOT_LISTS = 4, 12
 SNAPSHOT_S_MAX = 5.0
 
@@ -59,7 +61,7 @@ Query = tuple[str, str, Any]
 
 
 class LoadOptions(msgspec.Struct, kw_only=True):
-    """The load; `orders` is a maximum. Every driver process writes a file in `histories`."""
+    """Options of the load. `orders` is a maximum. Each driver writes one file in `histories`."""
 
     data: str
     histories: str
@@ -74,7 +76,7 @@ class LoadOptions(msgspec.Struct, kw_only=True):
 
 
 class ChaosWorkload:
-    """The transactions of a run by number, followed by the `PROBES`; `mixed` alternates kinds."""
+    """A run's numbered transactions, followed by the `PROBES`. `mixed` alternates workloads."""
 
     def __init__(self, options: LoadOptions) -> None:
         self.run, self.orders, self._flows = options.run, options.orders + PROBES, options.flows
@@ -159,13 +161,13 @@ class EndlessFeed(Feed):
 
 
 class Probes:
-    """The reserved orders, which make a recovery time independent of when the next order is due."""
+    """Reserved orders that measure recovery without waiting for the next regular order."""
 
     def __init__(self, workload: ChaosWorkload, taken: int, shards: int) -> None:
         self._workload, self.taken, self._shards = workload, taken, shards
 
     def take(self, actor: str) -> Work | None:
-        """Return the next order that the actor takes part in; None when all are taken."""
+        """Return the next order that involves the actor, or None if there are none left."""
         while self.taken < PROBES:
             self.taken += 1
             work = self._workload.work(self._workload.orders - self.taken)
@@ -216,7 +218,7 @@ class ChaosClient:
             self._signal(key, event)
 
     def take_snapshot(self, queries: list[Query]) -> None:
-        """Record a snapshot; one that fails because of a fault shows nothing, and is left out."""
+        """Record a snapshot, unless a fault makes it fail."""
         began_us = time.monotonic_ns() // 1_000
         labelled = {str(number): query for number, query in enumerate(queries)}
         try:
@@ -261,7 +263,7 @@ class ChaosClient:
         return handle
 
     def _on_outcome(self, began_ns: int, services: Collection[str], handle: Handle) -> None:
-        # A refusal or a closed client proves no recovery
+        # A refusal or a closed client is no evidence that the deployment has recovered.
         with suppress(RaytxError):
             committed = handle.outcome(timeout_s=0).committed
             self._recoveries.see(

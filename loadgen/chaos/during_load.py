@@ -1,7 +1,7 @@
 """`raytx load --chaos PLAN`: inject faults into actors while this process places orders.
 
-Only into actors: this process does not survive the loss of the Ray head or the supervisor. `raytx
-chaos` has a separate driver process for that.
+Faults are limited to actors, because this process would not survive the loss of the Ray head or the
+supervisor. `raytx chaos` uses a separate driver process to cover those faults.
 """
 
 import threading
@@ -59,7 +59,7 @@ class PlanText:
                 values[name] = kinds[name](value)
             except (KeyError, ValueError):
                 raise invalid_input(
-                    f"--chaos: {part!r} is not like seed=7, seconds=30 or faults=kill+stop"
+                    f"--chaos: {part!r} is not of the form seed=7, seconds=30 or faults=kill+stop"
                 ) from None
         parse_kinds(values.get("faults"), ON_ACTORS)
         found = cls(**values)
@@ -103,7 +103,7 @@ class ChaosSummary:
 
 
 class InProcessLoad(Load):
-    """The load of this process; its `watch` gets the outcomes."""
+    """A load that runs in this process. The driver reports outcomes to `watch`."""
 
     def __init__(self, deployment: Deployment) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The plan of a chaos run: which fault comes when, drawn from a seed so that it is repeatable."""
+"""The schedule of faults in a chaos run, generated from a seed so that it is repeatable."""
 
 import random
 from collections import Counter
@@ -11,7 +11,7 @@ from raytx.orchestrator.errors import invalid_input
 
 
 class FaultKind(StrEnum):
-    """A fault; the names are what `--faults` takes."""
+    """A kind of fault. The values are the names that `--faults` accepts."""
 
     # SIGKILL of one actor
     KILL = "kill"
@@ -19,7 +19,7 @@ class FaultKind(StrEnum):
     RAY_KILL = "ray-kill"
     # SIGSTOP of one actor, later SIGCONT
     STOP = "stop"
-    # SIGKILL, and again as soon as there is a successor, before it serves
+    # SIGKILL of one actor, and then of its successor before the successor starts serving.
     NESTED = "nested"
     # SIGKILL of several actors at once
     TOGETHER = "together"
@@ -41,13 +41,14 @@ class FaultKind(StrEnum):
     KEEPER = "keeper"
     # SIGKILL of every process of the deployment at once, and of the driver
     ALL = "all"
-    # SIGKILL of every process of a machine, whose disk is lost; only --nodes
+    # SIGKILL of every process on a machine, which also loses its disk. Used only by --nodes.
     NODE = "node"
-    # SIGSTOP of a node's raylet: its actors keep running besides their successors; only --zombies
+    # SIGSTOP of a node's raylet, so that its actors keep running alongside their successors. Used
+    # only by --zombies.
     ZOMBIE = "zombie"
-    # Packets of a node are dropped; only --partitions
+    # A node's packets are dropped. Used only by --partitions.
     PARTITION = "partition"
-    # The primary of PostgreSQL crashes, and its standby is promoted; only --failovers
+    # The PostgreSQL primary crashes, and its standby is promoted. Used only by --failovers.
     FAILOVER = "failover"
 
 
@@ -77,7 +78,7 @@ DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ER
 LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, FaultKind.ALL})
 # Faults of a node or a database server that the actors survive
 OUTSIDE = frozenset({FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION})
-# Faults that kill no process, or only as a consequence
+# Faults that do not kill a process directly.
 LEAVES_ALIVE = OUTSIDE | {
     FaultKind.STOP,
     FaultKind.SLOW_DISK,
@@ -85,8 +86,8 @@ LEAVES_ALIVE = OUTSIDE | {
     FaultKind.DISK_ERROR,
 }
 
-# The frequent faults: their weight in the draw, and the approximate seconds of a step with its
-# recovery, to which the pause is added
+# For each frequent fault, its weight in the random draw and the approximate seconds that a step
+# takes, including recovery but excluding the pause.
 _FREQUENT = {
     FaultKind.KILL: (40, 0.6),
     FaultKind.RAY_KILL: (12, 0.6),
@@ -105,7 +106,7 @@ _HEAD_EVERY_S = 100.0
 _DRIVER_EVERY_S = 60.0
 _PAUSE_MS = (100, 1_500)
 _STOP_MS = (200, 4_000)
-# Longer than the time after which a participant asks for the decision
+# These stops last long enough for a participant to ask for the decision.
 _LONG_STOP_MS = (6_000, 9_000)
 _LONG_STOP_SHARE = 0.1
 _SLOW_MS = (1_000, 3_000)
@@ -117,7 +118,8 @@ _SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
 class PlannedFault:
     """One fault, which follows `pause_ms` after the last recovery and lasts `hold_ms`.
 
-    A nested fault kills `times` times. A disk fault affects call number `at` of the system `calls`.
+    A nested fault kills the actor `times` times. A disk fault affects the `at`-th of the system
+    calls named in `calls`.
     """
 
     number: int
@@ -157,7 +159,7 @@ def make_plan(
 
     `actors` lists log and services before the shards. Raises E_INVALID_INPUT if no step fits.
     """
-    # Another text would change the plan of every seed
+    # Do not change this string: every seed would then produce a different plan.
     draw = random.Random(f"{seed}/nemesis")
     rare = _rare(draw, budget_s, kinds)
     left_s = budget_s - sum(_cost_s(kind) for kind in rare)
@@ -171,7 +173,7 @@ def make_plan(
 
 
 def _rare(draw: random.Random, budget_s: float, kinds: Collection[FaultKind]) -> list[FaultKind]:
-    """Return the faults that take long and come in fixed numbers, in random order."""
+    """Return the slow faults, which occur a fixed number of times, in random order."""
     found = (
         [FaultKind.ALL] * max(1, round(budget_s / _ALL_EVERY_S)) if FaultKind.ALL in kinds else []
     )
@@ -210,7 +212,7 @@ def _spread(
 
 
 def _victims(draw: random.Random, actors: Sequence[str]) -> Iterator[str]:
-    """Yield every actor once, in random order, repeatedly."""
+    """Yield the actors endlessly, in a new random order on each pass."""
     while True:
         yield from draw.sample(list(actors), len(actors))
 
@@ -248,7 +250,7 @@ def refuse_file_faults(named: Collection[FaultKind]) -> None:
     """Raise E_INVALID_INPUT for faults that a deployment in PostgreSQL cannot have."""
     if found := sorted((DISK_KINDS | {FaultKind.FULL_DISK}).intersection(named)):
         raise invalid_input(
-            f"faults: {', '.join(found)} need database files, and --data names PostgreSQL: drop "
+            f"faults: {', '.join(found)} need database files, but --data names PostgreSQL: drop "
             "them, or name a directory"
         )
 
@@ -262,6 +264,6 @@ def parse_kinds(text: str | None, allowed: Collection[FaultKind]) -> frozenset[F
     unknown = [name for name in asked if name not in names]
     if unknown:
         raise invalid_input(
-            f"faults: there is no {unknown[0]!r} here: name some of {', '.join(sorted(names))}"
+            f"faults: {unknown[0]!r} is not available here: choose from {', '.join(sorted(names))}"
         )
     return frozenset(names[name] for name in asked)

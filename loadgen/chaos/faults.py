@@ -80,23 +80,26 @@ def _conflict(options: ChaosOptions) -> str:
         (options.failovers or options.nodes) and (options.data or planned or loses_nodes)
     ):
         return (
-            f"--{'nodes' if options.nodes else 'failovers'} is a separate run on servers of its "
-            "own: drop --data and the options for other faults"
+            f"--{'nodes' if options.nodes else 'failovers'} is a separate run that starts its own "
+            "servers: drop --data and the options for other faults"
         )
     if options.zombies and options.partitions:
         return "--zombies and --partitions are separate runs: drop one of them"
     if loses_nodes and planned:
-        return "--faults, --disk-mb and --rpc-percent exclude --zombies and --partitions"
+        return (
+            "--faults, --disk-mb and --rpc-percent cannot be combined with --zombies or "
+            "--partitions"
+        )
     return ""
 
 
 class PlannedFaults(Fault):
-    """`--minutes`: a plan of faults of processes and disks, as far as it fits into the time."""
+    """`--minutes`: injects as many planned process and disk faults as fit into the time."""
 
     KILLS_PER_MINUTE = 15
     DEPLOYMENTS_PER_MINUTE = 0.5
     COMMITS_PER_MINUTE = 1_000
-    # Aborts, and orders that are submitted several times
+    # The minimum rate of aborts, and of orders that are submitted more than once.
     RARE_PER_MINUTE = 10
     # Ray's name for a call of an actor
     _PUSH_TASK = "CoreWorkerService.grpc_client.PushTask"
@@ -109,7 +112,7 @@ class PlannedFaults(Fault):
         super().__init__(options, len(self._plan.steps))
         self.seconds = minutes * 60
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
-        # With a choice of faults, the head may be down most of the time
+        # When --faults restricts the kinds, the head may be down most of the time.
         self.required = RequiredFaults(deployments=self._plan.kinds()[FaultKind.ALL] // 2)
         if kinds >= USUAL - DISK_KINDS:
             commits = round(self.COMMITS_PER_MINUTE * minutes)
@@ -142,7 +145,8 @@ class PlannedFaults(Fault):
 
     def heal(self) -> None:
         self._injector.heal()
-        # Only a restart makes Ray stop losing calls, and a run that has failed needs none
+        # Ray keeps dropping calls until it is restarted. Skip the restart if the run has already
+        # failed.
         if self.options.rpc_percent and sys.exception() is None:
             load, deployed = self.campaign.load, self.campaign.deployed
             load.kill()
@@ -167,7 +171,7 @@ class PlannedFaults(Fault):
 
 
 def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
-    """Return the faults to plan with; raise if one that was asked for is impossible here."""
+    """Return the kinds of fault to plan, or raise if a requested kind is impossible here."""
     named = parse_kinds(options.faults, PLANNED)
     full_disk = {FaultKind.FULL_DISK} if options.disk_mb else set()
     kinds = named or USUAL | full_disk
@@ -186,9 +190,9 @@ def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
 class Failovers(Fault):
     """`--failovers`: the primary of PostgreSQL crashes in every round.
 
-    The other server becomes a standby and catches up. Then the primary sends it nothing for a
-    while and crashes, and the standby is promoted. A synchronous standby must lose nothing. One
-    that lags loses outcomes, and the deployment must report how many.
+    The other server becomes a standby and catches up. Then the primary stops replicating for a
+    while and crashes, and the standby is promoted. A synchronous standby must lose nothing. A
+    lagging standby loses outcomes, and the deployment must report how many.
     """
 
     kind = FaultKind.FAILOVER
@@ -203,7 +207,7 @@ class Failovers(Fault):
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
         self._failovers: list[Failover] = []
-        # No server reads its disk again after its crash
+        # fsync can be off, because a server's data is never read again after its crash.
         self._primary = stack.enter_context(PostgresServer(fsync="off", wal_keep_size="128MB"))
         self._standby = stack.enter_context(PostgresServer(empty=True))
         location = _temporary_location(url_of_all(self._primary, self._standby), stack)
@@ -234,7 +238,7 @@ class Failovers(Fault):
     def amend(self, history: History) -> None:
         place = self.campaign.deployed.place
         if self.options.lag_ms:
-            # They may rest on commits that were lost afterwards
+            # The snapshots may have read commits that the failover later lost.
             history.snapshots.clear()
             history.signals.clear()
         with closing(LogReader(place.read_log())) as log:
@@ -247,7 +251,7 @@ class Failovers(Fault):
 
     def verify(self) -> Iterator[str]:
         for number, (lost, reported, problem) in enumerate(self._compared, 1):
-            line = f"failover {number}: callers lost {lost} outcomes, {reported} reported"
+            line = f"failover {number}: callers lost {lost} outcomes, but {reported} were reported"
             self.campaign.view.say(line)
             if problem:
                 yield f"failover {number}: {problem}"
@@ -259,7 +263,7 @@ class Failovers(Fault):
             yield "commits were lost although the standby was synchronous"
 
     def _cancel_parked(self, deployed: CliDeployment, done: threading.Event) -> None:
-        """Cancel the transactions that a failover parks: the load waits for their outcomes."""
+        """Cancel transactions that a failover parked, since the load awaits their outcomes."""
         code = ErrorCode.FAILOVER
         while not done.wait(self._OPERATOR_POLL_S):
             # The database is unavailable during a failover
@@ -273,13 +277,13 @@ class Failovers(Fault):
 class KilledNodes(Fault):
     """`--nodes`: whole nodes of a Ray cluster are killed, including the head.
 
-    Each node is a simulated machine, and PostgreSQL runs beside them. Two nodes have a supervisor.
-    The load runs outside all nodes and is never restarted. As in Kubernetes, a killed node starts
-    again at its address with an empty disk. The GCS keeps nothing.
+    Each node is a simulated machine, and PostgreSQL runs outside them. Two nodes have a supervisor.
+    The load also runs outside all nodes and is never restarted. As in Kubernetes, a killed node
+    starts again at the same address with an empty disk. The GCS has no persistent storage.
     """
 
     kind = FaultKind.NODE
-    # In the order in which they are killed
+    # The kinds of node, in the order in which they are killed.
     WORKER, SUPERVISOR, HEAD = KINDS = ("worker node", "supervisor's node", "head node")
     SUPERVISORS = 2
 
@@ -315,7 +319,8 @@ class KilledNodes(Fault):
         campaign.record(fault)
         with ThreadPoolExecutor(1) as starting:
             restarted = starting.submit(self._restart, ip)
-            # The old run may serve for a while without its head, which is no recovery
+            # The old run may keep serving for a while without its head, which does not count as
+            # recovery.
             until_s = time.monotonic() + OUTCOME_S_MAX
             while kind == self.HEAD and self._deployment.serves() and time.monotonic() < until_s:
                 time.sleep(POLL_S)
@@ -386,7 +391,7 @@ class _LostNodes(Fault):
         )
 
     def _fullest(self, nodes: Sequence[RayNode]) -> tuple[RayNode, dict[str, ProcessId]]:
-        """Return the node with the most shards, then the most actors, and its actors."""
+        """Return the node with the most shards (or on a tie, the most actors), and its actors."""
         running = self.campaign.targets.running()
         placed = [
             (node, {actor: process for actor, process in running.items() if node.hosts(process)})
@@ -395,7 +400,7 @@ class _LostNodes(Fault):
         return max(placed, key=lambda one: (sum(map(_is_shard, one[1])), len(one[1])))
 
     def _await_successors(self, actors: Mapping[str, ProcessId]) -> list[str]:
-        """Wait until Ray has started the actors elsewhere; return those that ran twice then."""
+        """Wait until Ray has restarted the actors elsewhere; return the actors that ran twice."""
         successors = self.campaign.targets.successors(actors, self._SUCCESSOR_S_MAX)
         return [actor for actor, _ in successors if is_alive(actors[actor])]
 
@@ -405,13 +410,13 @@ class _LostNodes(Fault):
 
 
 class Zombies(_LostNodes):
-    """`--zombies`: the raylet of the fullest node is stopped, and Ray gives the node up.
+    """`--zombies`: the busiest node's raylet is stopped, so that Ray declares the node dead.
 
-    Ray starts the node's actors elsewhere while the old ones still run. The new log and services
-    end the old ones when they take over their databases; the old shards are zombies. In every other
-    round the shards are stopped too, and resume after their successors serve, with the messages
-    that they were about to send. Then the raylet resumes, learns that its node is dead, and is
-    replaced.
+    Ray starts the node's actors elsewhere while the old processes are still running. The new log
+    and services terminate their predecessors when they take over the databases, but the old shards
+    remain as zombies. In every other round the shards are stopped too. They resume once their
+    successors are serving, and send their pending messages. Finally the raylet resumes, learns that
+    its node is dead, and is replaced.
     """
 
     kind = FaultKind.ZOMBIE
@@ -431,7 +436,7 @@ class Zombies(_LostNodes):
         self._replacing: Future[RayNode] | None = None
         self._cluster = stack.enter_context(RayCluster())
         self._starting = stack.enter_context(ThreadPoolExecutor(1))
-        # A node for the drivers: Ray looks for theirs by the machine's address
+        # Start a node for the drivers, because Ray finds a driver's node by the machine's address.
         self._cluster.start(ray.util.get_node_ip_address())
         self._alive = [self._cluster.start(ip, (STORE, SHARD)) for ip in self._ADDRESSES]
         return stack.enter_context(self._deploy(data))
@@ -484,15 +489,15 @@ class Zombies(_LostNodes):
 class Partitions(_LostNodes):
     """`--partitions`: the node with the most shards is cut off, in one direction or both.
 
-    Each node has a network namespace. The head runs log, services, supervisor and driver; the
-    shards run on two other nodes. During a short partition Ray notices nothing, and calls hang.
-    During a long one Ray gives the node up and starts its shards on the other node. Then packets
-    flow again, and the old shards compete with their successors.
+    Each node has a network namespace. The head runs the log, services, supervisor and driver, and
+    the shards run on two other nodes. Ray does not notice a short partition, so calls hang. During
+    a long partition, Ray declares the node dead and starts its shards on the other node. When
+    packets flow again, the old shards compete with their successors.
     """
 
     kind = FaultKind.PARTITION
     _HOLD_MS = (300, 1_500)
-    # How long a node that Ray has given up may take to exit once it is reachable
+    # How long a node that Ray has declared dead may take to exit once it is reachable again.
     _EXIT_S_MAX = 10.0
     # The namespaces of the nodes
     _HEAD, _OTHERS = 0, (1, 2)

@@ -1,9 +1,9 @@
 """Find the processes of one deployment without a connection to its Ray cluster.
 
-An actor's process writes its events to `logs/ROLE-PID.jsonl` from its start on, and keeps that file
-open. This identifies it long before it serves, so that it can be killed during its recovery, and
-proves that the pid has not been reused. The fault injector must not be connected to Ray, since Ray
-ends every connected process when the head is lost.
+An actor's process opens `logs/ROLE-PID.jsonl` at startup and keeps it open. The open file
+identifies the process long before it serves, so it can be killed during its recovery, and it proves
+that the pid has not been reused. The fault injector must not be connected to Ray, since Ray
+terminates every connected process when the head is lost.
 """
 
 import os
@@ -37,7 +37,7 @@ class Targets:
     def record(self) -> DeploymentRecord:
         record = self.place.record()
         if record is None:
-            raise unreachable_error(f"nothing ever ran on {self.place.path}")
+            raise unreachable_error(f"no deployment has ever run on {self.place.path}")
         return record
 
     def actor(self, name: str) -> ProcessId | None:
@@ -49,7 +49,7 @@ class Targets:
         return {name: process for name in self.actors() if (process := self.actor(name))}
 
     def living_processes(self, name: str) -> list[ProcessId]:
-        """Return the actor's processes: several if an old one has not noticed its successor."""
+        """Return the actor's processes, including any that have not noticed their successor."""
         found = []
         for path in self.place.path.joinpath("logs").glob(f"{name}-*.jsonl"):
             match = _LOG_FILE.fullmatch(path.name)
@@ -95,7 +95,7 @@ class Targets:
         return path.is_file() and f'"event":"{event}"' in path.read_text(errors="replace")
 
     def wait_serving(self, other_than: str, limit_s: float) -> bool:
-        """Wait until a deployment serves whose run is not `other_than`; return whether one does."""
+        """Wait until a run other than `other_than` is serving, and return whether that happened."""
         end_s = time.monotonic() + limit_s
         while time.monotonic() < end_s:
             record = self.place.running()
@@ -107,7 +107,7 @@ class Targets:
 
 def require_unused(data: Path, user: str) -> None:
     if place_at(data).running() is not None:
-        problem = f"a deployment runs on {data}, and {user} needs one of its own"
+        problem = f"a deployment is already running on {data}, but {user} needs to start its own"
         raise DefiniteError(ErrorCode.DATA_DIR_IN_USE, f"{problem}: name another directory")
 
 

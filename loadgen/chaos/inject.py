@@ -25,7 +25,7 @@ SUCCESSOR_S_MAX = 20.0
 STRACE_S_MAX = 6.0
 SERVING_S_MAX = 180.0
 DELAY_US = 400_000
-# A larger file system was not made for this test, and is not filled
+# Refuse to fill a file system larger than this, since it cannot have been created for this test.
 FULL_BYTES_MAX = 4 << 30
 
 
@@ -60,16 +60,17 @@ class FaultInjector:
         return self.faults[before:]
 
     def heal(self) -> None:
-        """End the fault that lasts; later ones have no pause before them, and end at once."""
+        """End the active fault. Any later faults skip their pause and end immediately."""
         self._healing.set()
 
     def _harm_actors(self, step: PlannedFault) -> None:
-        # A full disk names no actor, and every order needs the log
+        # A full-disk fault has no target actor, so watch the log, which every order needs.
         actor = step.actors[0] if step.actors else "log"
         process = self._targets.actor(actor)
         match step.kind:
             case FaultKind.KILL | FaultKind.TOGETHER:
-                # All processes of an actor are killed, so that the next to serve is a successor
+                # Kill all processes of each actor, so that the next process to serve is a
+                # successor.
                 victims = {name: self._targets.living_processes(name) for name in step.actors}
                 for name, processes in victims.items():
                     self._kill(step, name, *processes)
@@ -111,7 +112,7 @@ class FaultInjector:
                 run = targets.record().run
                 if not self._kill(step, server, targets.server(server)).missed:
                     targets.wait_serving(run, SERVING_S_MAX)
-        # Ray would end the driver sooner or later, because its cluster is gone
+        # Ray would eventually terminate the driver anyway, because its cluster is gone.
         self._load.kill()
 
     def _kill(self, step: PlannedFault, actor: str, *processes: ProcessId | None) -> InjectedFault:
@@ -189,13 +190,13 @@ def full_disk(directory: Path) -> Iterator[int]:
     system = os.statvfs(directory)
     if system.f_blocks * system.f_frsize > FULL_BYTES_MAX:
         raise config_error(
-            f"{directory} is on a file system of more than {FULL_BYTES_MAX >> 30} GB: "
-            "it is not filled"
+            f"{directory} is on a file system of more than {FULL_BYTES_MAX >> 30} GB: refusing to "
+            "fill it"
         )
     with tempfile.NamedTemporaryFile(dir=directory, prefix="filler-") as filler:
         taken = 0
         for chunk in (1 << 20, 4096):
-            # Until ENOSPC
+            # Write until the disk is full (ENOSPC).
             with suppress(OSError):
                 while True:
                     os.posix_fallocate(filler.fileno(), taken, chunk)
@@ -210,7 +211,7 @@ def small_disk(size_mb: int) -> Iterator[Path]:
         mount = ["mount", "-t", "tmpfs", "-o", f"size={size_mb}m,mode=0700", "tmpfs", where]
         made = subprocess.run(mount, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
         if made.returncode:
-            message = f"no tmpfs can be mounted here ({made.stderr.strip()}): run it as root"
+            message = f"cannot mount a tmpfs ({made.stderr.strip()}): run as root"
             raise config_error(message)
         try:
             yield Path(where)

@@ -1,8 +1,8 @@
 """The load driver of a chaos run: a child process that is killed and restarted.
 
-`LoadProcess` is the parent's side, and `LoadWorker` the child's. Commands are JSON lines on the
-child's stdin, and messages JSON lines on its stdout. The child exits with its parent, and Ray ends
-it when the head is lost. After a restart it retries its last keys.
+`LoadProcess` is the parent's side, and `LoadWorker` is the child's. The child reads commands from
+stdin and writes messages to stdout, both as JSON lines. It exits with its parent, and Ray
+terminates it when the head is lost. After a restart it retries its most recent keys.
 """
 
 import json
@@ -49,7 +49,7 @@ SNAPSHOT_PAUSE_S = 0.1
 
 
 class Progress(msgspec.Struct):
-    """The next order and probe of a driver process, and its counts since it started."""
+    """A driver process's next order and probe, and its counts since it started."""
 
     next: int = 0
     probe: int = 0
@@ -75,7 +75,7 @@ class OutcomeCounts:
 
 
 class LoadProcess(Load):
-    """Starts, kills and restarts the driver under the prefix `command`."""
+    """Starts, kills and restarts the driver, with `command` as a prefix to its command line."""
 
     def __init__(
         self, options: LoadOptions, environment: Mapping[str, str], command: Sequence[str]
@@ -91,7 +91,7 @@ class LoadProcess(Load):
         self.counts = OutcomeCounts(options.orders)
 
     def start(self) -> None:
-        """Start the driver where the last one stopped; raise E_UNREACHABLE if it places nothing."""
+        """Resume the load in a new driver, or raise E_UNREACHABLE if the driver places no order."""
         self.close()
         self._past.update(self.progress.counts)
         self.progress = Progress(max(0, self.progress.next - REPEATED), self.progress.probe + 1)
@@ -125,7 +125,7 @@ class LoadProcess(Load):
         self.kill()
         process, self._process = self._process, None
         for pipe in filter(None, [process.stdin, process.stdout] if process else []):
-            # Data that is still buffered has no reader any more
+            # Flushing the buffer fails if the driver has already exited.
             with suppress(OSError):
                 pipe.close()
 
@@ -153,7 +153,7 @@ class LoadProcess(Load):
         assert process.stdout is not None
         for line in process.stdout:
             with self._changing():
-                # A line is incomplete if the driver was killed while it wrote
+                # A line is incomplete if the driver was killed while writing it.
                 if process is self._process and line.endswith(b"\n"):
                     self._take(json.loads(line))
         process.wait()
@@ -230,7 +230,8 @@ class LoadWorker:
     def _take_snapshots(self) -> None:
         draw = random.Random(f"{self._options.seed}/snapshots/{self._life}")
         notification = self._client.deployment.app.by_service.get("notification")
-        # In the ordinary shop the messages follow the commit, so a snapshot may lack them
+        # The ordinary shop sends notifications after the commit, so a snapshot may not include
+        # them.
         outbox = notification is not None and notification.is_serializable
         while not self._feed.draining:
             time.sleep(SNAPSHOT_PAUSE_S)

@@ -28,31 +28,47 @@ KeptData = Annotated[
 class ChaosOptions:
     minutes: Annotated[
         float,
-        Option(min=0.1, max=600, help="Time for faults; start, recovery and checks add to it."),
+        Option(
+            min=0.1,
+            max=600,
+            help="Minutes of fault injection, not counting startup, recovery and checks.",
+        ),
     ] = 1.0
     nodes: Annotated[
         int | None,
         Option(
-            min=3, max=16, help="Instead: kill one of this many nodes on PostgreSQL every 30 s."
+            min=3,
+            max=16,
+            help="Separate run: start this many nodes on PostgreSQL, and kill one every 30 s.",
         ),
     ] = None
     zombies: Annotated[
         int | None,
-        Option(min=1, help="Instead: lose this many cluster nodes whose actors keep running."),
+        Option(
+            min=1,
+            help="Separate run: lose this many cluster nodes while their actors keep running.",
+        ),
     ] = None
     partitions: Annotated[
         int | None,
-        Option(min=1, help="Instead: partition nodes this many times (root: network namespaces)."),
+        Option(
+            min=1,
+            help="Separate run: partition nodes this many times (needs root for namespaces).",
+        ),
     ] = None
     failovers: Annotated[
-        int | None, Option(min=1, help="Instead: fail over a temporary PostgreSQL this many times.")
+        int | None,
+        Option(
+            min=1, help="Separate run: fail over a temporary PostgreSQL server this many times."
+        ),
     ] = None
     lag_ms: Annotated[
         int,
         Option(min=0, max=30_000, help="How far the standby of --failovers lags; 0: synchronous."),
     ] = 0
     rpc_percent: Annotated[
-        int, Option(min=0, max=20, help="Percentage of Ray's actor calls that are lost each way.")
+        int,
+        Option(min=0, max=20, help="Percentage of Ray's actor calls to drop in each direction."),
     ] = 0
     faults: Annotated[
         str | None,
@@ -83,7 +99,7 @@ class ChaosOptions:
     transport: Annotated[
         Transport, Option(help="How the deployment's processes call each other.")
     ] = Transport.DIRECT
-    # The histories are kept next to it
+    # The histories are kept next to the data.
     data: KeptData = None
 
     @property

@@ -26,7 +26,7 @@ from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 STORE, SHARD = "raytx_store", "raytx_shard"
 _STOP_S_MAX = 20.0
 _STARTS_MAX = 3
-# Like the Ray head's own environment, with health checks that notice a dead node in about 2 s
+# The Ray head's usual environment, plus health checks that detect a dead node in about 2 s.
 ENVIRONMENT = {
     "RAY_worker_niceness": "0",
     "RAY_timeout_ms_task_wait_for_death_info": "50",
@@ -82,9 +82,9 @@ class RayCluster:
     def start(
         self, ip: str, resources: Sequence[str] = (), command: Sequence[str] = (), **options: object
     ) -> RayNode:
-        """Start a node under the prefix `command` and wait for it, or raise E_UNREACHABLE.
+        """Start a node with the prefix `command` and wait for it, or raise E_UNREACHABLE.
 
-        The `options` are those of `ray_node.run`.
+        The `options` are passed to `ray_node.run`.
         """
         usual = {"directory": str(self._directory), "ip": ip, "gcs": self.address}
         options = usual | {"resources": list(resources)} | options
@@ -126,7 +126,7 @@ def _descendants(process: subprocess.Popen[bytes], name: str = "") -> list[Proce
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """Close a node's stdin, which makes it exit, and kill whatever is left of it."""
+    """Close a node's stdin, which makes it exit, and kill any of its remaining processes."""
     left = _descendants(process)
     with process:
         assert process.stdin is not None
@@ -140,13 +140,13 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 class MachineCluster(RayCluster):
     """A cluster whose nodes are simulated machines. Every head has the same `address`."""
 
-    # The nodes share this machine's cores: no spare workers, no measuring of the machine
+    # The nodes share this machine's cores, so disable spare workers and machine monitoring.
     _LEAN = {  # noqa: RUF012 - never changed
         "RAY_enable_worker_prestart": "0",
         "RAY_prestart_worker_first_driver": "0",
         "REPORTER_UPDATE_INTERVAL_MS": "600000",
     }
-    # Restarts a node whenever it exits, until it has failed to start three times in a row
+    # This script restarts a node whenever it exits, until three starts in a row have failed.
     _RESTART = 'failed=0; while [ $failed -lt 3 ]; do "$@" && failed=0 || ((++failed)); done'
 
     def __init__(self, size: int) -> None:
@@ -188,7 +188,7 @@ class MachineCluster(RayCluster):
 
 
 def _free_port(ip: str) -> int:
-    """Return one below those that the kernel hands out, so it stays free while the head is down."""
+    """Return a port below the ephemeral range, so that it stays free while the head is down."""
     while True:
         port = 20_000 + secrets.randbelow(10_000)
         with suppress(OSError), socket.create_server((ip, port)):
@@ -196,7 +196,7 @@ def _free_port(ip: str) -> int:
 
 
 _NAMESPACES = ("--mount", "--pid", "--uts")
-# The first process of a machine; the kernel kills all others when it exits
+# The init process of a simulated machine. When it exits, the kernel kills all the others.
 _BOOT = """set -e
 mount -t tmpfs -o mode=700 tmpfs "$1"
 cat /proc/sys/kernel/random/uuid > "$1/boot_id"
@@ -207,7 +207,7 @@ read -r _"""
 
 
 class SimulatedMachine:
-    """A machine that has just booted with an empty disk; it exits with this process at the latest.
+    """A freshly booted machine with an empty disk, which never outlives this process.
 
     `ip` is its loopback address and host name. Each machine sees different files in the directory
     `disk`, which this process reaches as `home`. Raises E_CONFIG if namespaces are not allowed.
@@ -229,8 +229,8 @@ class SimulatedMachine:
         if (answer := self._process.stdout.readline().strip()) != "ready":
             self._process.communicate()
             raise config_error(
-                f"no machine can be simulated here ({answer}): install util-linux, and run it as "
-                "root or allow user namespaces"
+                f"cannot simulate a machine ({answer}): install util-linux, and run as root or "
+                "allow user namespaces"
             )
         (self._first,) = psutil.Process(self._process.pid).children()
         self.home = Path(f"/proc/{self._first.pid}/root{disk}")
@@ -247,7 +247,7 @@ class SimulatedMachine:
         )
 
     def kill(self) -> None:
-        """Send SIGKILL to all its processes at once; its disk is lost. Harmless when repeated."""
+        """Kill all of the machine's processes at once and discard its disk. This is idempotent."""
         if self._process.returncode is None:
             self._first.kill()
             self._process.communicate()
@@ -264,8 +264,8 @@ class Drop(StrEnum):
 class Network:
     """Network namespaces 0, 1, ... behind a router that can drop packets, for a `with` block.
 
-    The machine's own network is neither reached nor changed. `name` must be unique on the machine,
-    and has at most 8 characters. Raises E_CONFIG if no namespaces can be made.
+    The host's own network is neither reachable nor modified. `name` must be unique on the host and
+    at most 8 characters long. Raises E_CONFIG if namespaces cannot be created.
     """
 
     _SUBNET = "10.231"
@@ -330,10 +330,9 @@ def _ip(words: str, *more: str) -> None:
     try:
         ended = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed commands
     except FileNotFoundError:
-        message = "partitions need the command ip: install iproute2"
+        message = "partitions need the `ip` command: install iproute2"
         raise config_error(message) from None
     if ended.returncode:
         raise config_error(
-            f"no network can be made here ({' '.join(command)}: {ended.stderr.strip()}): "
-            "run it as root"
+            f"cannot create the network ({' '.join(command)}: {ended.stderr.strip()}): run as root"
         )

@@ -1,4 +1,4 @@
-"""One Ray node as a process of its own; its argument is the options of `run` as JSON.
+"""Runs one Ray node as a separate process, which takes the options of `run` as a JSON argument.
 
 It prints one JSON line when it is ready, and exits when its stdin is closed.
 """

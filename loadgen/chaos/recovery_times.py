@@ -1,4 +1,4 @@
-"""Injected faults, and how long callers wait after one: until an outcome needs the successor."""
+"""Records injected faults, and measures how long callers wait for the successor's first outcome."""
 
 import itertools
 import threading
@@ -14,7 +14,7 @@ from raytx.orchestrator.wire.ids import partition_of_key
 
 NEEDED_BY_ORDERS = frozenset({"inventory", "payment", "shipping", "database"})
 NEEDED_TO_COMMIT = NEEDED_BY_ORDERS | set(SIDES)
-# Without an outcome for this long after a kill, something hangs
+# If no outcome arrives within this time after a kill, the deployment is considered hung.
 OUTCOME_S_MAX = 120.0
 
 
@@ -23,9 +23,9 @@ class InjectedFault:
     """One fault of one process, injected at `at_ns` by the machine's monotonic clock.
 
     `actor` is an actor's name, or driver, raylet, gcs_server, keeper or deployment. `took_ms` is
-    the time to the first outcome that needed a successor, or None if none came; one is expected
-    only if callers `waited` for this actor. `missed` means that the process was not found, or
-    survived.
+    the time to the first outcome that needed a successor, or None if there was no such outcome. An
+    outcome is expected only if callers `waited` for this actor. `missed` means that the process was
+    not found, or survived.
     """
 
     step: int
@@ -56,7 +56,7 @@ class Kill(NamedTuple):
 
 
 class Load(ABC):
-    """The part of a load that faults need. Times are by the machine's monotonic clock."""
+    """The interface through which faults control a load. Times use the monotonic clock."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -70,7 +70,7 @@ class Load(ABC):
         return kill.number
 
     def took_ms(self, number: int, limit_s: float) -> float | None:
-        """Wait for that outcome; return None if the time is up or the load has ended."""
+        """Wait for the watched outcome; return None on a timeout or if the load has ended."""
         self._wait(lambda: number in self._took_ms, limit_s)
         return self._took_ms.get(number)
 
@@ -79,7 +79,7 @@ class Load(ABC):
         """Kill an actor with `ray.kill`; return the time in ns, or 0 if that failed."""
 
     def kill(self) -> bool:
-        """Send SIGKILL to the driver, if it has a process of its own; return whether it ran."""
+        """Kill the driver if it is a separate process, and return whether it was running."""
         return False
 
     def start(self) -> None:  # noqa: B027 - optional

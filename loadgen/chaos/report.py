@@ -28,7 +28,7 @@ class Checked(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RequiredFaults:
-    """The faults without which a run proves nothing; a whole deployment counts as one kill."""
+    """The minimum faults for a meaningful run. Killing a whole deployment counts as one kill."""
 
     kills: int = 0
     deployments: int = 0
@@ -37,12 +37,12 @@ class RequiredFaults:
 
 @dataclass(slots=True)
 class ChaosReport:
-    """The result of a run; `failures` lists those that no check reports.
+    """The result of a chaos run. `failures` lists the problems that no checker reports.
 
-    `planned` and `done` count steps, and `starts` the starts of the driver. `placed_s` includes
+    `planned` and `done` count steps, and `starts` counts starts of the driver. `placed_s` includes
     outages. `outcomes` also counts the orders that were repeated or cancelled on purpose.
-    `terminal_s` runs from the last heal until no transaction was open, and is None if some still
-    were.
+    `terminal_s` is the time from the last heal until no transaction was open, or None if some
+    stayed open.
     """
 
     seed: int
@@ -97,7 +97,7 @@ class ChaosReport:
             *((f"faults {kind}", kinds[kind], least) for kind, least in required.others.items()),
         ]
         return [
-            f"it contained {found} {name}; {least} are required"
+            f"the run had {found} {name}, but at least {least} are required"
             for name, found, least in had
             if found < least
         ]
@@ -143,7 +143,7 @@ class ChaosReport:
         return found
 
     def restarts(self) -> dict[str, list[float]]:
-        """Return the same by kind for larger faults, including the start of a driver or node."""
+        """Return the recovery times of larger faults by kind, including driver or node startup."""
         by_kind: dict[str, list[float]] = {}
         for fault in self.faults:
             if fault.took_ms is not None and fault.kind in LOSES_DRIVER | OUTSIDE:

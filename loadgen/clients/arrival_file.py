@@ -1,4 +1,4 @@
-"""Read the times of recorded arrivals, and how many came at each, from a user's table."""
+"""Read recorded arrival times, and the number of arrivals at each time, from a user's table."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HEADER_ROWS_MAX = 50
 
 
 class Recorded(NamedTuple):
-    """The rows of a file: their times from the first, and the arrivals until the next one.
+    """A file's rows: each row's offset from the first row, and its number of arrivals.
 
     With `single`, each row is one arrival at exactly its time. `notes` are assumptions that the
     user may want to correct.
@@ -45,8 +45,8 @@ class Recorded(NamedTuple):
 class _UnfitError(Exception):
     """The table has no arrivals when it is read with this separator, or from this sheet.
 
-    The error of the likeliest table is shown: one with a header of several columns, or else the
-    one with most cells in its first row.
+    The user sees the error of the most plausible reading: the table with a multi-column header, or
+    else the table with the most cells in its first row.
     """
 
     def __init__(self, message: str, header_width: int = 0) -> None:
@@ -55,10 +55,11 @@ class _UnfitError(Exception):
 
 
 class _Layout(NamedTuple):
-    """A table, the line above its first value, its number of columns, and those that are read.
+    """A table with its header line, its number of columns, and the columns to read.
 
-    `time` has the position of the time, or those of the day and the time of day. `time_name` is the
-    header of the first, if there is one. `count_at` is -1 if each row is one arrival.
+    `time` holds the index of the time column, or the indexes of the date and time-of-day columns.
+    `time_name` is the header of the first of them, if any. `count_at` is -1 if each row is one
+    arrival.
     """
 
     table: Table
@@ -74,7 +75,8 @@ def read_recorded(path: Path, form: TableFormat) -> Recorded:
     """Read the arrivals of a table; `form.columns` may name `time` and `count`.
 
     Raises:
-        TableError: naming the row or the ambiguity; also any of `READ_ERRORS`.
+        TableError: The message names the row or the ambiguity. Any of `READ_ERRORS` may also be
+            raised.
     """
     with open_tables(path, form) as ways:
         tables = [table for table in ways if table.head]
@@ -114,7 +116,7 @@ def _check_width(row: TableRow, width: int, last: int) -> None:
     if row.problem:
         raise ValueError(row.problem)
     if len(row.cells) <= last or not has_width([*row.cells, *[""] * width], width):
-        raise ValueError(f"it has {len(row.cells)} cells, the header has {width}")
+        raise ValueError(f"it has {len(row.cells)} cells, but the header has {width}")
 
 
 def _time(row: TableRow, positions: Sequence[int]) -> str:
@@ -132,7 +134,9 @@ def _count(numbers: Numbers, text: str) -> int:
     except ValueError:
         raise ValueError(f"{text[:40]!r} is not a number of arrivals") from None
     if number != number.to_integral_value() or number < 0:
-        raise ValueError(f"{text.strip()} arrivals: it must be a whole number, 0 or more")
+        raise ValueError(
+            f"{text.strip()} is not a valid number of arrivals: use a whole number, 0 or more"
+        )
     return int(number)
 
 
@@ -152,9 +156,9 @@ def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
     best = [layout for layout in found if layout.width == widest]
     names = [layout.table.name for layout in best]
     if len(best) > 1 and best[0].table.separator is None:
-        raise TableError(f"there are times in {' and '.join(names)}: choose one by --sheet")
+        raise TableError(f"there are times in {' and '.join(names)}: choose one with --sheet")
     if len(best) > 1 and widest > 1:
-        raise TableError(f"it can be read as {' or '.join(names)}: write its cells in quotes")
+        raise TableError(f"it can be read as {' or '.join(names)}: put its cells in quotes")
     return best[0]
 
 
@@ -172,20 +176,20 @@ def _find(table: Table, form: TableFormat) -> _Layout:
     below = (row for row in table.head if row.line > header.line and not row.problem)
     if not (body := list(dropwhile(_has_no_value, below))):
         last = table.head[-1]
-        raise _UnfitError(f"row {last.line}: {last.problem or 'it has no time in it'}")
+        raise _UnfitError(f"row {last.line}: {last.problem or 'it contains no time'}")
     if len(body[0].cells) == len(names) + 1 and table.separator != "," and counts_up(body):
-        # R writes no name above its row numbers
+        # R writes no header above its column of row numbers.
         names = ["", *names]
     if len(body[0].cells) > len(names) and not has_width(body[0].cells, len(names)):
         raise _UnfitError(
-            f"row {body[0].line}: it has {len(body[0].cells)} cells, the header has {len(names)}: "
-            "if there are commas in its numbers, separate the cells by semicolons"
+            f"row {body[0].line}: it has {len(body[0].cells)} cells, but the header has "
+            f"{len(names)}: if there are commas in its numbers, separate the cells with semicolons"
         )
     return _choose_columns(table, header.line, names, body, form)
 
 
 def _find_header(head: Sequence[TableRow]) -> TableRow | None:
-    """Return the row of names above the first values; None where the first row has values."""
+    """Return the header row above the first values, or None if the first row has values."""
     rows = _below_titles(head[:_HEADER_ROWS_MAX])
     named = list(map(_has_no_value, rows))
     if not named[0]:
@@ -201,7 +205,7 @@ def _find_header(head: Sequence[TableRow]) -> TableRow | None:
 
 
 def _below_titles(rows: Sequence[TableRow]) -> Sequence[TableRow]:
-    """Skip titles with a date or a number, such as "Exported,2024-01-31", above known names."""
+    """Skip title rows such as "Exported,2024-01-31" that come before a recognized header."""
     titles = list(takewhile(_may_be_title, rows[:-1]))
     header = max(filter(_has_no_value, titles), key=_names, default=None)
     if header is None or not _names(header)[1]:
@@ -209,7 +213,7 @@ def _below_titles(rows: Sequence[TableRow]) -> Sequence[TableRow]:
     at = rows.index(header)
     shapes = [list(map(_is_value, row.cells)) for row in rows]
     valued = [above for above in range(at) if any(shapes[above])]
-    # With values in the same columns as a row below, it may be an arrival
+    # A row with values in the same columns as a later row may be an arrival rather than a title.
     if not valued or any(shapes[above] in shapes[at:] for above in valued):
         return rows
     return rows[valued[-1] + 1 :]
@@ -243,7 +247,8 @@ def _is_value(cell: str) -> bool:
 
 
 TIME, COUNT = "time", "count"
-# Names of a column that counts the arrivals until the next row; the first ones even if it is empty
+# Header names for the number of arrivals until the next row. The names in the first set apply even
+# if the column is empty.
 _SURE_COUNTS: Final = frozenset({"count", "requests", "arrivals"})
 COUNTS: Final = _SURE_COUNTS.union(
     {"counts", "orders", "transactions", "events", "calls", "hits", "invocations", "visits"}
@@ -252,7 +257,8 @@ TIMES: Final = frozenset(
     {"time", "times", "timestamp", "ts", "t", "second", "seconds", "at", "date", "datetime"}
 )
 _INDEXES: Final = frozenset({"", "index", "unnamed0", "row", "rownames", "id", "no", "nr"})
-# Last words of names that are an index only beside a likelier time; R reads an unnamed one as X
+# A name that ends in one of these words marks an index, but only if another column is more likely
+# to be the time. R names an unnamed column X.
 _INDEX_ENDINGS: Final = frozenset({"id", "no", "nr", "x"})
 _LONG_UNITS: Final = frozenset({"min", "minute", "hour", "day"})
 _UNIT = re.compile(r"(?:^|[\W_])(ms|us|ns)\W*$", re.IGNORECASE)
@@ -285,7 +291,7 @@ class _Column:
             self._numbers.learn(self.cells, whole=False)
             return all(a <= b for a, b in pairwise(map(self._numbers.read, self.cells)))
         except AmbiguousError:
-            # Reading the column will name the option that decides
+            # Reading the column later raises an error that names the option to resolve this.
             return True
         except (ValueError, OverflowError):
             return False
@@ -296,7 +302,7 @@ class _Column:
 
     @property
     def may_be_time(self) -> bool:
-        """False for durations, and for a day that is the same in all rows."""
+        """Return False for a duration, or for a date that is the same in every row."""
         return self.rises if self.has_days_only else self.is_dated or self.never_falls
 
 
@@ -327,7 +333,7 @@ def _choose_columns(
 
 
 def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> list[_Column]:
-    """Return the first column unless it is an index or a count, else a dated or named one."""
+    """Return the first column, or a dated or named one if the first is an index or a count."""
     first = columns[0]
     dated = [one for one in columns if one.is_dated]
     refined = _with_time_of_day(dated)
@@ -343,7 +349,8 @@ def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> lis
         has_more = any(one.plain not in COUNTS for one in columns[1:])
         has_rival = bool(likely) or (has_more and first.plain in _INDEXES)
     else:
-        # An index has gaps where rows were filtered out, but so has a time before its count
+        # A rising column with gaps may be a filtered index. If a count column follows it, treat it
+        # as the time.
         is_before_count = first.rises and any(one.plain in _SURE_COUNTS for one in columns[1:2])
         has_rival = bool(likely) and (bool(dated) or not is_before_count)
     is_other = first.plain in COUNTS or (first.is_named_index and has_rival)
@@ -353,13 +360,13 @@ def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> lis
     if refined or len(choices) == 1:
         return refined or choices
     raise TableError(
-        "its time column is not clear: choose one by --column time=NAME, with times such as 12.5 "
-        f"or 2010-12-01 08:26:00; there are {_listed(columns)}"
+        "its time column is ambiguous: choose one with --column time=NAME, with times such as "
+        f"12.5 or 2010-12-01 08:26:00; the columns are {_listed(columns)}"
     )
 
 
 def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
-    """Return the columns of the whole time, where one of the first two dated ones has only days."""
+    """Return the date and time-of-day columns, if the time is split across two columns."""
     days = [one for one in dated[:2] if one.has_days_only]
     finer = [one for one in dated[:2] if not one.has_days_only]
     if not days or not finer:
@@ -368,7 +375,7 @@ def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
     rows = list(zip(map(day_of, day.cells), other.cells, strict=True))
     if not is_clock(other.cells[0]):
         return [other] if all(whole.startswith(begin) for begin, whole in rows) else []
-    # It may be a duration, unless it rises within each day
+    # The column may be a duration, unless its values increase within each day.
     rises = day.repeats and _are_in_order(map(" ".join, rows))
     return [day, other] if other.is_named_time or rises else []
 
@@ -390,7 +397,9 @@ def _count_column(columns: Sequence[_Column]) -> _Column | None:
     ]
     if len(counts) > 1 and counts[0].at != 1:
         choices = _listed(counts, " or ")
-        raise TableError(f"its count column is not clear: choose {choices} by --column count=NAME")
+        raise TableError(
+            f"its count column is ambiguous: choose {choices} with --column count=NAME"
+        )
     return counts[0] if counts else None
 
 
@@ -401,9 +410,12 @@ def _other_times(
     for one in others:
         if one.is_named_index:
             if one.at == 0 and one.rises and not first_counts_rows and not time.is_dated:
-                yield f"{taken}, not from the index: if that has the times, call it time"
+                yield (
+                    f"{taken}, not from the index: if the index holds the times, name that "
+                    "column time"
+                )
         elif _may_be_meant(one, instead_of=time):
-            yield f"{taken}; if another column is meant: {_option(TIME, one)}"
+            yield f"{taken}; to use another column, pass {_option(TIME, one)}"
             return
 
 
@@ -419,8 +431,8 @@ def _coarse_times(time: _Column, *, is_counted: bool) -> Iterator[str]:
     """Name a time column that may have only a part of the time, such as the day or the hour."""
     if time.repeats and (is_counted or time.has_days_only):
         yield (
-            f"rows with the same time in {time.name!r} arrive at once: if other columns have a "
-            "part of the time, join them into one"
+            f"rows with the same time in {time.name!r} arrive at once: if other columns hold part "
+            "of the time, join them into one"
         )
 
 
@@ -443,7 +455,8 @@ def _named(columns: Sequence[_Column], role: str, form: TableFormat) -> _Column:
         if one.plain == plain_name(name):
             return one
     raise _UnfitError(
-        f"--column {role}={name}: there is no such column, but {_listed(columns)}", len(columns)
+        f"--column {role}={name}: there is no such column; the columns are {_listed(columns)}",
+        len(columns),
     )
 
 

@@ -16,7 +16,7 @@ from raytx.loadgen.tables.times import NS
 from raytx.orchestrator.errors import invalid_input
 
 RATE_MAX: Final = 1_000_000
-# Limit of every duration
+# The upper limit for any duration.
 SECONDS_MAX: Final = 86_400
 ARRIVALS_MAX: Final = 50_000_000
 _SEED_STEP: Final = 1_000_003
@@ -34,9 +34,9 @@ class Arrivals:
     def __post_init__(self) -> None:
         if not (0 < self.rate_per_s <= RATE_MAX and 0 < self.duration_s <= SECONDS_MAX):
             raise invalid_input(
-                f"--rate must be above 0, at most {RATE_MAX:,} a second, and --duration with "
-                f"--warm-up above 0, at most {SECONDS_MAX:,} s; "
-                f"got {self.rate_per_s} and {self.duration_s}"
+                f"--rate must be above 0 and at most {RATE_MAX:,} a second, and --duration with "
+                f"--warm-up above 0 and at most {SECONDS_MAX:,} s; got {self.rate_per_s} and "
+                f"{self.duration_s}"
             )
 
     @property
@@ -46,7 +46,7 @@ class Arrivals:
         return int(mean + 6 * mean**0.5) + 1
 
     def offsets(self) -> Iterator[int]:
-        """Yield the arrivals in ns from the start, rising; the same at every call."""
+        """Yield increasing arrival offsets in ns. Every call yields the same sequence."""
         draw, rate_per_s = random.Random(self.seed), self.rate_per_s
         end_ns = int(self.duration_s * NS)
         at_ns = int(draw.expovariate(rate_per_s) * NS)
@@ -55,7 +55,7 @@ class Arrivals:
             at_ns += int(draw.expovariate(rate_per_s) * NS)
 
     def share(self, index: int, of: int) -> Arrivals:
-        """Return the part of one process: Poisson processes add up to one with their total rate."""
+        """Return one process's share. Poisson processes sum to one with the combined rate."""
         if of == 1:
             return self
         return Arrivals(self.rate_per_s / of, self.duration_s, self.seed + _SEED_STEP * (index + 1))
@@ -65,9 +65,10 @@ class Arrivals:
 class ArrivalTrace:
     """A recording of `span_ns`, played in `duration_s` with each arrival repeated `times` times.
 
-    A fraction of `times` is a probability. `counts` are the arrivals from each start until the
-    next, drawn uniformly; if `single`, each row is one arrival at exactly its time. This process
-    takes every `of`-th arrival, starting at `index`.
+    The fractional part of `times` is the probability of one more repetition. `counts` holds the
+    number of arrivals in each row's interval, which are spread uniformly at random. If `single` is
+    set, each row is one arrival at exactly its time. This process takes every `of`-th arrival,
+    starting at `index`.
     """
 
     starts_ns: array[int]
@@ -87,7 +88,7 @@ class ArrivalTrace:
 
     @property
     def expected(self) -> int:
-        """Return the number of arrivals, plus six standard deviations where they are drawn."""
+        """Return the number of arrivals, plus six standard deviations if that number is random."""
         return int(sum(self.counts) * self.times / self.of + 3 * len(self.counts) ** 0.5) + 1
 
     def offsets(self) -> Iterator[int]:
@@ -140,24 +141,24 @@ def _played(
 ) -> ArrivalTrace:
     starts_ns, counts, single, notes = found
     if len(starts_ns) < 2:  # noqa: PLR2004 - a span needs two
-        raise TableError("it needs two rows or more")
+        raise TableError("it needs at least two rows")
     span_ns = starts_ns[-1] + (0 if single else starts_ns[-1] - starts_ns[-2])
     if span_ns <= 0:
-        raise TableError("all its arrivals are at one time")
+        raise TableError("all its arrivals are at the same time")
     if not any(counts):
         raise TableError("it has no arrivals")
     played_s = span_ns / NS if duration_s is None else duration_s
     if not 0 < played_s <= SECONDS_MAX:
         spans = f"it spans {span_ns / NS:,.0f} s"
-        raise TableError(f"{spans}: give a --duration above 0, at most {SECONDS_MAX:,} s")
+        raise TableError(f"{spans}: give a --duration above 0 and at most {SECONDS_MAX:,} s")
     times = 1.0 if rate_per_s is None else rate_per_s * played_s / sum(counts)
     trace = ArrivalTrace(starts_ns, counts, single, span_ns, played_s, times, seed, notes=notes)
     if rate_per_s is None and trace.rate_per_s > RATE_MAX:
         has = f"it has {trace.rate_per_s:,.0f} arrivals a second"
         raise TableError(f"{has}: give a --rate up to {RATE_MAX:,}")
-    # Apply the limits of generated arrivals
+    # Validate the rate and duration against the same limits as generated arrivals.
     Arrivals(trace.rate_per_s, played_s)
     if trace.expected > ARRIVALS_MAX:
-        too_many = f"{trace.expected:,} arrivals are more than {ARRIVALS_MAX:,}"
+        too_many = f"{trace.expected:,} arrivals exceed the limit of {ARRIVALS_MAX:,}"
         raise TableError(f"{too_many}: lower --rate")
     return trace

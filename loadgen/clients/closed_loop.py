@@ -1,4 +1,4 @@
-"""A closed loop: a fixed number of transactions in flight; the end of one starts the next.
+"""A closed loop, which keeps a fixed number of transactions in flight.
 
 There is no task per transaction. Outcomes arrive on the client's own thread, which also submits the
 next transactions; the thread that called `run` only handles retries, progress and timeouts.
@@ -26,7 +26,7 @@ class Driver(Loop):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        # Retries so far, by transaction in flight
+        # The number of retries so far for each transaction in flight.
         self._retries: dict[int, int] = {}
         self._due: list[tuple[float, int]] = []
         self._pumping = self._over = self._feed_ended = False
@@ -42,7 +42,7 @@ class Driver(Loop):
                 self._wake.clear()
                 self._handle_events()
         finally:
-            # After an interrupt too, an outcome must not start the next transaction
+            # No outcome may start another transaction from now on, even after an interrupt.
             self._over = True
         # Time spent waiting for transactions that hang is part of the measured time
         end_ns = min(self._ended_ns, self._stop_ns) if self._feed_ended else self._stop_ns
@@ -53,7 +53,7 @@ class Driver(Loop):
 
     def _handle_events(self) -> None:
         self._retry_due()
-        # Retries also wake this thread between two ticks
+        # Retries also wake this thread, so a tick may not be due yet.
         if self._tick():
             self._give_up_overdue()
             self._report()
@@ -61,7 +61,8 @@ class Driver(Loop):
     def _pump(self) -> None:
         """Submit until enough transactions are in flight.
 
-        Only one call does so at a time: a client that answers at once would recurse.
+        Only one call submits at a time, because a client that answers immediately would otherwise
+        cause recursion.
         """
         with self._lock:
             if self._pumping:
@@ -137,7 +138,8 @@ class Driver(Loop):
             backoff_s = min(RETRY_S_MIN * 2 ** min(retries, 10), RETRY_S_MAX)
             self.tally.repeats += 1
             heapq.heappush(self._due, (time.monotonic() + max(asked_s, backoff_s), number))
-            # The thread already waits for the first retry, so only an earlier one wakes it
+            # The thread is already waiting for the earliest retry, so wake it only if this retry is
+            # due sooner.
             if self._due[0][1] == number:
                 self._wake.set()
 

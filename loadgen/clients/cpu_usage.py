@@ -1,4 +1,4 @@
-"""CPU time by role: this process as the client, and the deployment's actors, with restarts."""
+"""Measures CPU time by role, for this client process and for the actors across their restarts."""
 
 import os
 import socket
@@ -47,13 +47,13 @@ class _Watched:
     role: str
     name: str
     process: psutil.Process
-    # CPU that it had used when it was first seen
+    # The CPU time that the process had already used when it was first seen.
     start_s: float = 0.0
     last_s: float = 0.0
     is_counted: bool = True
 
     def read(self) -> bool:
-        """Update its CPU time; return False once, when it is found dead."""
+        """Update the CPU time. Return False only on the call that first finds the process dead."""
         if self.is_counted:
             try:
                 times = self.process.cpu_times()
@@ -65,14 +65,14 @@ class _Watched:
 
 
 class Meter:
-    """Measures from its creation to `stop`; calling `sample` limits what a kill can hide.
+    """Measures CPU time until `stop`. Call `sample` often: a kill loses the unsampled time.
 
     `statuses` returns the status of every actor. It is also called on the meter's own thread.
     """
 
     def __init__(self, statuses: Callable[[], Statuses]) -> None:
         self._statuses, self._usage = statuses, Usage()
-        # Its thread starts with the first actor that is gone
+        # The executor starts its thread only when an actor first disappears.
         self._executor = ThreadPoolExecutor(1, "raytx-meter")
         self._requested: Future[Statuses] | None = None
         self._watched: dict[int, _Watched] = {}
@@ -103,7 +103,7 @@ class Meter:
         self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), busy))
 
     def end_clients(self) -> None:
-        """Stop counting clients: after the last outcome they only wait for the deployment."""
+        """Stop measuring the clients, which only wait for the deployment after the last outcome."""
         for watched in self._watched.values():
             if watched.role == CLIENT:
                 watched.read()

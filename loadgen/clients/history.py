@@ -4,8 +4,8 @@
 a retry with the same key included. Its last event is one of
 
 - ok: the transaction committed;
-- fail: it has no effect: it aborted (then it has an id), or was refused before it began (then it
-  has none);
+- fail: the request had no effect. Either it aborted, and has an id, or it was refused before it
+  began, and has no id;
 - unknown: the client got no outcome. An operation without a last event is unknown, too, so a driver
   may be killed at any time.
 
@@ -57,14 +57,14 @@ class HistoryLine(msgspec.Struct, tag_field="type", omit_defaults=True, gc=False
 
 
 class Opened(HistoryLine, tag="opened", kw_only=True, gc=False):
-    """First line of a process: operations that are open in the same file stay unknown."""
+    """The first line that a process writes. Earlier open operations in the file stay unknown."""
 
     process: str
     schema: int = HISTORY_SCHEMA
 
 
 class Closed(HistoryLine, tag="closed", gc=False):
-    """Last line of a process that was not killed: none of its events is missing."""
+    """The last line of a process that exited normally, which shows that no event is missing."""
 
 
 class Invoke(HistoryLine, tag="invoke", kw_only=True, gc=False):
@@ -75,7 +75,7 @@ class Invoke(HistoryLine, tag="invoke", kw_only=True, gc=False):
     call: ClientCall = ClientCall.SUBMIT
     saga: str = ""
     asked: dict[str, int] = {}
-    # Only where the checker judges by the callers' observations, like `Ok.results`
+    # Like `Ok.results`, this is set only if the checker relies on what the callers observed.
     input: Any = None
 
 
@@ -86,7 +86,7 @@ class Ok(HistoryLine, tag="ok", kw_only=True, gc=False):
 
 
 class Failed(HistoryLine, tag="fail", kw_only=True, gc=False):
-    """The request has no effect: aborted if it has a transaction, else refused before it began."""
+    """The request had no effect: it aborted if it has a transaction, and was refused otherwise."""
 
     number: int
     code: str
@@ -120,7 +120,7 @@ class SnapshotRead(HistoryLine, tag="snapshot", kw_only=True):
 
 
 class Note(HistoryLine, tag="note", kw_only=True):
-    """Something that happened during the run: killed, recovered, healed, measured."""
+    """An event during the run, such as a kill, a recovery, a heal or a measurement."""
 
     what: str
     about: str = ""
@@ -133,8 +133,8 @@ Line = Opened | Closed | Invoke | Ok | Failed | Unknown | Read | SnapshotRead | 
 class RecordedOperation(msgspec.Struct, gc=False):
     """One request and its outcome, which is UNKNOWN if the history has no last event for it.
 
-    `transaction` is empty if the client got none. Times are Unix ms, and µs of the monotonic
-    clock; the end is 0 without a last event.
+    `transaction` is empty if the client received no id. Times are in Unix ms and in µs of the
+    monotonic clock. The end time is 0 if the operation has no final event.
     """
 
     process: str
@@ -204,14 +204,15 @@ class HistoryWriter:
         asked: Mapping[str, int] | None = None,
         data: Any = None,
     ) -> int:
-        """Record a request that is about to be sent; return the number for its last event."""
+        """Record a request that is about to be sent, and return its operation number."""
         number = next(self._numbers)
         values = dict(asked or {})
         self._add(
             Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values, input=data)
         )
         if data is not None:
-            # If a kill lost this line, a retry would seem to have begun after its own commit
+            # Flush now. If a kill lost this line, a retry would appear to have begun after its own
+            # commit.
             self.flush()
         return number
 
@@ -219,7 +220,7 @@ class HistoryWriter:
         self._add(Ok(*_now(), number=number, transaction=transaction, results=results))
 
     def fail(self, number: int, code: str, transaction: str = "") -> None:
-        """Record that the request has no effect: aborted with a transaction, else refused."""
+        """Record that the request aborted, or was refused if there is no transaction."""
         self._add(Failed(*_now(), number=number, code=code, transaction=transaction))
 
     def unknown(self, number: int, code: str = "") -> None:
@@ -274,7 +275,7 @@ class HistoryWriter:
     def _flush(self) -> None:
         if not self._lines or self._file.closed:
             return
-        # One call, so that lines are not torn
+        # Write all lines in one call, so that none of them is torn.
         self._file.write(b"\n".join(self._lines) + b"\n")
         self._lines.clear()
 
@@ -313,7 +314,7 @@ def _read_file(path: Path, history: History) -> None:
             case _ if line.number in begun:
                 _end(begun.pop(line.number), line)
             case _:
-                message = f"history: operation {line.number} of {process!r} ends, but has not begun"
+                message = f"history: operation {line.number} of {process!r} has an end but no start"
                 raise invalid_input(message)
     history.killed += [process] if process else []
 
@@ -394,7 +395,8 @@ class RecordedClient:
         except RaytxError as error:
             self.history.raised(number, error)
             raise
-        # Registered before the driver's callback: the driver counts only outcomes that are recorded
+        # Register this before the driver's callback, so that the driver counts only recorded
+        # outcomes.
         handle.add_done_callback(partial(self.history.done, number, with_results=is_observed))
         return handle
 

@@ -12,7 +12,7 @@ from raytx.loadgen.clients.measurements import AT_ONCE, NS, Progress, Tally, Tim
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
 from raytx.orchestrator.client.handle import Outcome
 
-# Interval of progress reports and of the search for overdue transactions
+# The interval between progress reports and between checks for overdue transactions.
 TICK_S: Final = 0.5
 _TICK_NS: Final = int(TICK_S * NS)
 NEVER_NS: Final = 1 << 62
@@ -20,10 +20,10 @@ NEVER_NS: Final = 1 << 62
 
 class Pending(Protocol):
     def outcome(self, timeout_s: float | None = None) -> Outcome:
-        """Return the outcome, or raise what the client raises."""
+        """Return the outcome, or raise the client's error."""
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Call `callback(self)` once there is an outcome, at once if there is one."""
+        """Call `callback(self)` when the outcome arrives, or immediately if it already has."""
 
 
 class Port(Protocol):
@@ -42,8 +42,9 @@ class Loop:
     """Places the transactions of one feed through one client; times are `time.perf_counter_ns`.
 
     A transaction counts as unknown after `patience_s` without an outcome. Latencies are recorded
-    only for the sagas in `orders_are`. A loop that records outcomes on the client's thread holds
-    the lock while it does. The other methods belong to the thread that runs the loop.
+    only for the sagas in `orders_are`. A loop that records outcomes on the client's thread must
+    hold the lock while doing so. All other methods are called only from the thread that runs the
+    loop.
     """
 
     port: Port
@@ -60,7 +61,7 @@ class Loop:
         self.begin_ns = self._warm_ns = self._stop_ns = self._ended_ns = self._ticks = 0
         self._flights: dict[int, Flight] = {}
         self._lock, self._wake = threading.Lock(), threading.Event()
-        # Latencies that are not in the tally yet, by second and by whether they are measured
+        # Latencies not yet added to the tally, grouped by second and by whether they are measured.
         self._latencies_us = defaultdict[tuple[int, bool], "array[int]"](lambda: array("q"))
 
     def _begin(self, times: Times) -> None:
@@ -76,7 +77,7 @@ class Loop:
         self._flights[work.number] = Flight(work.saga, work.key, at_ns)
 
     def _record(self, number: int, answer: Answer, code: str, ended_ns: int) -> Flight | None:
-        """Record an outcome; return None if the transaction was settled or given up before."""
+        """Record an outcome; return None if the transaction was already settled or timed out."""
         flight = self._flights.pop(number, None)
         if flight is None:
             return None
@@ -89,7 +90,8 @@ class Loop:
             warm = flight.began_ns >= self._warm_ns
             self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)
             if answer is Answer.UNKNOWN:
-                # The wait counts as its latency: without it, every percentile would be too low
+                # Record the time waited as the latency. Omitting it would make every percentile too
+                # low.
                 tally.censored += warm
             else:
                 tally.ended_in_window += self._warm_ns <= ended_ns <= self._stop_ns
@@ -108,14 +110,14 @@ class Loop:
             return [number for number, one in self._flights.items() if one.began_ns < oldest_ns]
 
     def _report(self) -> None:
-        # A tick on a full second belongs to the second that is ending
+        # A tick exactly on a second boundary belongs to the second that is ending.
         second = self._second_at(time.perf_counter_ns() - NS // 20)
         with self._lock:
             measured = dict(self._latencies_us)
             self._latencies_us.clear()
             in_flight = self.tally.seconds[second].in_flight = len(self._flights)
             shown = self.tally.for_progress()
-        # Histograms are slow, so the client's thread must not wait for them
+        # Updating histograms is slow, so do it without blocking the client's thread.
         for (number, warm), latencies_us in measured.items():
             self.tally.record(latencies_us, number, warm=warm)
         if self.progress is not None:

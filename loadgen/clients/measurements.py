@@ -1,4 +1,4 @@
-"""A driver's measurements: outcomes by saga and code, latencies, and both by second."""
+"""A driver's measurements: outcomes by saga and code, and latencies, in total and per second."""
 
 from __future__ import annotations
 
@@ -16,22 +16,23 @@ NS: Final = 1_000_000_000
 LATENCY_US_MAX: Final = 3_600_000_000
 LATENCY_DIGITS: Final = 3
 PERCENTILES: Final = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
-# As precise as a histogram of three digits: each value stays in its bucket, so nothing is lost
+# Rounding to this many bits keeps each value in its bucket of a three-digit histogram, so no
+# precision is lost.
 _FINE_BITS: Final = 11
-# For the latencies by second: within 1 %, since less than 1 of 128 is cut off
+# Per-second latencies are rounded to this many bits, which loses less than 1/128, or under 1 %.
 _COARSE_BITS: Final = 8
 
 
 @dataclass(slots=True)
 class RunCounts:
-    """Outcomes of one kind of transactions, with the codes of those that did not commit."""
+    """The outcomes of one kind of transaction, with the codes of those that did not commit."""
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
     aborted_by_code: Counter[str] = field(default_factory=Counter)
     rejected_by_code: Counter[str] = field(default_factory=Counter)
 
     def add(self, answer: Answer, code: str, times: int = 1) -> None:
-        """Count an outcome; `times=-1` takes it back."""
+        """Count an outcome, or undo the count with `times=-1`."""
         self.outcomes[answer] += times
         if answer is Answer.ABORTED:
             self.aborted_by_code[code] += times
@@ -56,8 +57,9 @@ class RunCounts:
 class Second:
     """One second of a run; outcomes count in the second in which they arrived.
 
-    `latencies_us` counts orders by latency, rounded down to within 1 %. `in_flight` is taken at its
-    end. In an open loop, `offered` transactions were due in it, and `became` has their outcomes.
+    `latencies_us` counts orders by latency, rounded down by less than 1 %. `in_flight` is sampled
+    at the end of the second. In an open loop, `offered` counts the transactions that were due in
+    this second, and `became` holds their outcomes.
     """
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
@@ -108,7 +110,7 @@ class Tally:
         return self.ended_in_window / self.window_s if self.window_s > 0 else 0.0
 
     def record(self, latencies_us: array[int], second: int, *, warm: bool) -> None:
-        """Record latencies under the second of their outcomes; in the totals only if `warm`."""
+        """Record latencies under their outcomes' second, and in the totals too if `warm`."""
         shown = self.seconds[second].latencies_us
         for latency_us, times in Counter(
             [_rounded(value, _FINE_BITS) for value in latencies_us]
@@ -121,18 +123,18 @@ class Tally:
         self.lateness_us.update([_rounded(value, _FINE_BITS) for value in late_us])
 
     def latency_ms(self) -> dict[str, float]:
-        """Return the percentiles of the latencies; zeros where nothing was measured."""
+        """Return the latency percentiles, which are zero if nothing was measured."""
         at = self.latencies.get_value_at_percentile
         return {name: at(percent) / 1_000 for name, percent in PERCENTILES.items()}
 
     def lateness_ms(self) -> dict[str, float]:
-        """Return how late an open loop submitted after the intended arrivals; else nothing."""
+        """Return how late an open loop submitted its orders; the result is empty otherwise."""
         late_us = self.lateness_us
         found = {"p99": _percentile_ms(late_us, 99), "max": _percentile_ms(late_us, 100)}
         return found if late_us else {}
 
     def for_progress(self) -> Tally:
-        """Return a copy of the counts and the last two seconds, safe from the client's thread."""
+        """Copy the counts and the last two seconds, so the client's thread cannot change them."""
         shown = Tally(self.orders_are, repeats=self.repeats)
         for saga, counts in self.by_saga.items():
             shown.by_saga[saga].take(counts)
@@ -169,15 +171,15 @@ class Tally:
         vars(self).update(state, latencies=HdrHistogram.decode(state["latencies"]))
 
 
-# Called for every outcome with its key, start and end, both by `time.perf_counter_ns`
+# This callback gets each outcome's key and its start and end times from `time.perf_counter_ns`.
 Watch = Callable[[str, int, int], None]
-# Called at every tick with `Tally.for_progress` and the number of transactions in flight
+# This callback gets `Tally.for_progress` and the number of transactions in flight at every tick.
 Progress = Callable[[Tally, int], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """When a run begins (by `time.perf_counter_ns`; None: at once), and which part is measured.
+    """The start of a run (`time.perf_counter_ns`, or None for now) and its measured period.
 
     Transactions of the warm-up are placed and audited, but not measured. `duration_s` includes the
     warm-up; without it, the run lasts until the feed ends.
@@ -209,7 +211,7 @@ def _percentile_ms(values_us: Counter[int], percent: float) -> float:
 
 
 def _rounded(value: int, bits: int) -> int:
-    """Return the value with only its first `bits` bits, from 1 to `LATENCY_US_MAX`."""
+    """Clamp the value between 1 and `LATENCY_US_MAX`, and keep its `bits` highest bits."""
     shift = value.bit_length() - bits
     if shift <= 0:
         return max(value, 1)

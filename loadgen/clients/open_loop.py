@@ -1,4 +1,4 @@
-"""An open loop: transactions arrive at their own times, however slow the outcomes are.
+"""An open loop, in which transactions arrive on schedule no matter how slow the outcomes are.
 
 A closed loop slows down with the system that it measures. Here latency counts from the intended
 arrival, so the time that a transaction waits in this program is included (no coordinated omission),
@@ -18,23 +18,24 @@ from raytx.loadgen.clients.measurements import NS, Second, Tally
 from raytx.loadgen.workloads.workload import Answer, Work
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 
-# Transactions due within this time leave together: a wake-up costs more than a submit
+# Transactions due within this interval are submitted together, because a wake-up costs more than a
+# submit.
 PACE_S = 0.002
 
 
 @dataclass(eq=False)
 class OpenLoop(Loop):
-    """Its `phases` follow each other without a pause; the run ends early if the feed does."""
+    """Runs its `phases` back to back, and stops early if the feed runs out."""
 
     phases: Sequence[Schedule]
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        # Lateness that is not in the tally yet
+        # Submit delays that have not been added to the tally yet.
         self._late_us = array("q")
         # Time from the intended arrival to each refusal
         self.refused_us = array("q")
-        # The client's thread appends, and the thread that called `run` takes
+        # The client's thread appends to this queue, and the thread that called `run` consumes it.
         self._answers: deque[tuple[int, int, Pending]] = deque()
 
     @property

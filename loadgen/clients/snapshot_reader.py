@@ -1,7 +1,8 @@
 """Record snapshots of the services' databases while the deployment runs.
 
-It reads the stock and money that are held at the moment, and follows orders that it has seen held
-until they are settled or gone. `raytx.loadgen.checker` checks whether a reader may see that.
+The reader records the stock and money that are currently held, and follows each held order until it
+is settled or gone. `raytx.loadgen.checker` later checks that every recorded state was allowed to be
+visible.
 """
 
 import random
@@ -21,18 +22,18 @@ from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
 
 PAUSE_S: Final = 0.02
-# Maximum share of the time that is spent reading: the deployment needs the processors
+# Reading takes at most this fraction of the time, to leave the processors to the deployment.
 SHARE: Final = 0.1
 # SKUs or accounts per read
 NAMES_MAX: Final = 8
-# Orders that are followed at a time, by service
+# The maximum number of orders followed at a time at each service.
 ORDERS_MAX: Final = 64
-# How often an order is read again when it is no longer held
+# The number of times an order is read again after its hold is gone.
 LOOKS_AFTER: Final = 5
 SETTLED: Final = "SETTLED"
 HELD: Final = "HELD"
 ABSENT: Final = ""
-# The operation that holds at prepare, by service
+# The operation of each service that places a hold at prepare.
 HOLDS: Final = {"inventory": "reserve", "payment": "authorize", "shipping": "create"}
 _ORDER_KEYS: Final = {"inventory": "order", "payment": "payment", "shipping": "shipment"}
 
@@ -66,7 +67,7 @@ class View:
     def __init__(self, service: str, seed: int = 1) -> None:
         self._service, self._key = service, _ORDER_KEYS[service]
         self._random = random.Random(seed)
-        # Remaining reads by order
+        # The number of reads that remain for each followed order.
         self._followed: dict[str, int] = {}
 
     def look(self, snapshot: StoreReader) -> Seen:
@@ -93,7 +94,7 @@ class View:
 
 
 class SnapshotWatcher:
-    """While in the context, a thread reads every service, in rounds at least `pause_s` apart."""
+    """A context manager that reads every service on a thread, pausing `pause_s` or more."""
 
     def __init__(
         self, data_dir: Path, app: App, history: HistoryWriter, *, pause_s: float = PAUSE_S
@@ -131,8 +132,8 @@ class SnapshotWatcher:
         try:
             reader = self._app.by_service[service].reader(self._place.read_service(service))
         except DefiniteError:
-            # It cannot be read at the moment, for example because its owner was killed during a
-            # checkpoint: the next round tries again
+            # The database is temporarily unreadable, for example because its owner was killed
+            # during a checkpoint. The next round tries again.
             return
         with closing(reader):
             seen = view.look(cast("StoreReader", reader))
@@ -164,6 +165,6 @@ def _balance(service: str, state: Mapping[str, Any], name: str) -> Balance:
 def _phase(record: Any) -> str:
     if record is None:
         return ABSENT
-    # Inventory stores a text while it holds, and then a record without a phase
+    # Inventory stores a string during the hold, and afterwards a record without a phase.
     phase = record if isinstance(record, str) else record.get("phase")
     return HELD if phase in ("RESERVED", "HELD", "CREATED") else SETTLED

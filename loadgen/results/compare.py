@@ -1,4 +1,4 @@
-"""Compare two results by ratios, since a machine's own speed may change by the hour."""
+"""Compare two results as ratios, since a machine's speed may change from hour to hour."""
 
 from collections.abc import Iterable
 from typing import Any

@@ -24,7 +24,7 @@ from raytx.orchestrator.errors import config_error, invalid_input
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-# Inches of one plot: its texts are still readable when it is as wide as a phone
+# The size of a plot in inches, chosen so that its text stays readable on a phone.
 SIZE: Final = (4.6, 2.9)
 STYLE: Final = {
     "svg.fonttype": "none",
@@ -32,7 +32,7 @@ STYLE: Final = {
     "axes.grid": True,
     "grid.alpha": 0.3,
     "font.size": 10.0,
-    # Labels are users' text, such as a code with two dollar signs
+    # Labels come from users, so a code with two dollar signs must not be parsed as math.
     "text.parse_math": False,
     "axes.formatter.limits": (-9, 15),
     "axes.formatter.useoffset": False,
@@ -44,12 +44,13 @@ COLOURS: Final = {
     "unknown": "#7f3f98",
 }
 MARK: Final = "#c44e52"
-# Digits of the ticks on a logarithmic axis: the first choice that gives few enough ticks
+# Candidate leading digits for the ticks of a logarithmic axis. The first set that gives few enough
+# ticks is used.
 DIGITS: Final = (range(1, 10), (1, 2, 5), (1,))
 TICKS_MAX: Final = 7
-# Labels that fit into one row of a legend
+# The number of labels that fit into one row of a legend.
 LEGEND_ROW: Final = 4
-# Bars and characters of a label that fit into a plot
+# The number of bars, and of characters per label, that fit into a plot.
 BARS_MAX: Final = 12
 LABEL_LENGTH_MAX: Final = 28
 PAGE: Final = """<!doctype html>
@@ -121,7 +122,7 @@ def write_report(result: LoadResult, path: Path) -> None:
 
 
 def _where(result: LoadResult) -> list[str]:
-    """Return date and machine of the run, which results of older versions do not have."""
+    """Return the date and machine of the run. Results of older versions lack both."""
     found = []
     if result.began_at:
         found.append(f"{datetime.fromisoformat(result.began_at):%Y-%m-%d %H:%M %Z}")
@@ -183,9 +184,9 @@ def _svg(plot: Plot, result: LoadResult) -> str:
     from matplotlib import style  # noqa: PLC0415 - see check_library
     from matplotlib.figure import Figure  # noqa: PLC0415
 
-    # From the defaults, since a user's matplotlibrc may send every text through TeX
+    # Start from the default style, since a user's matplotlibrc may send all text through TeX.
     with style.context(["default", STYLE]), warnings.catch_warnings():
-        # The browser draws the texts, with its own fonts
+        # Missing glyphs do not matter, because the browser draws the text with its own fonts.
         warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not")
         figure = Figure(figsize=SIZE, layout="constrained")
         plot(figure.subplots(), result)
@@ -196,7 +197,7 @@ def _svg(plot: Plot, result: LoadResult) -> str:
 
 
 def _times(axes: Axes, result: LoadResult, label: str) -> list[int]:
-    """Prepare axes over the seconds, with the warm-up and the deployment's events; return them."""
+    """Set up a time axis that marks the warm-up and the deployment's events."""
     axes.set_xlabel("seconds")
     axes.set_ylabel(label)
     axes.locator_params(axis="x", integer=True)
@@ -231,7 +232,7 @@ def _legend(axes: Axes) -> None:
 
 
 def _steps(result: LoadResult, value: Callable[[SecondResult], float | None]) -> list[float]:
-    """Return one value per second, each until the next one; a missing value leaves a gap."""
+    """Return step-plot points with one value per second. A missing value leaves a gap."""
     found = map(value, [*result.seconds, result.seconds[-1]])
     return [float("nan") if one is None else one for one in found]
 
@@ -267,7 +268,7 @@ def _throughput(axes: Axes, result: LoadResult) -> None:
 
 
 def _latency(axes: Axes, result: LoadResult) -> None:
-    """Draw the higher percentile below as the wider line, so that equal values stay visible."""
+    """Draw the higher percentile as a wider line underneath, so equal values stay visible."""
     times = _times(axes, result, "ms")
     drawn: list[float] = []
     for name, width, opacity in (("max", 8.0, 0.3), ("p99", 3.5, 1.0), ("p50", 1.2, 1.0)):
@@ -286,7 +287,7 @@ def _in_flight(axes: Axes, result: LoadResult) -> None:
 
 
 def _distribution(axes: Axes, result: LoadResult) -> None:
-    """Draw the percentiles on a scale on which each further nine takes the same width."""
+    """Draw the percentiles on a scale where 90, 99, 99.9 and so on are evenly spaced."""
     histogram = HdrHistogram.decode(result.latency_histogram)
     points = [100 - 100 / 10 ** (nines / 8) for nines in range(33)]
     count = histogram.get_total_count()
@@ -317,7 +318,7 @@ def _cpu(axes: Axes, result: LoadResult) -> None:
 
 
 def _share(role: str, second: SecondResult) -> float | None:
-    # A second without shares was not measured, which must not look like 0
+    # A second without CPU shares was not measured, so it must not be drawn as 0.
     return second.cpu_share.get(role, 0.0) if second.cpu_share else None
 
 
@@ -353,7 +354,7 @@ def _bars(axes: Axes, bars: Sequence[tuple[str, float, str]], label: str) -> Non
         total = sum(value for _, value, _ in others)
         bars = [*bars[: BARS_MAX - 1], (f"{len(others):,} others", total, "#888888")]
     names, values, colours = zip(*bars, strict=True) if bars else ((), (), ())
-    # By position: two bars may have the same name
+    # Place the bars by position, because two bars may have the same name.
     drawn = axes.barh(range(len(bars)), values, color=colours)
     axes.set_yticks(range(len(bars)), [_label(name) for name in names])
     axes.bar_label(drawn, fmt="{:,.0f}", padding=3)

@@ -20,7 +20,7 @@ class _Part(BaseModel):
 
 
 class _Version(BaseModel):
-    """The part that every schema has."""
+    """The fields that all versions of the schema share."""
 
     schema_version: int
 
@@ -28,8 +28,9 @@ class _Version(BaseModel):
 class SecondResult(_Part):
     """One second of the run; outcomes count in the second in which they arrived.
 
-    `offered` is 0 in a closed loop. `cpu_share` and `busy` (the share of the machine's processors)
-    are those of the whole second, empty and null if unknown.
+    `offered` is 0 in a closed loop. `cpu_share` and `busy` (the fraction of the machine's
+    processors in use) cover the whole second. If they are unknown, `cpu_share` is empty and `busy`
+    is null.
     """
 
     at_s: int
@@ -42,7 +43,7 @@ class SecondResult(_Part):
     p50_ms: float
     p99_ms: float
     max_ms: float
-    # Processors used by role
+    # The number of processors that each role used.
     cpu_share: dict[str, float]
     busy: float | None
 
@@ -55,10 +56,11 @@ class MarkResult(_Part):
 
 
 class RateResult(_Part):
-    """One rate that a capacity search tried; 0 is the closed loop that it began with.
+    """One rate that a capacity search tried. A rate of 0 marks the initial closed loop.
 
-    `told_per_s` counts orders with an outcome, `refused` those that were rejected or had none. A
-    rate holds if none was refused, as many ended as arrived, and p99 was within the bound.
+    `told_per_s` counts orders with an outcome, and `refused` counts orders that were rejected or
+    had no outcome. A rate holds if no order was refused, as many orders ended as arrived, and p99
+    was within the bound.
     """
 
     rate_per_s: float
@@ -77,7 +79,7 @@ class CapacityResult(_Part):
 
 
 class LoadResult(_Part):
-    """A finished run; fields of a later version are kept, an unknown schema is refused."""
+    """A finished run. Fields from later versions are kept, but an unknown schema is rejected."""
 
     schema_version: int
     ok: bool
@@ -111,7 +113,8 @@ class LoadResult(_Part):
     capacity: CapacityResult | None
     seconds: list[SecondResult]
     marks: list[MarkResult]
-    # p99 and max of the generator's own delay; None in a closed loop, or in an older result
+    # The p99 and maximum of the generator's own delay. It is None for a closed loop and in older
+    # results.
     lateness_ms: dict[str, float] | None = None
     # Number of orders in the histogram whose latency is a lower bound
     latency_censored: int = 0
@@ -120,8 +123,8 @@ class LoadResult(_Part):
     amount_minor: int | None = None
     rows: dict[str, Any] | None = None
     returns: dict[str, Any] | None = None
-    # Start of the run, ISO 8601 with the machine's UTC offset, and the machine's host name; empty
-    # in an older result
+    # The start of the run (ISO 8601 with the machine's UTC offset) and the machine's host name.
+    # Both are empty in older results.
     began_at: str = ""
     machine: str = ""
 
@@ -137,7 +140,9 @@ class LoadResult(_Part):
         try:
             version = _Version.model_validate(plain).schema_version
             if version != RESULT_SCHEMA:
-                raise _invalid(path, f"has schema {version}, this version knows {RESULT_SCHEMA}")
+                raise _invalid(
+                    path, f"has schema {version}, but this version supports {RESULT_SCHEMA}"
+                )
             found = cls.model_validate(plain)
             _Interpreted.model_validate(plain)
         except ValidationError as error:
@@ -163,7 +168,7 @@ class _Interpreted(BaseModel):
         try:
             HdrHistogram.decode(text)
         except Exception:  # noqa: BLE001 - the library's errors have no common base
-            raise ValueError("it is cut off or changed") from None
+            raise ValueError("it is truncated or has been modified") from None
         return text
 
     @field_validator("began_at")
@@ -184,8 +189,8 @@ def _read_json(path: Path) -> Any:
     if compression := compression_of(data):
         raise _invalid(path, f"is compressed with {compression}: unpack it")
     try:
-        # From bytes json detects the encoding: Windows' tools write UTF-16, or UTF-8 with a
-        # byte-order mark
+        # Pass bytes, so that json detects the encoding. Windows tools write UTF-16, or UTF-8 with a
+        # byte-order mark.
         return json.loads(data)
     except UnicodeDecodeError:
         raise _invalid(path, "is neither UTF-8 nor UTF-16: save it as UTF-8") from None

@@ -26,18 +26,20 @@ from raytx.orchestrator.errors import ErrorCode
 
 # Invariants whose violation means that a client got a wrong outcome
 CLIENT_INVARIANTS = (Invariant.KEPT, Invariant.DECIDED, Invariant.EXACTLY_ONCE)
-# States of transactions with an unknown outcome, by the log after the run
+# The states that the log may show after the run for a transaction whose outcome was unknown.
 LATER = ("committed", "aborted", "open", "absent")
-# Arrivals within 2 ms leave together, which is on time; with a p99 five times as long, the
-# generator does not keep up
+# Arrivals within 2 ms are submitted together, which counts as on time. A p99 delay of five times
+# that means that the generator is not keeping up.
 LATE_MS_MAX = 10.0
-# Share of the orders; fewer retries are normal
+# Retries are normal for up to this fraction of the orders.
 RETRIED_SHARE_MAX = 0.05
-# Share of the latencies' p99; below it, the generator's own delay does not matter
+# The generator's own delay is negligible below this fraction of the p99 latency.
 LATE_SHARE_MAX = 0.1
-# CPU times are read twice a second; with a longer gap, a second's share of it is unknown
+# CPU times are sampled twice a second. A gap longer than this cannot be attributed to individual
+# seconds.
 SAMPLE_GAP_NS_MAX: Final = NS
-# Shortest part of a last second that is used: the kernel counts CPU time in 1/100 s
+# A final partial second must be at least this long, because the kernel counts CPU time in units of
+# 1/100 s.
 LAST_NS_MIN: Final = NS // 10
 _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
 
@@ -46,10 +48,11 @@ _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNO
 class Summary:
     """A finished run, or the last run of a `capacity` search; `run` is the token in its keys.
 
-    `placed` has totals such as orders and units. `skipped_returns` had an order that did not
-    commit. `unmatched_return_lines` fit no earlier sale (None without returns). `rows` counts the
-    trace's rows (None for generated orders). The first second began at `begin_ns`, by
-    `time.perf_counter_ns`; `began_at` is the same moment as local ISO 8601 time with its offset.
+    `placed` has totals such as orders and units. `skipped_returns` counts returns whose order did
+    not commit. `unmatched_return_lines` counts lines that match no earlier sale (None without
+    returns). `rows` counts the trace's rows (None for generated orders). The first second began at
+    `begin_ns`, a `time.perf_counter_ns` value. `began_at` is the same moment as local ISO 8601 time
+    with its offset.
     """
 
     run: str
@@ -71,9 +74,9 @@ class Summary:
 
     @property
     def ok(self) -> bool:
-        """Return whether audit, history and faults are ok, and something was measured.
+        """Return whether the audit, history and fault checks passed and anything was measured.
 
-        Orders may be refused only by overload or by a service that was down.
+        The only acceptable reasons for refusing an order are overload and a service that was down.
         """
         orders = self.tally.orders
         for_a_while = sum(
@@ -84,7 +87,7 @@ class Summary:
         return self.audit.ok and self.check.ok and not failed
 
     def to_json(self) -> dict[str, Any]:
-        """Return plain data for `--json`; the unit is in the name."""
+        """Return plain data for `--json`. Each field's name includes its unit."""
         plain = {
             "schema_version": RESULT_SCHEMA,
             "ok": self.ok,
@@ -133,12 +136,12 @@ class Summary:
             found.append(
                 "nothing was measured: every order began within the warm-up of "
                 f"{self.settings['warm_up_s']:g} s: lower --warm-up, or give --duration, which "
-                "counts from its end"
+                "starts after the warm-up"
             )
         if self.tally.censored:
             found.append(
                 f"{self.tally.censored:,} measured orders had no outcome: their latency is the "
-                "time that was waited, so percentiles are lower bounds"
+                "time spent waiting, so percentiles are lower bounds"
             )
         late_ms = self.tally.lateness_ms()
         if late_ms.get("p99", 0) > max(LATE_MS_MAX, LATE_SHARE_MAX * self.latency_ms()["p99"]):
@@ -281,8 +284,9 @@ def _counts(counts: RunCounts) -> dict[str, Any]:
 def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]]:
     """Return every second from the start to the last outcome, those without outcomes included.
 
-    CPU and the busy share are those of the whole second; in the last one, those up to the last
-    sample. They are unknown (no roles, None) where samples are more than a second apart.
+    The CPU and busy shares cover the whole second, except that the last second is covered only up
+    to the last sample. If samples are more than a second apart, the shares are unknown: there are
+    no roles, and the busy share is None.
     """
     timeline = _CpuTimeline(usage.samples)
     found = []

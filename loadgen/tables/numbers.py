@@ -1,6 +1,7 @@
 """Parse numbers as a table writes them: 1,234.5 or 1.234,5.
 
-The table's other numbers decide an ambiguous one. If they cannot, an error names the option.
+An ambiguous number is resolved from the table's other numbers. If they do not settle it, the error
+names the option to pass.
 """
 
 import re
@@ -43,8 +44,8 @@ class AmbiguousError(ValueError):
 class Numbers:
     """Parses the numbers of one table, whose `decimal` mark is given or else inferred.
 
-    With `point`, an ambiguous 1.234 has a decimal point: where commas separate cells, a decimal
-    comma is unlikely.
+    With `point`, an ambiguous 1.234 is read with a decimal point, because a decimal comma is
+    unlikely in a comma-separated file.
     """
 
     def __init__(self, decimal: str | None = None, *, point: bool = False) -> None:
@@ -59,11 +60,11 @@ class Numbers:
         )
 
     def read(self, text: str, *, whole: bool = False) -> Decimal:
-        """Return the number in a cell; `whole` is that of `learn`.
+        """Return the number in a cell. `whole` means the same as in `learn`.
 
         Raises:
-            AmbiguousError: it is ambiguous.
-            ValueError: it is not a number.
+            AmbiguousError: The decimal mark cannot be determined.
+            ValueError: The cell is not a number.
         """
         if text.isascii() and text.isdecimal() and len(text) <= _DIGITS_MAX:
             return Decimal(text)
@@ -76,7 +77,7 @@ class Numbers:
         return number
 
     def _settle(self, text: str, marks: str) -> None:
-        """Choose the decimal mark: the table's most frequent one, else that of this number."""
+        """Choose the table's most frequent decimal mark, or else this number's own mark."""
         (most, times), (_, less) = [*self._marks_seen.most_common(2), ("", 0), ("", 0)][:2]
         if times > less:
             self.decimal = most
@@ -87,8 +88,8 @@ class Numbers:
         elif marks == EITHER:
             point, comma = _readings(text).values()
             raise AmbiguousError(
-                f"{text.strip()!r} may be {point} or {comma}: "
-                "choose by --decimal point or --decimal comma"
+                f"{text.strip()!r} may be {point} or {comma}: pass --decimal point or --decimal "
+                "comma"
             )
 
 
@@ -112,7 +113,7 @@ def _readings(text: str) -> dict[str, Decimal]:
 
 
 def _marks(readings: dict[str, Decimal], *, whole: bool) -> str:
-    """Return the possible decimal marks; none if both give the same number."""
+    """Return the possible decimal marks, or nothing if both give the same number."""
     if len(set(readings.values())) == 1 and len(readings) == len(_PATTERNS):
         return ""
     return "".join(
@@ -123,7 +124,7 @@ def _marks(readings: dict[str, Decimal], *, whole: bool) -> str:
 
 
 def _unsigned(text: str) -> tuple[str, bool]:
-    """Return the digits, and whether they are negative: -2, 2-, (2)."""
+    """Return the digits and whether the number is negative, as in -2, 2- or (2)."""
     digits = text.strip().strip(CURRENCIES).translate(_MINUS)
     if digits.startswith("(") and digits.endswith(")"):
         return digits[1:-1].strip(CURRENCIES), True

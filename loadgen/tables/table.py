@@ -30,14 +30,15 @@ from raytx.loadgen.tables.times import DateOrder, TimeUnit
 if TYPE_CHECKING:
     from python_calamine import CalamineSheet
 
-OPEN_QUOTE: Final = "a quote mark is opened in it and never closed"
-# Lines such as `1","2` each close a quote and open one: each would be read to the file's end
+OPEN_QUOTE: Final = "it has a quotation mark that is never closed"
+# Limit the lines per row. A line such as `1","2` closes one quote and opens another, so every such
+# row would otherwise be read to the end of the file.
 _ROW_LINES_MAX = 1_000
 _DIGIT, _LETTER = re.compile(r"\d"), re.compile(r"[^\W\d_]")
 
 
 class TableRow(NamedTuple):
-    """One row: the number of its first line in the file, and its cells or why it has none."""
+    """A row's first line number, and either its cells or the reason it cannot be parsed."""
 
     line: int
     cells: list[str]
@@ -97,7 +98,7 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
 
 
 def _with_escaped_quotes(line: str, separator: str, number: int) -> TableRow | None:
-    """Return the row of a line that has a backslash before quote marks within its cells.
+    """Parse a line in which quotation marks inside cells are escaped with backslashes.
 
     This is how R's write.table, MySQL and Spark escape them.
     """
@@ -126,7 +127,7 @@ READ_ERRORS: Final = (
 )
 
 _XZ, _ZIP, _OLE = b"\xfd7zXZ\x00", b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
-# UTF-32 first: its byte-order mark starts like that of UTF-16
+# Check UTF-32 first, because its byte-order mark starts with the UTF-16 mark.
 _MARKS: Final = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "utf-8-sig": (codecs.BOM_UTF8,),
@@ -146,8 +147,8 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
     The first bytes determine the compression, not the file's name. The path may be a pipe.
 
     Raises:
-        TableError: an archive of several files, or one that cannot be opened here.
-        OSError: or another of `READ_ERRORS`.
+        TableError: The file is an archive of several files, or cannot be opened here.
+        OSError: The file cannot be read. Other `READ_ERRORS` are possible too.
     """
     with ExitStack() as opened:
         file: io.BufferedReader = opened.enter_context(path.open("rb"))
@@ -178,7 +179,7 @@ def as_text(file: io.BufferedReader, encoding: str | None) -> io.TextIOWrapper:
         )
     except LookupError:
         raise TableError(
-            f"--encoding: there is no {name!r}: name one such as {ENCODING_EXAMPLES}"
+            f"--encoding: there is no encoding {name!r}: name one such as {ENCODING_EXAMPLES}"
         ) from None
 
 
@@ -194,7 +195,7 @@ def _zstandard(file: io.BufferedReader) -> Any:
         return importlib.import_module("compression.zstd").ZstdFile(file)
     except ImportError:
         raise TableError(
-            "it is compressed by zstd, which needs Python 3.14: decompress it first (zstd -d)"
+            "it is compressed with zstd, which needs Python 3.14: decompress it first (zstd -d)"
         ) from None
 
 
@@ -225,7 +226,7 @@ def _only_member(file: io.BufferedReader, opened: ExitStack) -> Any:
         raise TableError(f"{names[0]} in it cannot be extracted: {error}") from None
 
 
-# Lines that determine the format of a table
+# The format of a table is detected from this many leading lines.
 HEAD_LINES: Final = 1_000
 SEPARATORS: Final = {",": "comma", ";": "semicolon", "\t": "tab", "|": "pipe"}
 _MISSING: Final = frozenset(
@@ -236,7 +237,7 @@ _MISSING: Final = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableFormat:
-    """The user's options for what cannot be detected; `columns` is keyed by standard name."""
+    """Format options that cannot always be detected. `columns` is keyed by standard name."""
 
     encoding: str | None = None
     decimal: str | None = None
@@ -267,7 +268,7 @@ def open_tables(path: Path, form: TableFormat) -> Iterator[Sequence[Table]]:
     """Yield the ways to read a file: the sheets of a workbook, or a text by each separator.
 
     Raises:
-        TableError: it is not a table; also any of `READ_ERRORS`.
+        TableError: The file is not a table. Any of `READ_ERRORS` may also be raised.
     """
     with open_table_file(path) as (file, is_workbook):
         if is_workbook:
@@ -278,13 +279,13 @@ def open_tables(path: Path, form: TableFormat) -> Iterator[Sequence[Table]]:
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a cell is a missing value of R, SQL, pandas or spreadsheets."""
+    """Return whether a cell is a missing-value marker of R, SQL, pandas or a spreadsheet."""
     return cell.strip().lower() in _MISSING
 
 
 @lru_cache(256)
 def plain_name(name: str) -> str:
-    """Return a column's name without letter case, spaces and punctuation, which files vary."""
+    """Normalize a column name by removing case, spaces and punctuation."""
     return "".join(mark for mark in name.casefold() if mark.isalnum())
 
 
@@ -322,7 +323,7 @@ def counts_up(rows: Sequence[TableRow]) -> bool:
 def _texts(text: io.TextIOWrapper) -> list[Table]:
     head = list(islice(text, HEAD_LINES))
     first, separators = 1, list(SEPARATORS)
-    # Excel's way to name the separator
+    # Excel files may name their separator in a directive on the first line.
     directive = head[0].strip().strip('"') if head else ""
     if directive.lower().startswith("sep=") and len(directive) == len("sep=;"):
         head, first, separators = head[1:], 2, [directive[-1]]
@@ -353,7 +354,10 @@ def _sheets(data: bytes, wanted: str | None) -> list[Table]:
             sheet.name for sheet in book.sheets_metadata if sheet.typ is SheetTypeEnum.WorkSheet
         ]
         if wanted is not None and wanted not in names:
-            raise TableError(f"--sheet: there is no {wanted!r}, but {', '.join(map(repr, names))}")
+            raise TableError(
+                f"--sheet: there is no sheet {wanted!r}; the sheets are "
+                f"{', '.join(map(repr, names))}"
+            )
         sheets = {name: book.get_sheet_by_name(name) for name in names if wanted in {None, name}}
     except CalamineError as error:
         raise TableError(f"it is a workbook that cannot be read: {error}") from None
@@ -373,8 +377,8 @@ def _text(cell: Any) -> str:
     if isinstance(cell, float):
         if cell.is_integer():
             return str(int(cell))
-        # A fourth decimal keeps 1.234 from being read as 1234: other cells of the column may be
-        # numbers saved as text
+        # Add a fourth decimal so that 1.234 is not read as 1234. The mark could be ambiguous,
+        # because other cells in the column may be numbers saved as text.
         return repr(cell) if "e" in repr(cell) else f"{cell!r}0"
     if isinstance(cell, datetime):
         # Spreadsheets store times as fractions of days, which are off by some microseconds

@@ -1,6 +1,7 @@
 """Parse a column of times as a table writes them.
 
-The rows together determine the order of day and month. If they cannot, an error names the option.
+The order of day and month is inferred from all rows. If it stays ambiguous, the error names the
+option to pass.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ from typing import Final
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers
 
 NS: Final = 1_000_000_000
-# As seconds since 1970 this is the year 5138: such numbers have another unit
+# As Unix seconds this would be the year 5138, so larger numbers must be in another unit.
 _SECONDS_MAX = 100_000_000_000
 _DAY_S = 86_400
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
-# Days since 1899-12-30, which spreadsheets use, for the years 1970 to 2099
+# The range of spreadsheet dates (days since 1899-12-30) for the years 1970 to 2099.
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
 # Days that were rounded to six decimals are off by up to 0.0432 s
 _SECOND_OFF_MAX = 0.05
-# `_CLOCK` takes quadratic time, and a cell may be a whole row that has another separator
+# Limit the length, because `_CLOCK` takes quadratic time and a cell may hold a whole row if the
+# separator is wrong.
 _DATE_CHARS_MAX = 100
 _COMPACT = re.compile(r"((?:19|20)\d{6})(?:[T ]?(\d{4}(?:\d{2})?Z?|\d\d:\d\d.*))?", re.ASCII)
 _MIDNIGHT = re.compile(r"[T ](?:0?0:00(?::00(?:\.0+)?)?Z?|12:00(?::00)? ?AM)$", re.ASCII)
@@ -89,7 +91,7 @@ _DATES: Final = {
 
 
 class Times:
-    """A column of rising times.
+    """A column of times in ascending order.
 
     Without an `order`, the rows determine it. Without a `unit`, numbers are seconds, unless they
     are too large or look like a spreadsheet's dates.
@@ -133,15 +135,15 @@ class Times:
             found = self._ways[None][1]
             if self._unit is None and _are_serials(found):
                 raise ValueError(
-                    f"{self._first!r} looks like a spreadsheet's date, in days: "
-                    "choose by --time-unit days or --time-unit s"
+                    f"{self._first!r} looks like a spreadsheet's date, in days: pass --time-unit "
+                    "days or --time-unit s"
                 )
             return _from_first(found)
         first, *others = dates.values()
         if any(other != first for other in others):
             orders = " or ".join(dates)
             raise ValueError(
-                f"dates such as {self._first!r} are ambiguous: choose by --date-order {orders}"
+                f"dates such as {self._first!r} are ambiguous: pass --date-order {orders}"
             )
         return first
 
@@ -164,7 +166,7 @@ class Times:
             ) from None
         if self._unit is None and abs(number) >= _SECONDS_MAX:
             raise ValueError(
-                f"{text!r} is too large for seconds: name its unit by --time-unit ms, us or ns"
+                f"{text!r} is too large for seconds: give its unit with --time-unit ms, us or ns"
             )
         at_ns = int(number * _UNIT_NS[self._unit or TimeUnit.SECONDS])
         if abs(at_ns) >= 1 << 63:
@@ -188,7 +190,7 @@ def is_day(text: str) -> bool:
 
 
 def day_of(text: str) -> str:
-    """Return a day without the midnight that databases append to it."""
+    """Return a date without the midnight time that databases append to it."""
     return _MIDNIGHT.sub("", text.strip())
 
 
@@ -215,8 +217,8 @@ def _may_be_serials(found: array[int]) -> bool:
 def _are_serials(found: array[int]) -> bool:
     """Return whether numbers are probably a spreadsheet's dates, and not seconds since midnight.
 
-    They are if they have fractions, and either would be over within a second, or as days are all
-    on a full second.
+    The numbers are taken for dates if they have fractions and one of two things holds: read as
+    seconds, they span less than a second, or read as days, they all fall on whole seconds.
     """
     if not _may_be_serials(found) or not any(at_ns % NS for at_ns in found):
         return False

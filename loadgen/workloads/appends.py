@@ -12,12 +12,13 @@ from raytx.checkers.list_append import (
 )
 from raytx.loadgen.workloads.workload import Source, Work
 
-# Lists in use at a time: with a hundred transactions in flight, most of them conflict
+# The number of lists in use at a time. With a hundred transactions in flight, most transactions
+# then conflict.
 KEYS: Final = 64
 
 
 class Appends(Source):
-    """List transactions on keys of their own; with `flow`, every other is a flow."""
+    """Transactions on this run's own lists. With `flow`, every second one is a flow."""
 
     orders_are = frozenset({SAGA, FLOW})
 

@@ -1,4 +1,4 @@
-"""The example apps by workload, and by the options `--serializable` and `--flow`."""
+"""Selects an example app from the workload and the options `--serializable` and `--flow`."""
 
 from typing import Final
 
@@ -18,9 +18,10 @@ def example_app(
     """
     option = "--serializable" if serializable else "--flow" if flow else ""
     if option and (workload == BANK or ":" in workload):
-        message = f"{option} is for the shop and for append, not for {workload}: drop it"
+        message = f"{option} applies to the shop and append workloads, not to {workload}: drop it"
         raise invalid_input(message)
-    # Every app with lists has the flow, so --flow only selects transactions there
+    # Every list app includes the flow, so for this workload --flow selects transactions and not the
+    # app.
     if chosen and (serializable or (flow and workload != APPEND)):
         message = f"{option} chooses an example app: drop it, or drop --app"
         raise invalid_input(message)

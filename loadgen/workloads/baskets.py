@@ -36,7 +36,7 @@ class Demand(NamedTuple):
 
 
 def demand_of(baskets: Baskets, orders: int) -> Demand:
-    """Return the demand of the first `orders` orders; the baskets repeat if they are fewer."""
+    """Return the demand of the first `orders` orders, repeating the baskets if necessary."""
     rounds, rest = divmod(orders, len(baskets) or 1)
     stock: Counter[str] = Counter()
     credit: Counter[str] = Counter()

@@ -31,27 +31,28 @@ def take_samples(data: Path, number: int) -> int:
             text = file.read()
             first = int(text) if text else _last_record(data)
             file.seek(0)
-            # The number only grows, so the text is never shorter than the old one
+            # No truncation is needed: the number only grows, so the new text is never shorter.
             file.write(f"{first + number}\n")
     except (OSError, ValueError) as error:
         raise DefiniteError(
-            ErrorCode.DATA_DIR, f"{path} cannot store which examples were placed: {error}"
+            ErrorCode.DATA_DIR,
+            f"{path} cannot be updated to record which examples were placed: {error}",
         ) from None
     return first
 
 
 def _last_record(data: Path) -> int:
-    """Return an upper bound of the examples placed by runs that did not keep the file."""
+    """Return an upper bound on the examples placed by runs that did not update the counter file."""
     with closing(LogReader(place_at(data).read_log())) as reader:
         return reader.last_record
 
 
 class Samples(Source):
-    """A saga's examples from `first` on; processes that share them take a `step`.
+    """A saga's examples from `first` on. Processes that share them each take every `step`-th.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION when the saga has no valid example, or the app's opening is
-            invalid; also from its feed, when a later example raises.
+        DefiniteError: E_SAGA_DEFINITION when the saga has no valid example or the app's opening is
+            invalid. The feed raises the same error if a later example fails.
     """
 
     def __init__(

@@ -39,8 +39,8 @@ from raytx.loadgen.tables.times import is_date
 from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
-# Standard names of the columns (those of "Online Retail"), with other names that files use, such
-# as those of "Online Retail II"
+# The standard column names, taken from "Online Retail", each with the alternatives that other files
+# such as "Online Retail II" use.
 COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "InvoiceNo": ("Invoice", "Invoice Number", "Invoice ID"),
     "StockCode": ("SKU",),
@@ -56,12 +56,13 @@ BAD_ROWS_SHOWN = 5
 # In a file sorted by invoice, an order's lines are at most this many orders apart
 ORDERS_AHEAD: Final = 100
 _OUT_OF_SEQUENCE_MAX = 0.02
-# In such a file at least this share of orders begins with another product than the order before;
-# likewise for every other column that describes a line
+# In a file sorted by invoice, at least this fraction of orders starts with a different product than
+# the previous order. The same holds for every other per-line column.
 _CHANGES_MIN = 0.1
 _CACHE = 65_536
 
-# At most 12 digits: a longer number may look like a card number, which the services refuse
+# Allow at most 12 digits, because a longer number may look like a card number, which the services
+# refuse.
 _SALE = re.compile(r"[0-9]{1,12}")
 _CREDIT_NOTE = re.compile(r"[Cc][0-9]{1,12}")
 _PRODUCT = re.compile(r"[0-9]{5}[A-Z]{0,2}")
@@ -73,7 +74,7 @@ class Skipped(StrEnum):
     CREDIT_NOTE = "credit_note"
     OTHER_INVOICE = "other_invoice"
     QUANTITY_NOT_POSITIVE = "quantity_not_positive"
-    # Also a price below half a penny, which rounds to 0
+    # This includes prices below half a penny, which round to 0.
     PRICE_NOT_POSITIVE = "price_not_positive"
     NOT_A_PRODUCT = "not_a_product"
     NO_CUSTOMER = "no_customer"
@@ -92,7 +93,7 @@ _ROWS_OF: Final[Mapping[str, str]] = {
 
 
 class CreditNote(NamedTuple):
-    """Returned goods; `after` is the number of orders before it; quantities are positive."""
+    """Returned goods, in positive quantities. `after` counts the orders that precede the note."""
 
     invoice: str
     customer: str
@@ -102,7 +103,7 @@ class CreditNote(NamedTuple):
 
 @dataclass(slots=True)
 class Trace:
-    """A file's orders and credit notes in file order, and the number of rows by what they were."""
+    """A file's orders and credit notes in file order, and its row counts by category."""
 
     baskets: list[Basket]
     credit_notes: list[CreditNote]
@@ -116,7 +117,7 @@ class Trace:
         return {"read": self.rows, "skipped": skipped, "bad": self.bad}
 
     def check_has_orders(self) -> None:
-        """Refuse a trace without an order (E_INVALID_INPUT), and name why its rows are left out."""
+        """Raise E_INVALID_INPUT if the trace has no orders, and say why its rows were skipped."""
         if self.baskets:
             return
         causes = "; ".join(
@@ -125,8 +126,8 @@ class Trace:
             for reason, rows in self.skipped.most_common()
         )
         raise invalid_input(
-            f"trace: it has no order that can be placed, since all {self.rows:,} rows are left "
-            f"out: {causes}. Change these cells, or choose another column by --column"
+            f"trace: it has no order that can be placed, since all {self.rows:,} rows were "
+            f"skipped: {causes}. Change these cells, or choose another column with --column"
             if self.rows
             else "trace: it has no rows below its header"
         )
@@ -178,7 +179,7 @@ def read_trace(
 
 @dataclass(frozen=True, slots=True)
 class _Header:
-    """The line of the header, and each column's position in the order of `COLUMNS`; -1: absent."""
+    """The header's line number, and the position of each of `COLUMNS` (-1 if it is absent)."""
 
     table: Table
     line: int
@@ -203,7 +204,7 @@ def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
                 nearest = missing, row
     if len(found) > 1:
         names = " and ".join(header.table.name for header in found)
-        raise TableError(f"there are orders in {names}: choose one by --sheet")
+        raise TableError(f"there are orders in {names}: choose one with --sheet")
     return found[0] if found else _no_header(nearest)
 
 
@@ -214,18 +215,18 @@ def _no_header(nearest: tuple[list[str], TableRow] | None) -> NoReturn:
     missing, row = nearest
     if len(missing) == len(_REQUIRED):
         raise TableError(
-            f"it has no header that names the columns {needed}; "
-            f"it begins {','.join(row.cells)[:80]!r}"
+            f"it has no header that names the columns {needed}; it begins with "
+            f"{','.join(row.cells)[:80]!r}"
         )
     raise TableError(
         f"the header (line {row.line}) has no column {missing[0]} among "
-        f"{', '.join(filter(None, row.cells))[:200]}: "
-        f"name the right one by --column {missing[0]}=NAME"
+        f"{', '.join(filter(None, row.cells))[:200]}: name the right one with --column "
+        f"{missing[0]}=NAME"
     )
 
 
 def _position(cells: Sequence[str], name: str, chosen: str | None) -> int:
-    """Return the position of a column by its standard name, else by another known name; or -1."""
+    """Return a column's position by its standard name or a known alias, or -1 if it is absent."""
     stripped = [cell.strip() for cell in cells]
     wanted = chosen or name
     if wanted in stripped:
@@ -252,7 +253,7 @@ class _Sorter:
         self._width, self._at = header.width, header.at
         self._cells = _Cells(header, form)
         self._orders: dict[str, Basket] = {}
-        # Ten years of orders have four million lines, most of which are equal to an earlier one
+        # Share equal lines: ten years of orders have four million lines, most of them duplicates.
         self._line = lru_cache(_CACHE)(Line)
         self._notes: dict[str, CreditNote] = {}
         self._sequence = _Sequence(header)
@@ -267,7 +268,7 @@ class _Sorter:
             self.trace.skipped[reason] += 1
 
     def has_whole(self, orders: int) -> bool:
-        """Return whether the first orders are complete: the file is sorted, and more followed."""
+        """Return whether the first orders are complete: later ones follow in a sorted file."""
         return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 
     def _bad(self, problem: str) -> Skipped:
@@ -284,7 +285,7 @@ class _Sorter:
             raise _BadRowError(row.problem)
         cells, at = row.cells, self._at
         if len(cells) != self._width and not has_width(cells, self._width):
-            raise _BadRowError(f"{len(cells)} cells, the header has {self._width}")
+            raise _BadRowError(f"{len(cells)} cells, but the header has {self._width}")
         invoice, sku = _name("InvoiceNo", cells[at[0]]), _name("StockCode", cells[at[1]]).upper()
         quantity, price = self._cells.quantity(cells[at[2]]), self._cells.pence(cells[at[3]])
         customer = _customer(cells[at[4]])
@@ -322,7 +323,7 @@ class _Sorter:
 
 
 class _Sequence:
-    """Tells from the first row of each order whether a file is sorted by invoice."""
+    """Detects from the first row of each order whether a file is sorted by invoice."""
 
     def __init__(self, header: _Header) -> None:
         self._orders = self._fallen = self._invoice = 0
@@ -337,9 +338,10 @@ class _Sequence:
         self._invoice, self._cells = invoice, cells
 
     def is_by_invoice(self) -> bool:
-        """Return whether invoices rise or fall throughout, and the rest varies.
+        """Return whether invoice numbers are monotonic while the other columns vary.
 
-        In a file sorted by another column they also rise, while that column stays the same.
+        In a file sorted by another column, invoice numbers also rise for as long as that column
+        stays the same.
         """
         out_of_sequence = min(self._fallen, self._orders - self._fallen)
         return (
@@ -397,7 +399,7 @@ class _Cells:
         if number is None:
             example = "2,55" if self._numbers.decimal == COMMA else "2.55"
             raise _BadRowError(
-                f"{text[:40]!r} is not an amount of pounds such as {example}", "UnitPrice"
+                f"{text[:40]!r} is not an amount in pounds such as {example}", "UnitPrice"
             )
         pence = int((number * 100).to_integral_value(ROUND_HALF_EVEN))
         if abs(pence) > AMOUNT_MINOR_MAX:
@@ -415,7 +417,7 @@ class _Cells:
 
 @lru_cache(_CACHE)
 def _name(column: str, text: str) -> str:
-    """Return an invoice or a product; tools that read them as numbers write 536365.0."""
+    """Return an invoice or product code, without the ".0" that numeric tools add (536365.0)."""
     try:
         text = check_text(text.strip())
     except ValueError as error:
@@ -452,7 +454,7 @@ class Return(NamedTuple):
 
 
 class Returns(NamedTuple):
-    """Matched returns in file order, and the number of credit note lines without a fitting sale."""
+    """Matched returns in file order, and the number of credit note lines that match no sale."""
 
     matched: Sequence[Return]
     unmatched_lines: int
@@ -466,15 +468,15 @@ class _Sold:
     left: int
 
 
-# Customer, sku, price
+# The customer, SKU and price.
 _Goods = tuple[str, str, int]
 
 
 def match_returns(baskets: Baskets, notes: Sequence[CreditNote]) -> Returns:
-    """Match every credit note line to the latest earlier order line that fits.
+    """Match every credit note line to the most recent suitable order line before it.
 
-    It fits when customer, SKU and price are the same and enough units have not been returned yet.
-    Lines of goods that were sold before the trace begins stay unmatched.
+    An order line is suitable if it has the same customer, SKU and price, and enough units that have
+    not been returned yet. Returns of goods sold before the trace begins stay unmatched.
     """
     wanted = {
         (note.customer, line.sku, line.unit_price_minor) for note in notes for line in note.lines

@@ -19,12 +19,12 @@ from raytx.orchestrator.errors import invalid_input
 
 SKUS = 3_659
 CUSTOMERS = 4_334
-# About a year of orders; a longer run repeats them, which bounds the memory
+# This is about a year of orders. A longer run repeats them, which bounds its memory use.
 DISTINCT_MAX = 20_000
 
 
 class Curve(NamedTuple):
-    """A quantile function; between two points it grows geometrically, or else linearly."""
+    """A quantile function that interpolates between its points geometrically or linearly."""
 
     probabilities: Sequence[float]
     values: Sequence[float]
@@ -69,11 +69,12 @@ COUNTRIES = (
     ("Switzerland", 50),
     ("Portugal", 50),
 )
-# Share of lines whose quantity depends on the price; it gives the measured mean order value
+# The fraction of lines whose quantity depends on the price, tuned to reproduce the measured mean
+# order value.
 CHEAP_IS_MANY = 0.6
-# Points in a tabulated curve
+# The number of points in a tabulated curve.
 TABLE = 65_536
-# A SKU has about four prices in a year, so the price belongs to the line
+# A SKU has about four different prices in a year, so the price is drawn for each line.
 PRICE_PERCENTS = (100, 100, 100, 85, 115)
 LINES_MAX = 1_000
 _LINE_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
@@ -87,7 +88,7 @@ class LineRange(NamedTuple):
 
 
 class OrderProfile(StrEnum):
-    # As measured at a real shop
+    # Orders follow the distributions measured at a real shop.
     RETAIL = "retail"
     # One to three lines of one unit; every SKU and customer is equally likely
     UNIFORM = "uniform"
@@ -162,7 +163,7 @@ class _Shop:
         return str(12_346 + number), self._countries[number]
 
     def line(self, draw: random.Random) -> Line:
-        """Return a line: SKU by the measured skew, one of its prices, fewer units if expensive."""
+        """Return a line with a skewed SKU, one of its prices, and fewer units at high prices."""
         rank = self._ranks[int(draw.random() * TABLE)]
         many = 1 - self._dear[rank] if draw.random() < CHEAP_IS_MANY else draw.random()
         percent = PRICE_PERCENTS[int(draw.random() * len(PRICE_PERCENTS))]

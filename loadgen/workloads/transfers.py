@@ -7,16 +7,16 @@ from typing import Final
 
 from raytx.loadgen.workloads.workload import SeedDataFeed, Source, Work, deposits
 
-# Accounts of each bank
+# The number of accounts at each bank.
 ACCOUNTS: Final = 1_000
-# Different transfers; a longer run repeats them with new ids
+# The number of distinct transfers. A longer run repeats them with new ids.
 DISTINCT: Final = 20_000
 AMOUNT_MINOR: Final = (1, 10_000)
 TRANSFER, TRANSFER_BACK, OPEN_ACCOUNTS = "transfer", "transfer_back", "open_accounts"
 
 
 class Transfers(Source):
-    """Each account opens with `share` of what it pays, or with enough."""
+    """Bank transfers. Each account opens with enough money, or `share` of its total payments."""
 
     orders_are = frozenset({TRANSFER, TRANSFER_BACK})
 
@@ -62,7 +62,7 @@ class Transfers(Source):
             if distinct % 2 == 0:
                 paid[payer] += amount_minor * times * (position % 2 == bank)
             else:
-                # An odd sequence changes direction at every repetition, so half of them, rounded
-                # up, is enough
+                # A sequence of odd length reverses direction at each repetition, so an account pays
+                # in at most half of the repetitions, rounded up.
                 paid[payer] += amount_minor * ((times + 1) // 2)
         return paid

@@ -17,25 +17,26 @@ from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
 PLACE_ORDER, RETURN_ITEMS, OPEN_BOOKS = "place_order", "return_items", "open_books"
-# Lines of one seed data transaction
+# The maximum number of lines in one seed data transaction.
 SEED_LINES_MAX = 1_000
 SEED_ATTEMPTS_MAX = 50
-# Last digits of customers with a telephone number; numbers are from the range kept for fiction
+# Customers whose id ends in one of these digits have a telephone number, from the range reserved
+# for fiction.
 PHONE_ENDINGS = "02468"
 
 
 class Answer(IntEnum):
-    """The outcome of one transaction as the driver got it; stored as one byte each."""
+    """The outcome of one transaction as the driver received it, stored in one byte."""
 
-    # An enumeration's own hash is slower, and outcomes are counted for every order
+    # Use int's faster hash, because outcomes are counted for every order.
     __hash__ = int.__hash__
 
     NOTHING = 0
     COMMITTED = 1
     ABORTED = 2
-    # Definite: the transaction never began
+    # The transaction definitely never began.
     REJECTED = 3
-    # No outcome within the driver's `patience_s`
+    # No outcome arrived within the driver's `patience_s`.
     UNKNOWN = 4
 
 
@@ -50,12 +51,12 @@ class Work(NamedTuple):
 
 
 class Feed:
-    """A driver's transactions: those that were made `ready`, then the `numbers` in sequence.
+    """Supplies a driver with transactions: any that are `ready`, then `numbers` in sequence.
 
     The driver calls it under its lock. `work` must return the same transaction again for a retry.
     """
 
-    # Transactions that were not placed because the order that they refer to did not commit
+    # The number of transactions that were not placed because their order did not commit.
     skipped = 0
 
     def __init__(self, work: Callable[[int], Work], numbers: Iterable[int]) -> None:
@@ -63,7 +64,7 @@ class Feed:
         self.ready: deque[int] = deque()
 
     def take(self) -> Work | None:
-        """Return the next transaction, or None, which is final if nothing is in flight."""
+        """Return the next transaction or None. None is final only if nothing is in flight."""
         number = self.ready.popleft() if self.ready else next(self._numbers, None)
         return None if number is None else self.work(number)
 
@@ -95,7 +96,7 @@ class Source(ABC):
 
 
 def new_run() -> str:
-    """Return a unique token of 12 letters; without digits no id can look like a card number."""
+    """Return a unique token of 12 letters. It has no digits, so no id resembles a card number."""
     token = f"{int(time.time()):08x}{secrets.token_hex(2)}"
     return token.translate(str.maketrans("0123456789abcdef", "abcdefghijklmnop"))
 
@@ -103,8 +104,9 @@ def new_run() -> str:
 class ShopWorkload(Source):
     """The shop's transactions, by number: orders first, then the returns.
 
-    The baskets repeat with new ids if there are more `orders`. The token `run` makes ids and keys
-    unique on the data directory. The initial stock is `stock_share` of the demand, or enough.
+    The baskets are repeated with new ids if `orders` exceeds their number. The token `run` makes
+    ids and keys unique in the data directory. The initial stock is `stock_share` of the demand if
+    that is given, and otherwise covers all orders.
     """
 
     orders_are = frozenset({PLACE_ORDER})
@@ -126,7 +128,7 @@ class ShopWorkload(Source):
         rounds, rest = divmod(orders, self.round)
         self.returns = rounds * len(returns) + sum(item.after <= rest for item in returns)
         self._stock_share = stock_share
-        # Card, address and so on by customer and country, which their orders share
+        # The card, address and other details that all orders of one customer and country share.
         self._customers: dict[tuple[str, str], dict[str, Any]] = {}
 
     def feed(self) -> OrderFeed:
@@ -145,7 +147,7 @@ class ShopWorkload(Source):
     def seed_inputs(self) -> list[dict[str, Any]]:
         units, share = self.demand.units_by_sku, self._stock_share
         if share is not None:
-            # At least one unit, so that a scarce SKU is out of stock rather than unknown
+            # Stock at least one unit, so that a scarce SKU is out of stock rather than unknown.
             units = {sku: max(1, round(needed * share)) for sku, needed in units.items()}
         stock = _seed_lines(units, ("sku", "quantity"), STOCK_QUANTITY_MAX)
         return [
@@ -159,7 +161,7 @@ class ShopWorkload(Source):
         return repetition * self.round + self.matched[position].order
 
     def order_id(self, number: int) -> str:
-        """Return id and key of one order: run, invoice, repetition."""
+        """Return an order's id, which is also its key, built from run, invoice and repetition."""
         repetition, position = divmod(number, self.round)
         return f"{self.run}-{self.baskets[position].invoice}-{repetition}"
 
@@ -195,9 +197,10 @@ class ShopWorkload(Source):
 
 
 class OrderFeed(Feed):
-    """Orders in sequence; each return at its position, but only after its order has committed.
+    """Supplies orders in sequence, and each return at its position once its order has committed.
 
-    Other returns are `skipped`. `outcomes` has one byte, an `Answer`, per order that was taken.
+    Returns whose order did not commit are counted in `skipped`. `outcomes` has one byte, an
+    `Answer`, for each order taken.
     """
 
     def __init__(self, workload: ShopWorkload) -> None:
@@ -243,8 +246,8 @@ class OrderFeed(Feed):
 class SeedDataFeed(Feed):
     """The seed data of a run, one transaction per input.
 
-    Simulated failures may abort one, so it is placed again with a new key. `settle` raises
-    `DefiniteError` if it is rejected, unknown or aborted too often.
+    Simulated failures may abort a transaction, which is then placed again with a new key. `settle`
+    raises `DefiniteError` if a transaction is rejected, has an unknown outcome or aborts too often.
     """
 
     def __init__(self, run: str, inputs: Sequence[dict[str, Any]], saga: str = OPEN_BOOKS) -> None:
@@ -301,11 +304,11 @@ def deposits(minor_by_account: Mapping[str, int]) -> list[list[dict[str, Any]]]:
 def _seed_lines(
     amounts: Mapping[str, int], fields: tuple[str, str], amount_max: int
 ) -> list[list[dict[str, Any]]]:
-    """Return the lines of each seed transaction; an amount above `amount_max` takes several."""
+    """Return the lines of each seed transaction, splitting amounts above `amount_max`."""
     lines = [
         {fields[0]: name, fields[1]: min(amount_max, amount - done)}
         for name, amount in amounts.items()
-        # An account that only receives is opened, too
+        # Also open accounts that only receive money, whose amount is 0.
         for done in range(0, max(amount, 1), amount_max)
     ]
     return [lines[at : at + SEED_LINES_MAX] for at in range(0, len(lines), SEED_LINES_MAX)]

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-# Cycles that are reported per history; more would prove nothing else
+# The maximum number of cycles reported per history. Further cycles would add no information.
 CYCLES_MAX: Final = 10
 
 
@@ -24,7 +24,7 @@ class Anomaly(StrEnum):
     G_SINGLE = "G-single, read skew"
     G2 = "G2-item, write skew"
     REAL_TIME = "real-time order, stale read"
-    # Reads that no order of a key's versions explains
+    # These anomalies are reads that no order of a key's versions can explain.
     LOST_WRITE = "lost write"
     GARBAGE = "garbage read"
     DIVERGED = "incompatible orders"
@@ -47,19 +47,19 @@ class ObservedTransaction(msgspec.Struct):
     name: str
     reads: list[Access] = []
     writes: list[Access] = []
-    # Transactions that are known to be earlier, by session or commit number
+    # The transactions known to precede this one, from session order or commit numbers.
     after: list[str] = []
 
 
 class Found(NamedTuple):
-    """One anomaly: the transactions of the cycle in order, or those that a single read concerns."""
+    """An anomaly with its transactions: the cycle in order, or those involved in one bad read."""
 
     anomaly: Anomaly
     names: tuple[str, ...]
     text: str
 
 
-# A lower kind is the stronger evidence
+# The kinds of dependency. A lower value is stronger evidence of an anomaly.
 _WW, _WR, _RW = 0, 1, 2
 _KIND_NAMES = ("ww", "wr", "rw")
 Edges = dict[str, dict[str, Edge]]
@@ -70,10 +70,10 @@ _Dependency = tuple[ObservedTransaction, ObservedTransaction, int, str]
 def find_anomalies(transactions: Iterable[ObservedTransaction]) -> list[Found]:
     """Return the intermediate reads of committed transactions, and up to ten dependency cycles.
 
-    After Adya's definitions and Elle: every key has an order of versions. The writer of a version
-    depends on the writer of the one before (ww), a reader depends on the version's writer (wr), and
-    a transaction that overwrites a version depends on its readers (rw). A cycle means that no
-    serial order explains the history.
+    The check follows Adya's definitions and Elle. Every key has an order of versions. The writer of
+    a version depends on the writer of the previous version (ww), a reader depends on the version's
+    writer (wr), and a transaction that overwrites a version depends on its readers (rw). A cycle
+    means that no serial order explains the history.
     """
     by_name = {one.name: one for one in transactions}
     writers = _writers_by_version(by_name.values())
@@ -111,7 +111,7 @@ def _intermediate_reads(
             if version < max(own for name, own in writer.writes if name == key):
                 text = (
                     f"{reader.name} read version {version} of {key}, which {writer.name} wrote "
-                    "and overwrote itself"
+                    "and then overwrote"
                 )
                 yield Found(Anomaly.G1B, (reader.name, writer.name), text)
 
@@ -146,7 +146,7 @@ def _dependencies(
 
 
 def _worst_cycle(edges: Edges) -> list[str] | None:
-    """Return a cycle of the strongest kind that has one; its first name is also the last."""
+    """Return a cycle of the strongest kind present. Its first name is repeated at the end."""
     cycle = _cycle(edges, _RW)
     if cycle is None:
         return None
@@ -167,7 +167,7 @@ def _cycle(edges: Edges, kind_max: int) -> list[str] | None:
 
 
 def _fewest_rw(cycle: list[str], edges: Edges) -> list[str]:
-    """Return a cycle with a single rw if one of the cycle's rw edges closes one, else the cycle."""
+    """Return a cycle with only one of this cycle's rw edges if possible, or else this cycle."""
     for first, then in pairwise(cycle):
         if edges[first][then].kind == _RW:
             path = _path(edges, then, first)

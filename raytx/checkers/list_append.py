@@ -31,8 +31,8 @@ Side = Literal["left", "right"]
 SIDES: Final[tuple[Side, Side]] = ("left", "right")
 # A transaction visits each service twice, so that locks are taken in conflicting orders
 ROUNDS: Final = 2
-# Keys in use at a time. A new one replaces the oldest after every few transactions, which keeps
-# the lists short
+# The number of keys in use at a time. A new key replaces the oldest every few transactions, which
+# keeps the lists short.
 KEYS, TRANSACTIONS_PER_KEY = 16, 8
 OPERATIONS_MAX: Final = 5
 REFUSED_ONE_IN: Final = 20
@@ -45,7 +45,8 @@ class ListOperation(BaseModel):
     service: Side
     key: str
     value: int | None = None
-    # Refuse instead if the list has an odd length, so that refusals depend on the state too
+    # If set, the operation is refused when the list has an odd length, so that refusals also depend
+    # on the state.
     if_even: bool = False
 
 
@@ -187,7 +188,8 @@ async def _run_flow(tx: Tx, data: Operations) -> None:
 
 
 def _flow_example(number: int) -> dict[str, Any]:
-    # The keys are those of the saga's examples, so the values must differ
+    # Use a different seed: the flow shares keys with the saga's examples, so its values must
+    # differ.
     data = make_transaction(number, seed=1)
     for operation in data["operations"]:
         if operation["value"] is not None:
@@ -227,11 +229,12 @@ class Observed(NamedTuple):
     """A transaction, or a snapshot, as its caller saw it.
 
     Attributes:
-        name: unique in its history.
-        operations: in their order; reads only if the caller received their results.
-        committed: None if the caller does not know.
-        began: before its first request was sent, by a clock that all callers share.
-        ended: after its first outcome had arrived.
+        name: A name that is unique in the history.
+        operations: The operations in order. Reads are included only if the caller received their
+            results.
+        committed: Whether it committed, or None if the caller does not know.
+        began: A time before its first request was sent, on a clock that all callers share.
+        ended: A time after its first outcome arrived.
     """
 
     name: str
@@ -257,7 +260,7 @@ def check_appends(history: Sequence[Observed]) -> list[Found]:
     """Return the anomalies of a history in which every list starts empty.
 
     A transaction whose outcome is unknown counts as committed if anybody has read one of its
-    values. A cycle that needs the real-time order is reported only if there is no other.
+    values. A cycle that depends on real-time order is reported only if there is no other cycle.
     """
     lists = _Lists(history)
     found = [*lists.wrong_reads(), *lists.lost_values()]
@@ -269,7 +272,7 @@ def check_appends(history: Sequence[Observed]) -> list[Found]:
 
 
 class _Lists:
-    """The order of each key's values, which is that of its longest read."""
+    """The order of each key's values, taken from the longest read of that key."""
 
     def __init__(self, history: Sequence[Observed]) -> None:
         self._writers = {
@@ -351,7 +354,7 @@ class _Lists:
                     self._versions[append] = version
 
     def _plausible(self, key: str, values: Iterable[int]) -> list[int]:
-        """Drop the values that are reported on their own: repeated, aborted and unknown ones."""
+        """Drop repeated, aborted and unknown values, which are reported separately."""
         writers = {value: self._writers.get(Append(key, value)) for value in values}
         return [value for value, one in writers.items() if one and one.committed is not False]
 
@@ -389,16 +392,17 @@ def _missed_own_appends(one: Observed) -> Iterator[Found]:
                 yield Found(Anomaly.INTERNAL, (one.name,), text)
 
 
-# Begins the names of the points in time among the transactions
+# This prefix marks graph nodes that are points in time rather than transactions.
 _MOMENT: Final = "\0"
 
 
 def _in_real_time(
     history: Sequence[Observed], transactions: Iterable[ObservedTransaction]
 ) -> Iterator[ObservedTransaction]:
-    """Order each transaction after all that had ended when it began.
+    """Order each transaction after all transactions that ended before it began.
 
-    The order runs through a chain of moments, which takes a linear number of edges.
+    The ordering goes through a chain of nodes for points in time, so the number of edges stays
+    linear.
     """
     ended = sorted((one.ended, one.name) for one in history if one.committed)
     for index, (_, name) in enumerate(ended):
@@ -412,5 +416,7 @@ def _in_real_time(
 
 def _stale(cycle: Found) -> Found:
     names = tuple(name for name in cycle.names if not name.startswith(_MOMENT))
-    text = f"{' -> '.join([*names, names[0]])}: only an order that contradicts the clock fits"
+    text = (
+        f"{' -> '.join([*names, names[0]])}: the only possible serial order contradicts real time"
+    )
     return Found(Anomaly.REAL_TIME, names, text)

@@ -46,11 +46,11 @@ from raytx.orchestrator.wire.records import (
     Woken,
 )
 
-# Orders of a transaction's parallel steps at one service that are tried
+# The maximum number of orderings to try for a transaction's parallel steps at one service.
 ORDERS_MAX: Final = 200
-# Transactions whose ledger rows are read together: each read may be a round trip
+# Ledger rows are read for this many transactions at a time, because each read may be a round trip.
 _ROWS_AHEAD: Final = 256
-# Aborts that no handler and no flow has decided
+# The codes of aborts that were not decided by a handler or a flow.
 _NOT_REFUSALS: Final = frozenset({*ErrorCode, SIMULATED_DECLINE})
 
 
@@ -98,17 +98,17 @@ def replay_serially(
     services: Collection[str] | None = None,
     refusing: Collection[str] | None = None,
 ) -> Replayed:
-    """Replay a log from empty states. The first wrong result ends it: later ones would follow.
+    """Replay a log from empty states, stopping at the first wrong result since it taints the rest.
 
     Args:
-        app: has the sagas and services.
-        records: yields the whole log in order; it is called twice.
-        rows_of: returns the rows of some transactions from all ledgers.
-        states: the final states to compare; leave them out while a commit may be unapplied.
-        snapshots: those with a query at a service that is not replayed are checked without it.
-        services: those to replay, by default the serializable ones. A compensating service
+        app: The app that defines the sagas and services.
+        records: Yields the whole log in order. It is called twice.
+        rows_of: Returns the rows of the given transactions from all ledgers.
+        states: The final states to compare. Omit them if a commit may not have been applied yet.
+        snapshots: The snapshots to check. Queries at services that are not replayed are skipped.
+        services: The services to replay, by default the serializable ones. A compensating service
             commits each step right after its prepare.
-        refusing: those of them whose refusals must be explained; by default all.
+        refusing: The replayed services whose refusals must be explained, by default all of them.
     """
     if services is None:
         services = [service.name for service in app.services if service.is_serializable]
@@ -133,14 +133,15 @@ class _Logged:
     begun: Begun
     flow_records: list[Staged | Woken | Signalled] = field(default_factory=list)
     decided: Decided | None = None
-    # The record after which its locking steps may have run: its Begun, or its last Woken
+    # The position of its Begun or last Woken record, after which its locking steps may have run.
     since: int = 0
     rows: Mapping[str, LedgerRow] = field(default_factory=dict)
-    # Of a refusal that is not reproduced yet: the last attempt, which holds until its reads change
+    # For a refusal that has not been reproduced yet, the last attempt. It stays valid until the
+    # values that it read change.
     attempt: _Attempt | None = None
 
 
-# A service, and a key or, for the set of its keys, None
+# A service and one of its keys. A key of None stands for the service's set of keys.
 _Key = tuple[str, str | None]
 
 
@@ -203,7 +204,7 @@ class _Replay:
             return False
         if decided.service:
             return decided.service in self._explained
-        # A flow's own `Abort` rests on what its locking steps have read
+        # A flow's own `Abort` depends on the values that its locking steps read.
         locking = decided.flow.locking if decided.flow else []
         return any(step.service in self._explained for step in locking)
 
@@ -230,8 +231,9 @@ class _Replay:
         elif unexplained := self._refusing.pop(transaction, None):
             assert unexplained.attempt is not None
             text = (
-                f"it was refused with {decided.code} ({decided.message}), which a serial run "
-                f"gives at no position during the transaction: {unexplained.attempt.problem}"
+                f"it was refused with {decided.code} ({decided.message}), but a serial run does "
+                "not give that refusal at any position during the transaction: "
+                f"{unexplained.attempt.problem}"
             )
             self.found.differences.append(ReplayDifference("refusal", transaction, clipped(text)))
 
@@ -244,7 +246,7 @@ class _Replay:
             self.found.differences.append(
                 ReplayDifference("result", transaction, attempts[0].problem)
             )
-            raise _StopError(f"the replay differs from {transaction} on")
+            raise _StopError(f"the replay diverges at {transaction}")
         if not matching or any(one.writes() != matching[0].writes() for one in matching[1:]):
             raise _StopError(f"the order of the parallel steps of {transaction} is unknown")
         self.found.counts["transactions"] += 1
@@ -270,7 +272,7 @@ class _Replay:
             yield attempt
             if attempt.matches and not attempt.has_conflict:
                 return
-            # Depth-first: take the next option of the last choice that has one
+            # Search depth-first: advance the last choice that still has an untried option.
             made = attempt.choices
             while made and made[-1][0] + 1 == made[-1][1]:
                 made.pop()
@@ -310,9 +312,10 @@ class _Replay:
 class _Attempt:
     """One run of a transaction on top of the current states, which it does not change.
 
-    Unless it `matches` the real outcome, `problem` says why. It `lacks_rows` if it needed a result
-    that is neither replayed nor in a ledger. `choices` has the index taken and the number of
-    options wherever several steps could be next, and `has_conflict` says if their order may matter.
+    If the attempt does not match the real outcome, `matches` is false and `problem` says why.
+    `lacks_rows` is set if it needed a result that is neither replayed nor in a ledger. `choices`
+    records the index taken and the number of options wherever several steps could run next, and
+    `has_conflict` says whether their order may matter.
     """
 
     def __init__(
@@ -410,7 +413,8 @@ class _Attempt:
         begun, logged = self._logged.begun, self._flow_records
         stages: list[Staged] = []
         while True:
-            # Only its own stages are replayed after a wait, so every step passes through `_call`
+            # After a wait, replay only the stages that this attempt produced, so that every step
+            # passes through `_call`.
             run = FlowRun(flow, begun, data, FlowRecords(stages, logged.wakes, logged.events))
             try:
                 following = run.start(0)
@@ -466,7 +470,7 @@ class _Attempt:
         recorded, row = self._recorded.get(call.step), self._logged.rows.get(call.step)
         pairs = [("result", decode_plain(recorded.result), answer.result)] if recorded else []
         if row is not None and row.request is not None:
-            # A row may show a result with its types
+            # A row may hold a typed result, so convert it to plain data.
             result = to_plain(row.result)
             pairs += [("request", row.request, call.request), ("result", result, answer.result)]
         for what, actual, due in pairs:
@@ -523,7 +527,7 @@ class _Attempt:
 
 
 class _EndError(Exception):
-    """Ends an attempt; the message is its problem, and empty if it matches."""
+    """Ends an attempt. The message describes the mismatch, and is empty if there is none."""
 
 
 def _decisions(records: Iterable[StoredRecord]) -> Iterator[tuple[int, _Logged]]:

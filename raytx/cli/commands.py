@@ -28,13 +28,14 @@ __all__ = ["build_cli", "parse_settings"]
 
 
 def build_cli(default_app: str) -> typer.Typer:
-    """Build the command line; `default_app` applies if no option or earlier run names an app."""
+    """Build the command line. `default_app` is used if no option or earlier run names an app."""
     cli = typer.Typer(
         name="raytx",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
-        help="Transactions across services on Ray: all steps of an order commit, or none does.",
+        help="Transactions across services on Ray: either all steps of an order commit, or none "
+        "do.",
     )
 
     @cli.callback()
@@ -50,7 +51,8 @@ def build_cli(default_app: str) -> typer.Typer:
     ) -> None:
         context.obj = default_app
         redact_user_lines()
-        # Apps are usually in the working directory, where an installed script does not search.
+        # Apps are usually in the working directory, which is not on an installed script's import
+        # path.
         if str(Path.cwd()) not in sys.path:
             sys.path.append(str(Path.cwd()))
 

@@ -1,4 +1,4 @@
-"""`raytx doctor`: whether this machine can run a deployment, and what to do where it cannot."""
+"""`raytx doctor`: check whether this machine can run a deployment, and suggest fixes."""
 
 from typing import Annotated
 
@@ -33,7 +33,7 @@ def doctor(
 ) -> None:
     """Check installation, disk, clock, limits, ports and Ray; exit 1 if a check fails.
 
-    Changes nothing.
+    The command changes nothing.
 
     Example: raytx doctor --data orders --no-ray
     """
@@ -60,6 +60,6 @@ def _cluster_of(place: Place) -> str:
     try:
         record = place.running()
     except RaytxError:
-        # Another check reports that
+        # Another check reports this error.
         return ""
     return record.address if record is not None and record.on_cluster else ""

@@ -80,7 +80,7 @@ def up(
     path = app_path(place, app, str(context.obj))
     code = "" if app or folder else add_deployed_code(place, path)
     if code:
-        print_note(f"{path} is not found here: running the copy in {place.path}/code")
+        print_note(f"{path} was not found here: running the copy in {place.path}/code")
     began_s = time.monotonic()
     with output.progress_messages() as progress:
         record, supervisor = start_stop.bring_up(
@@ -136,7 +136,7 @@ def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) 
 def reload(
     *, data: Data = DATA_DEFAULT, working_dir: WorkingDir = None, as_json: Json = False
 ) -> None:
-    """Restart the deployment with the app's code as it is now.
+    """Restart the deployment with the app's current code.
 
     Open transactions continue, and clients wait. Code that cannot be imported, or that would change
     an open transaction, is refused; the old code then keeps running.
@@ -178,11 +178,12 @@ def down(
     ] = DRAIN_S_DEFAULT,
     as_json: Json = False,
 ) -> None:
-    """Stop the deployment on a data directory; the data stays.
+    """Stop the deployment on a data directory, and keep its data.
 
-    Open transactions continue at the next start. With --drain, exit 1 if some that are neither
-    parked nor sleeping are still open after the timeout. A deployment that programs have started
-    for themselves ends with the last of them, and is not stopped: the error names their pids.
+    Open transactions continue at the next start. With --drain, the command exits 1 if any
+    transaction that is neither parked nor sleeping is still open after the timeout. A deployment
+    that programs started for themselves is not stopped, because it exits with the last of those
+    programs; the error names their pids.
 
     Example: raytx down --drain --timeout 60
     """
@@ -190,7 +191,11 @@ def down(
     with output.progress_messages() as progress:
         report = _drain(place, timeout, progress) if drain else None
         stopped = start_stop.bring_down(place, progress)
-    text = f"stopped the deployment on {place.data}" if stopped else f"nothing runs on {place.data}"
+    text = (
+        f"stopped the deployment on {place.data}"
+        if stopped
+        else f"no deployment is running on {place.data}"
+    )
     result: dict[str, Any] = {"data": place.data, "stopped": stopped}
     if report is not None:
         result["drain"] = _report_json(report)
@@ -200,7 +205,7 @@ def down(
 
 
 def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> DrainReport | None:
-    """Drain the deployment; None where nothing runs."""
+    """Drain the deployment, or return None if it is not running."""
     record = place.running()
     if record is None:
         return None

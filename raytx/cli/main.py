@@ -18,7 +18,7 @@ from raytx.loadgen.workloads.retail import parse_lines
 
 
 class PlainFlags(TyperGroup):
-    """A root command whose flags show no type: `<bool>` would suggest that they take a value."""
+    """A root command that hides the type of flags, since `<bool>` suggests they take a value."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         _hide_flag_types(self, ctx)
@@ -46,7 +46,7 @@ cli.add_typer(load_cli, name="load", rich_help_panel=TEST_PANEL)
 @cli.command("chaos", rich_help_panel=TEST_PANEL)
 @dataclass(frozen=True, kw_only=True)
 class ChaosCommand(ChaosOptions):
-    """Inject faults into a deployment under load, recover, check everything; exit 0 if all is ok.
+    """Inject faults under load and verify that the deployment recovers; exit 0 if all checks pass.
 
     Example: raytx chaos --minutes 5 --seed 7 --faults kill,stop
     """
@@ -56,7 +56,7 @@ class ChaosCommand(ChaosOptions):
     def __post_init__(self) -> None:
         with report_errors(as_json=self.as_json), quiet_stdout():
             parse_lines(self.lines)
-            # Ray takes a second to import: only where it is needed, so that --help stays fast
+            # Ray takes a second to import, so import it only here to keep --help fast.
             from raytx.loadgen.chaos.campaign import run_campaign  # noqa: PLC0415
             from raytx.loadgen.chaos.faults import choose_fault  # noqa: PLC0415
 
@@ -71,7 +71,7 @@ def demo(
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
     serializable: Serializable = False,  # noqa: FBT002
 ) -> None:
-    """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all is ok.
+    """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all checks pass.
 
     Example: raytx demo --seed 7
     """

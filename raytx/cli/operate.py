@@ -255,9 +255,11 @@ def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection
 
 
 def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
-    """Ask for confirmation and return the ids, so that later matches are not affected."""
+    """Ask for confirmation and return the confirmed ids, so that later matches are left alone."""
     if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
-        raise invalid_input("not confirmed, nothing was changed (--dry-run lists the transactions)")
+        raise invalid_input(
+            "not confirmed, so nothing was changed (--dry-run lists the transactions)"
+        )
     return [one.transaction for one in found]
 
 

@@ -27,7 +27,7 @@ SECONDS_MAX = 86_400.0
 
 
 def parse_data(text: str | Path) -> Path:
-    """Parse `--data`; a URL is mapped to the local directory that stands for it."""
+    """Parse `--data`, mapping a URL to its local directory."""
     if not is_url(text):
         return Path(text)
     url = str(text)
@@ -107,10 +107,11 @@ class Filters:
         str | None, option("NAME", "Service that caused the abort or has a parked step.")
     ] = None
     parked: Annotated[
-        bool | None, typer.Option(help="With or without a step that needs an operator.")
+        bool | None,
+        typer.Option(help="Select transactions with, or without, a step that needs an operator."),
     ] = None
     sleeping: Annotated[
-        bool | None, typer.Option(help="Only, or without, flows that wait for an event or a timer.")
+        bool | None, typer.Option(help="Select or exclude flows that wait for an event or a timer.")
     ] = None
     key: Annotated[
         str | None, option("KEY", "Business key (such as an order id) or idempotency key.")
@@ -157,7 +158,7 @@ class Filters:
 
 
 def as_command(function: Callable[..., None]) -> Callable[..., None]:
-    """Prepare a function for Typer: report its errors, and spread its groups of options.
+    """Wrap a function for Typer, so that errors are reported and option groups are expanded.
 
     A parameter whose type is a dataclass, such as `Filters`, becomes one option per field.
     """

@@ -33,9 +33,9 @@ from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
 
 EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
-# A command in a text, unless it names a data directory or needs none
+# Matches a command in a message, unless the command already has --data or does not need it.
 _COMMAND = re.compile(r"`(raytx (?!test\b)[a-z]+(?:(?! --data)[^`])*)`")
-# Into a pipe, lines are wrapped only where they are longer than any terminal.
+# Output to a pipe is wrapped only at this width, which exceeds that of any terminal.
 PIPE_WIDTH = 200
 # Narrow tables show the start of an id: its time and partition, which few transactions share.
 # Every command accepts such a prefix.
@@ -82,7 +82,7 @@ class Typed:
 
 
 def complete_commands(text: str) -> str:
-    """Add the user's `--data` to the commands that a text recommends, so they can be copied."""
+    """Add the user's `--data` to the commands in a message, so they can be copied and run."""
     if Typed.data is None:
         return text
     option = f" --data {shlex.quote(str(Typed.data))}"

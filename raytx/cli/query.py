@@ -21,7 +21,7 @@ def query(
         list[str] | None,
         typer.Argument(
             metavar="[JSON] [SERVICE NAME [JSON]]...",
-            help="The request, an object; then any further queries.",
+            help="The request as a JSON object, followed by any further queries.",
         ),
     ] = None,
     *,

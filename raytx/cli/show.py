@@ -49,7 +49,7 @@ from raytx.orchestrator.wire.messages import FlowWait
 _STATUS_S = 2.0
 _VALUE_CHARS_MAX = 1_000
 BAR_MIN, BAR_MAX = 16, 64
-# Width of the columns beside names and bar.
+# The total width of all columns other than the names and the bar.
 _OTHER_COLUMNS = 44
 # The glyph of each phase, its replacement for terminals without Unicode, and its style.
 _GLYPHS = {
@@ -177,7 +177,7 @@ def _lock_lines(view: Timeline) -> Iterator[Text]:
             held = [f"{describe_lock(one.key)} ({one.mode})" for one in step.locks]
             more = step.lock_count - len(held)
             rest = f" and {more:,} more" if more else ""
-            yield Text(f"step {step.step} has locked at {step.service}: {', '.join(held)}{rest}")
+            yield Text(f"step {step.step} holds locks at {step.service}: {', '.join(held)}{rest}")
 
 
 def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
@@ -188,7 +188,7 @@ def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
 
 
 def _one_line(value: object) -> str:
-    """Shorten long values, which `--json` has in full."""
+    """Shorten a long value. `--json` prints it in full."""
     return clipped(json.dumps(value, ensure_ascii=False), _VALUE_CHARS_MAX)
 
 
@@ -242,7 +242,8 @@ class Waterfall:
         yield self._bars(min(max(room, BAR_MIN), BAR_MAX), plain=plain)
 
     def _bars(self, width: int, *, plain: bool) -> RenderableType:
-        # Every phase gets a column, however short it was; the last ones need room for that.
+        # Every phase gets at least one column however short it was, so reserve room for the last
+        # phases.
         scale = Scale(self._times, width - 4)
         end = format_duration(max(self._times) - self._view.began_ms)
         table = Table(box=None, pad_edge=False, header_style="bold")

@@ -28,7 +28,9 @@ def signal(
     body: Annotated[str, typer.Argument(metavar="BODY", help="The event, a JSON object.")] = "{}",
     *,
     data: Data = DATA_DEFAULT,
-    item: Annotated[str, typer.Option(help="Distinguishes several events of one name.")] = "",
+    item: Annotated[
+        str, typer.Option(help="Distinguishes several events with the same name.")
+    ] = "",
     wait: Annotated[
         float,
         typer.Option(min=0, max=SECONDS_MAX, help="Seconds to wait for a key to be submitted."),
@@ -69,6 +71,6 @@ def signal(
 
 
 def _find(place: Place, text: str) -> StoredTransaction | None:
-    """Return the transaction that a text names; None for a key that may still be submitted."""
+    """Return the transaction for an id or key, or None if the key may yet be submitted."""
     with open_log(place) as log:
         return log.stored(log.identify(text, "ID")) if log.named(text) else None

@@ -56,9 +56,10 @@ from raytx.orchestrator.values.json_documents import (
 )
 from raytx.orchestrator.values.redaction import redact
 
-# A quarter of what one shard admits. Only these transactions of a long file are in memory.
+# This is a quarter of one shard's capacity. Only this many transactions of a long file are held in
+# memory.
 IN_FLIGHT_MAX = 1_024
-# How long a submit waits for room while other clients fill the deployment.
+# How long a submit waits for capacity while other clients keep the deployment full.
 WAIT_MS = 24 * 3_600_000
 _PROGRESS_EVERY = 100
 _DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
@@ -68,7 +69,7 @@ _DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
 }
 
 Progress = Callable[[str, int, int], None]
-# Of more outcomes than these, only transactions that did not commit are listed.
+# With more outcomes than this, only the transactions that did not commit are listed.
 ROWS_MAX = 50
 _EXIT_CODES = {
     "committed": 0,
@@ -77,7 +78,7 @@ _EXIT_CODES = {
     "unknown": EXIT_UNREACHABLE,
     "waiting": EXIT_UNREACHABLE,
 }
-# Without --timeout, the command waits for a flow's timer only if it is due this soon
+# Without --timeout, the command waits for a flow's timer only if it is due within this time.
 TIMER_S_MAX = 10
 _TIMER_S_MIN = 0.05
 _RECHECK_S = 1.0
@@ -101,7 +102,7 @@ def submit(
         typer.Option(
             min=0.1,
             max=SECONDS_MAX,
-            help="Seconds to wait for each outcome, also of flows that sleep.",
+            help="Seconds to wait for each outcome, including outcomes of sleeping flows.",
         ),
     ] = None,
     as_json: Json = False,
@@ -193,7 +194,7 @@ def _outcome(
 def _progress(
     client: Client, saga: str, handle: Handle, timeout_s: float | None
 ) -> Outcome | Waiting:
-    """Wait for the outcome, or for a sleep that is not worth waiting for."""
+    """Wait until the transaction has an outcome or starts a sleep that is too long to wait for."""
     is_flow = any(one.name == saga and isinstance(one, Flow) for one in client.deployment.app.sagas)
     if is_flow and timeout_s is None:
         while (wait := handle.waiting().answer()) is not None:
@@ -226,8 +227,8 @@ def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str,
 def _collect(
     found: Iterator[dict[str, Any]], count: int, outcomes: Outcomes, progress: Progress
 ) -> tuple[int, str]:
-    """Add the outcomes up to Ctrl-C or an error; return how many are missing, and why."""
-    done, why = 0, "the file has become shorter"
+    """Collect outcomes until Ctrl-C or an error; return how many are missing, and why."""
+    done, why = 0, "the file was truncated while it was being read"
     try:
         for outcome in found:
             outcomes.add(outcome)
@@ -266,7 +267,7 @@ def _check(
 
 @contextmanager
 def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
-    """Return whether the log has a transaction with a key; opens the log when first asked."""
+    """Return a function that checks whether a key is in the log, which it opens on first use."""
     with ExitStack() as stack:
         log = cache(lambda: stack.enter_context(open_log(place_at(client.deployment.data_dir))))
         yield lambda key: log().by_key(key) is not None
@@ -304,7 +305,7 @@ class Submission(NamedTuple):
 
 
 class _Envelope(BaseModel):
-    """An object that has the input as a member, beside saga, key or deadline."""
+    """An object with an `input` member and an optional saga, key and deadline."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -361,13 +362,13 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
             f"{saga.name}: {spelling.hint(error, found.input) or describe(error)}"
         ) from None
     except TypeError as error:
-        # Of one of the app's validators; `Saga.encode_input` treats it the same way
+        # One of the app's validators raised this. `Saga.encode_input` treats it the same way.
         raise invalid_input(f"{saga.name}: TypeError: {error}") from None
     return found
 
 
 def _check_input(saga: Saga, data: dict[str, Any]) -> None:
-    """Check an input as a shard would; pydantic's own error is raised if there is one."""
+    """Validate an input as a shard would, but prefer to raise pydantic's own error."""
     try:
         saga.encode_input(data)
     except DefiniteError:
@@ -377,7 +378,7 @@ def _check_input(saga: Saga, data: dict[str, Any]) -> None:
 
 
 def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
-    """Refuse saga, key or deadline among the members of an input, which might ignore them."""
+    """Reject saga, key or deadline inside a bare input, whose model might silently ignore them."""
     if model.model_config.get("extra") == "allow":
         return
     meant = dict(spelling.near_misses(model, value, MEMBERS))
@@ -387,7 +388,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (
-            f'"{field_name([other])}" cannot be beside "{next(iter(meant))}"'
+            f'"{field_name([other])}" cannot be used together with "{next(iter(meant))}"'
             if other
             else 'the member "input" is missing'
         )
@@ -406,7 +407,7 @@ def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:
 
 
 def _ambiguity(key: str) -> str:
-    """Say what to change in a key that looks like another one; "" for most keys."""
+    """Explain how to fix a key that could be mistaken for another, or return "" if it is fine."""
     if any(one.isspace() or unicodedata.category(one) == "Cf" for one in (key[0], key[-1])):
         return f"remove the spaces or invisible characters at the ends of {key!r}"
     if not unicodedata.is_normalized("NFC", key):

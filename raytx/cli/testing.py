@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raytx.testing.run_all import CheckPlan, Results
 
 PARTS = ("contract", "sweep", "simulator")
-# How often the progress is printed where stderr is no terminal, in seconds.
+# The seconds between progress reports when stderr is not a terminal.
 PROGRESS_S = 60.0
 
 Target = Annotated[
@@ -37,13 +37,16 @@ Target = Annotated[
 
 @dataclass(frozen=True, kw_only=True)
 class Effort:
-    """The options that say how much is tested."""
+    """The options that control how much testing is done."""
 
     seeds: Annotated[int, typer.Option(min=1, help="Number of random schedules for each saga.")] = (
         2_000
     )
     minutes: Annotated[
-        float, typer.Option(min=0.0, help="Run for so many minutes instead of so many schedules.")
+        float,
+        typer.Option(
+            min=0.0, help="Run for this many minutes instead of a fixed number of schedules."
+        ),
     ] = 0.0
     first_seed: Annotated[
         int, typer.Option(min=0, help="First seed; a seed always gives the same schedule.")
@@ -61,7 +64,7 @@ class Effort:
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    """The options that say which app and storage are tested, and what the contract tolerates."""
+    """The options that select the app and storage, and the contract check's exemptions."""
 
     app: Annotated[str, option("MODULE:APP", "App of the saga, if it is in another module.")] = ""
     disk: Annotated[
@@ -144,7 +147,8 @@ def _run(plan: CheckPlan) -> Results:
         try:
             return run_all(plan, progress)
         except KeyboardInterrupt:
-            # The simulated processes are abandoned in mid-step, and Python would warn on exit
+            # Simulated processes are abandoned in the middle of a step, which would make Python
+            # warn on exit.
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
             raise
 
@@ -155,11 +159,11 @@ def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:
     if on_disk:
         problem = "--disk runs on SQLite: give only one of the two"
     elif not is_url(text):
-        problem = "it is not a URL: write postgresql://USER@HOST:PORT/DATABASE"
+        problem = "this is not a URL: write postgresql://USER@HOST:PORT/DATABASE"
     elif has_password(text):
         problem = "other users can read a password on a command line: use PGPASSWORD or ~/.pgpass"
     elif find_spec("psycopg") is None:
-        problem = "it needs psycopg: install raytx with its extra `postgres`"
+        problem = "this option needs psycopg: install raytx with the `postgres` extra"
     else:
         return find_url(text)
     raise config_error(f"--postgres: {problem}")

@@ -29,7 +29,7 @@ from raytx.orchestrator.values.redaction import redact
 LOG, ORCHESTRATOR = "log", "orchestrator"
 _BREAKER_STYLES = {"open": "bold red", "half_open": "yellow"}
 _CODES_MAX = 4
-# The columns of each table: header and field of the frame.
+# The columns of each table, as a header and the frame field that it shows.
 _SERVICE_COLUMNS = {
     "service": "service",
     "state": "state",
@@ -84,7 +84,7 @@ _LOCK_COLUMNS = {
     "for": "waited",
 }
 _LOCK_ROWS_MAX = 5
-# Narrower terminals omit the following columns.
+# Terminals narrower than this omit the columns listed below.
 _WIDE = 100
 _WIDE_ONLY = {
     "step",
@@ -139,7 +139,7 @@ class StatusReader:
         """Yield a frame and its remarks (pauses and errors) at every interval, forever."""
         before, _, _ = self._read()
         while True:
-            # Rates are measured between two readings, so the time has to pass
+            # Rates are computed from two readings, so wait between them.
             time.sleep(every_s)
             after, sleeping, remarks = self._read()
             yield frame(before, after, sleeping), remarks

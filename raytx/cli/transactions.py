@@ -32,7 +32,7 @@ from raytx.orchestrator.transaction_log.reader import Change, LogFollower, Trans
 from raytx.orchestrator.values.redaction import redact
 
 WIDE = 130
-# The terminal width from which a column is shown.
+# The minimum terminal width at which each column is shown.
 _WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100, "until": 100}
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 
@@ -95,7 +95,7 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
 
 
 def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:
-    """Say why the transactions are parked, once for each message: it is too long for a column."""
+    """List each distinct reason for parking once, since the messages are too long for a column."""
     by_message: dict[str, list[str]] = {}
     for step in (step for one in found for step in one.parked_steps if step.message):
         message = escape_control_characters(redact(step.message))
@@ -144,9 +144,9 @@ def watch(
 ) -> None:
     """Follow transactions live. The deployment need not be running.
 
-    With an ID, the command ends with the transaction: exit 0 if it committed, 1 if it aborted, 3 if
-    it is still undecided. Without one, it follows every transaction that matches the filters, until
-    Ctrl-C. With --json, each line is one object.
+    With an ID, the command exits when the transaction ends: 0 if it committed, 1 if it aborted, and
+    3 if it is still undecided. Without an ID, it follows every transaction that matches the filters
+    until Ctrl-C. With --json, each line is one object.
 
     Example: raytx watch --saga place_order --state aborted
     """

@@ -32,20 +32,21 @@ CONSOLE_PORT_DEFAULT = 8300
 CONSOLE_CONNECTIONS_MAX = 100
 CONSOLE_SHUTDOWN_S_MAX = 3
 TOKEN_FILE = "console.token"  # noqa: S105 - a name
-# Packages of the extra `console`
+# The packages that the `console` extra installs.
 CONSOLE_PACKAGES = ("itsdangerous", "jinja2", "starlette", "uvicorn")
 API_PORT_DEFAULT = 8400
 API_CONNECTIONS_MAX = 10_000
 API_SHUTDOWN_S_MAX = 15
 TOKEN_VARIABLE = "RAYTX_TOKEN"  # noqa: S105 - a name
 SECRET_VARIABLE = "RAYTX_WEBHOOK_SECRET"  # noqa: S105 - a name
-# Packages of the extra `serve`
+# The packages that the `serve` extra installs.
 API_PACKAGES = ("httpx2", "itsdangerous", "jinja2", "starlette", "uvicorn")
 
 Host = Annotated[
     str,
     typer.Option(
-        help="Address to listen on; by default only this machine reaches it. Others need a token."
+        help="Address to listen on; by default only this machine can connect. Other addresses "
+        "need a token."
     ),
 ]
 Port = Annotated[
@@ -83,7 +84,8 @@ Address = Annotated[
     str | None,
     typer.Option(help="Ray cluster to start a deployment on, if none runs on the directory."),
 ]
-# For everything but connections: readers of the log, and the deployment's sockets
+# File descriptors reserved for uses other than HTTP connections, such as log readers and the
+# deployment's sockets.
 FILES_RESERVED = 256
 
 Certificate = Annotated[Path | None, option("PEM", "Serve TLS with this certificate chain.")]
@@ -108,10 +110,12 @@ def console(
     *,
     data: Data = DATA_DEFAULT,
     host: Annotated[
-        str, typer.Option(help="Address to listen on; by default only this machine reaches it.")
+        str, typer.Option(help="Address to listen on; by default only this machine can connect.")
     ] = "127.0.0.1",
     port: Port = CONSOLE_PORT_DEFAULT,
-    open_browser: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
+    open_browser: Annotated[
+        bool, typer.Option("--open", help="Open the console in a browser.")
+    ] = False,
     login: Annotated[
         bool, typer.Option("--login", help="Require the token on loopback too.")
     ] = False,
@@ -145,7 +149,7 @@ def console(
 def _access(
     place: Place, server: WebServer, names: list[str], *, login: bool, new_token: bool
 ) -> Access:
-    # Starlette belongs to the extra
+    # Import this lazily, because it needs Starlette from the optional extra.
     from raytx.console import security  # noqa: PLC0415
 
     address, port = server.listener.getsockname()[:2]
@@ -180,13 +184,14 @@ def _print_token(access: Access, place: Place) -> None:
 
 
 def _run_console(place: Place, app: str, access: Access, server: WebServer) -> None:
-    # Only this command needs them
+    # Import these modules lazily, because only this command needs them.
     from raytx.console.connection import ConsoleConnection  # noqa: PLC0415
     from raytx.console.queries import Queries  # noqa: PLC0415
     from raytx.console.site import build_site  # noqa: PLC0415
 
     queries, connection = Queries(place, app), ConsoleConnection(place)
-    # Import the app before the connection does, so that the pages know which run it belongs to
+    # Import the app before the connection does, so that the pages know which run of the deployment
+    # it came from.
     queries.deployed()
     site = build_site(queries, connection, access)
     connection.start()
@@ -220,7 +225,8 @@ def serve(
 ) -> None:
     """Accept transactions over HTTP; the page /docs describes the API.
 
-    Uses the deployment that runs on the data directory, or starts one for as long as it serves.
+    The server uses the deployment that is running on the data directory. If there is none, it
+    starts one and keeps it running while it serves.
 
     Example: raytx serve --data orders --port 8400
     """
@@ -229,7 +235,7 @@ def serve(
     token = _token(token_file, host)
     urls = _webhooks(webhook or [])
     secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
-    # The packages of the extra, and Ray's client, take a second to import
+    # Import these lazily, because the extra's packages and Ray's client take a second to load.
     from raytx.orchestrator.client.client import connect  # noqa: PLC0415
     from raytx.serve.app import create_app  # noqa: PLC0415
 
@@ -269,12 +275,12 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
 
 
 def _token(file: Path | None, host: str) -> str | None:
-    """The token that requests need; only a loopback address may go without one."""
+    """Return the token that requests need. Only a loopback address may be served without one."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
     if token is None and not is_loopback(host):
         raise config_error(
-            f"--host {host}: other machines reach this address, so requests need a token; give "
-            f"--token-file, or set {TOKEN_VARIABLE}"
+            f"--host {host}: other machines can reach this address, so requests need a token; "
+            f"give --token-file, or set {TOKEN_VARIABLE}"
         )
     return token
 
@@ -292,11 +298,11 @@ def _secret(option: str, file: Path | None, variable: str) -> str | None:
 
 
 def _webhooks(given: list[str]) -> dict[str, str]:
-    """URLs by the saga's name; "*" stands for all other sagas."""
+    """Return the webhook URLs by saga name, where "*" stands for all other sagas."""
     urls: dict[str, str] = {}
     for text in given:
         saga, equals, url = text.partition("=")
-        # The URL may have an equals sign too
+        # The equals sign may belong to the URL instead of following a saga name.
         if not equals or not saga.isidentifier():
             saga, url = "*", text
         if saga in urls:
@@ -317,12 +323,14 @@ def check_packages(command: str, names: Iterable[str]) -> None:
 def check_certificate(certificate: Path | None, private_key: Path | None) -> None:
     if certificate is None:
         if private_key is not None:
-            raise config_error("--private-key: give its --certificate too")
+            raise config_error("--private-key: also give the matching --certificate")
         return
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, private_key)
     except (OSError, ssl.SSLError) as error:
-        raise config_error(f"--certificate, --private-key: they cannot be used: {error}") from None
+        raise config_error(
+            f"--certificate, --private-key: cannot load these files: {error}"
+        ) from None
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -350,7 +358,7 @@ def run_server(
     `before_shutdown` runs on the event loop when the shutdown begins. `outgoing_max` is the number
     of sockets that the application opens itself, which count against the open-file limit.
     """
-    # Only the two commands need it
+    # Import this lazily, because only `console` and `serve` need it.
     import uvicorn  # noqa: PLC0415
 
     class Server(uvicorn.Server):
@@ -379,9 +387,9 @@ def run_server(
 
 
 def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
-    """Return how many connections to serve and how many to accept; those in between get a 503.
+    """Return how many connections to serve and to accept; the excess is answered with 503.
 
-    The open-file limit is raised first, as far as is allowed.
+    The open-file limit is first raised as far as permitted.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     reserved = FILES_RESERVED + outgoing_max
@@ -401,7 +409,7 @@ def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
 
 
 def _bounded_protocol(sockets_max: int) -> Any:
-    """Uvicorn's own limit answers requests with 503, but it accepts any number of connections."""
+    """Limit accepted connections. Uvicorn's own limit answers 503 but still accepts them all."""
     from uvicorn.protocols.http.auto import AutoHTTPProtocol  # noqa: PLC0415 - an extra
 
     class BoundedProtocol(AutoHTTPProtocol):  # type: ignore[misc, valid-type]

@@ -20,7 +20,7 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.wire.ids import is_id
 
-# In one action
+# The maximum number of transactions in one action.
 TRANSACTIONS_MAX = 500
 REASON_LENGTH_MAX = 500
 NAME_LENGTH_MAX = 128
@@ -139,7 +139,8 @@ class ActionPages:
         is_new = not request.state.user
         if token is not None and is_new and not token.matches(form.get("token", "")):
             problem = (
-                "Wrong token. It was printed when the console first started, and is in its file."
+                "Wrong token. It was printed when the console first started, and is stored in "
+                "the file console.token."
             )
             return self.login_page(request, problem, 403)
         request.state.guard.start_session(request, name)

@@ -23,10 +23,10 @@ from raytx.orchestrator.admin.timeline import (
 )
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
-# Rates and percentiles are those of this time
+# Rates and percentiles are computed over a window of this length.
 WINDOW_MS = 5_000
 KEPT_MS = 10 * 60_000
-# A longer pause between two points interrupts the line
+# The line is broken where two points are further apart than this.
 GAP_MS = 8_000
 _WINDOW_SAMPLES = 12
 _MINUTE_MS = 60_000
@@ -37,14 +37,14 @@ _CHARTS = {
     ("Open", "transactions"): {"open": "accent"},
 }
 
-# Of a chart
+# The size of a chart.
 WIDTH, HEIGHT = 640, 180
 LEFT, RIGHT, TOP, BOTTOM = 52, 8, 10, 24
-# Of a timeline
+# The width of a timeline.
 TIMELINE_WIDTH = 1000
 _VALUE_TICKS = 4
 _TIME_TICKS = 5
-# Makes a bar visible that took no time
+# This minimum width keeps a bar visible even if its duration is zero.
 _BAR_MIN = 4
 
 

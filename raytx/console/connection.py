@@ -22,14 +22,14 @@ SAMPLE_S = 1.0
 STATUS_S_MAX = 3.0
 # The delay after a failed attempt to attach, which may have imported the app
 RETRY_S = 5.0
-# An older sample no longer describes the present
+# A sample older than this is considered stale.
 SAMPLE_AGE_MS_MAX = 10_000
 
 
 class ConnectionState(StrEnum):
     DOWN = "down"
     STARTING = "starting"
-    # A deployment runs but cannot be reached
+    # A deployment is running but cannot be reached.
     LOST = "lost"
     ATTACHED = "attached"
 
@@ -89,7 +89,7 @@ class ConsoleConnection:
             handle.answer(TIMEOUT_S)
 
     def _client(self) -> Client:
-        """Each action has its own client, so that nothing is resent after the page has answered."""
+        """Create a client for one action, so that nothing is resent after the page responds."""
         deployment = self._deployment
         if deployment is None:
             reason = self.status.reason or "not attached to the deployment"
@@ -109,7 +109,8 @@ class ConsoleConnection:
                 delay_s = RETRY_S
 
     def _sample(self) -> None:
-        # `serves` does not wait for an unavailable database, so the actors can still report it
+        # `serves` does not block on an unavailable database, so the actors can still be asked to
+        # report the outage.
         if self._deployment is None or not self._deployment.serves():
             self._attach()
         if self._deployment is not None:
@@ -119,7 +120,7 @@ class ConsoleConnection:
     def _attach(self) -> None:
         record = self._place.running()
         if record is None:
-            self._set(ConnectionState.DOWN, f"no deployment runs on {self._place.data}")
+            self._set(ConnectionState.DOWN, f"no deployment is running on {self._place.data}")
         elif record.state != "serving":
             self._set(ConnectionState.STARTING, "the deployment is starting")
         else:

@@ -33,7 +33,7 @@ from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction
 
 Schema = Mapping[str, Any]
-# Keeps the model's fields apart from the form's own, such as `item`
+# This prefix separates the model's fields from the form's own fields, such as `item`.
 PREFIX = "field."
 # The key of an error that belongs to no field
 WHOLE = ""
@@ -75,7 +75,8 @@ class Field(NamedTuple):
         if not text.strip() and not self.may_be_empty:
             return {}
         if self.kind in ("choice", "number"):
-            # Text that is not JSON goes to the model, whose error says what it expects
+            # Text that is not JSON is passed to the model unchanged, whose error then says what it
+            # expects.
             with suppress(DefiniteError):
                 return {self.name: read_document(text.encode())}
         return {self.name: text}
@@ -153,7 +154,7 @@ def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int 
     if sent is None:
         return waits.get(str(len(records.stages) - 1)) if records.wait else None
     if sent and sent not in waits:
-        raise invalid_input(f"stage: it is not a wait for {event.name}")
+        raise invalid_input(f"stage: this stage does not wait for {event.name}")
     return waits.get(sent)
 
 
@@ -164,7 +165,7 @@ def _send(
     fields: list[Field] | None,
     wait: FlowWait | None,
 ) -> tuple[int, dict[str, str]]:
-    """Return the HTTP status, and the errors by field; there are none if the event was stored."""
+    """Send the event; return the HTTP status and any errors by field."""
     form = request.state.form
     try:
         document = _document(fields, form)
@@ -229,14 +230,14 @@ def _choices(option: Schema) -> dict[str, str]:
 
 
 def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool) -> Field | None:
-    """Return None if one input cannot express all of the field's alternatives."""
+    """Build the input for a field, or return None if one input cannot express all its types."""
     typed = [one for one in options if one.get("type") != "null"]
     choices = {value: label for one in typed for value, label in _choices(one).items()}
     is_flat = all(one.get("type") in _SCALARS or _choices(one) for one in typed)
     if not typed or not is_flat or (choices and not all(map(_choices, typed))):
         return None
     types, form = {one.get("type") for one in typed}, typed[0].get("format", "")
-    # A Decimal is a number or a string, and keeps all its digits as a string
+    # A Decimal may be a number or a string, but only a string preserves all its digits.
     kind = "choice" if choices else "text" if "string" in types else "number"
     if kind == "text" and (form == "password" or is_secret_name(name)):
         kind = "secret"
@@ -246,7 +247,8 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
     may_be_empty = is_free_text and not typed[0].get("minLength")
     is_nullable = len(typed) < len(options)
     if choices and is_nullable and not is_required and "default" not in part:
-        # No choice means the default, which a factory makes, so None is a choice like the others
+        # An empty choice selects the default from the field's factory, so None must be offered as
+        # an explicit choice.
         choices, is_nullable = choices | {"null": "None"}, False
     return Field(
         name=name,
@@ -273,7 +275,8 @@ def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
         return [_skeleton(items, schema, levels - 1)] if items else []
     if option.get("type") == "object" or part is schema:
         properties = option.get("properties", {}) if levels else {}
-        # An optional field keeps its default only if it is left out; a constant may select a model
+        # Omit optional fields so that they keep their defaults, but include constants, which may
+        # select a model.
         return {
             name: _skeleton(one, schema, levels - 1)
             for name, one in properties.items()

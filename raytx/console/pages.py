@@ -36,7 +36,7 @@ ZONE_COOKIE = "raytx_zone"
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
 FAILURES_MAX = 5
 _SEVERITIES = ("bad", "warn", "info")
-# The page with the details, by the health rule
+# The page that shows the details for each health rule.
 _PAGES = {
     "unreachable": "/services",
     "refused": "/services",
@@ -52,7 +52,8 @@ _PAGES = {
     "unfinished": "/transactions?state=open&sleeping=no",
     "paused": "/acts",
 }
-# Rules that also hold while the deployment is down; then it is normal that nothing makes progress
+# These rules still apply while the deployment is down. The others do not, since a lack of progress
+# is then normal.
 _RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
 _NUMBERS = re.compile(r"\d+")
 WAITERS_MAX = 50
@@ -156,7 +157,8 @@ def transactions(site: Site, request: Request) -> Response:
         request,
         "transactions.html",
         filters=filters,
-        # Typed times keep their zone when another reader opens the address
+        # Keep the time zone in the URL, so that the entered times mean the same to anyone who opens
+        # it.
         filter_zone=(filters.zone or "UTC") if has_times else site.zone_name(request),
         found=found[: filters.limit],
         more=len(found) > filters.limit,

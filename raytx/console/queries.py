@@ -87,7 +87,8 @@ class Queries:
             filters = filters._replace(state=BULK_ACTIONS[action])
         elif filters.state in STATES and filters.state not in ACTION_STATES[action]:
             return []
-        # Sleepers have nothing to retry, and only a filter that asks for them cancels them
+        # Sleeping flows have nothing to retry, and they are cancelled only if the filter explicitly
+        # selects them.
         if action == "retry" and filters.sleeping == "yes":
             return []
         if action == "retry" or not (filters.sleeping or filters.key):
@@ -133,7 +134,7 @@ class Queries:
         record = self.place.record()
         if record is not None:
             return observe(self.place, record, actors)
-        # Files that no deployment has served yet
+        # No deployment has run on these files yet.
         now_ms = time.time_ns() // 1_000_000
         with open_log(self.place) as log:
             backlog = log.backlog(now_ms)
@@ -155,12 +156,12 @@ class Filters(NamedTuple):
     key: str = ""
     since: str = ""
     until: str = ""
-    # IANA name, for times that say no zone; "" = UTC
+    # The IANA time zone for times that have no offset. An empty string means UTC.
     zone: str = ""
     # "yes" or "no"
     parked: str = ""
     sleeping: str = ""
-    # The last transaction of the page before
+    # The last transaction of the previous page.
     after: str = ""
     limit: int = LIMIT_DEFAULT
 
@@ -216,7 +217,7 @@ def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> i
     moment = parse_moment(field, text)
     at_ms = moment.last_ms if end_of_day else moment.first_ms
     if moment.without_zone:
-        # It was read as UTC
+        # The time was parsed as UTC, so reinterpret it in the user's zone.
         local = datetime.fromtimestamp(at_ms // 1_000, UTC).replace(tzinfo=zone_of(zone))
         at_ms = round(local.timestamp()) * 1_000 + at_ms % 1_000
     return max(at_ms, 0)

@@ -25,7 +25,7 @@ from raytx.web.pages import HEADERS
 
 SESSION_S = 12 * 3_600
 NAME_LENGTH_MAX = 64
-# In the record of an action while nobody has given a name
+# The operator name that is recorded with an action if the user has not entered one.
 NAME_DEFAULT = "console"
 BODY_BYTES_MAX = 256 * 1024
 FIELDS_MAX = 2_000
@@ -48,7 +48,7 @@ class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a f
 
 
 class AccessToken:
-    """The login secret, kept in a file (mode 0600) that is created if missing or renewed.
+    """The login secret, kept in a file (mode 0600) that is written when missing or on renewal.
 
     A token that `is_new` must be shown to the user. Raises E_DATA_DIR if the file is unusable or
     readable by other users.
@@ -59,11 +59,11 @@ class AccessToken:
             self.is_new = renew or not path.is_file()
             if self.is_new:
                 path.unlink(missing_ok=True)
-                # Creates it with mode 0600
+                # This creates the file with mode 0600.
                 with closing(REAL_FILES.open(path, create=True)) as file:
                     file.write(secrets.token_urlsafe(_TOKEN_BYTES).encode(), 0)
             elif path.stat().st_mode & 0o077:
-                raise _unusable(path, f"other users may read this token: replace it with {_RENEW}")
+                raise _unusable(path, f"other users can read this token: replace it with {_RENEW}")
             self.text = path.read_text(encoding="ascii").strip()
         except (OSError, UnicodeDecodeError) as error:
             raise _unusable(
@@ -117,7 +117,7 @@ class Guard:
     ) -> None:
         self._pages, self._access = pages, access
         self._refusal_page = refusal_page
-        # When sessions were ended by logout or another login, Unix s, by their ids
+        # The Unix time at which each session was ended by a logout or another login, by session id.
         self._ended_s: dict[str, float] = {}
         self._with_session = SessionMiddleware(
             self._handle,
@@ -134,19 +134,19 @@ class Guard:
         elif scope["type"] == "http":
             await self._with_session(scope, receive, send)
         else:
-            raise RuntimeError(f"the console has no {scope['type']} connections")
+            raise RuntimeError(f"the console does not accept {scope['type']} connections")
 
     def start_session(self, request: Request, user: str) -> None:
         """Replace a browser's session, which invalidates every copy of its old cookie."""
         now_s = time.time()
         for known, at_s in list(self._ended_s.items()):
             if at_s < now_s - SESSION_S:
-                # Its cookie has expired
+                # The session's cookie has expired, so the entry is no longer needed.
                 self._ended_s.pop(known, None)
         if "id" in request.session:
             self._ended_s[request.session["id"]] = now_s
         request.session.clear()
-        # The id is also the token of the session's forms: no other site can read it
+        # The id doubles as the session's CSRF token, since no other site can read it.
         request.session.update(id=secrets.token_urlsafe(_TOKEN_BYTES), user=user)
 
     async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -166,16 +166,16 @@ class Guard:
         if not self._access.is_host(host):
             raise RequestRefused(
                 WRONG_HOST,
-                "This console does not have that host name.",
-                "Use its address, or start it with `--allow-host NAME` if the name is its own.",
+                "This console does not accept that host name.",
+                "Use its IP address, or start it with `--allow-host NAME` if the name is correct.",
             )
         path = request.url.path
         if path.startswith(STATIC_PREFIX):
             return None
         if "id" not in request.session or request.session["id"] in self._ended_s:
             if request.method == "GET" and request.headers.get("sec-fetch-site") == "cross-site":
-                # After a link on another site, browsers send no SameSite=Strict cookie: the session
-                # may exist. They send it when the page reloads itself.
+                # Browsers omit a SameSite=Strict cookie when following a link from another site, so
+                # a session may still exist. They send the cookie when the page reloads itself.
                 return HTMLResponse(_RELOAD_PAGE)
             self.start_session(request, "")
         request.state.user = request.session["user"]
@@ -206,7 +206,9 @@ async def _checked_form(request: Request, host: str) -> QueryParams:
     media_type = request.headers.get("content-type", "").partition(";")[0].strip()
     if media_type != "application/x-www-form-urlencoded":
         raise RequestRefused(
-            415, "This is not one of the console's forms.", "Use the buttons of its pages."
+            415,
+            "This is not one of the console's forms.",
+            "Use the buttons on the console's pages.",
         )
     form = _parsed(await _body(request))
     given = form.get("form_token", "")

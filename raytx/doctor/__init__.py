@@ -1,4 +1,4 @@
-"""The checks of `raytx doctor`: of this machine, a PostgreSQL server and a Ray cluster."""
+"""The checks that `raytx doctor` runs on this machine, a PostgreSQL server and a Ray cluster."""
 
 from enum import StrEnum
 from typing import NamedTuple

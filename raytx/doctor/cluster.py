@@ -1,4 +1,4 @@
-"""Checks a Ray cluster: its nodes, and how it reacts to the loss of one."""
+"""Checks a Ray cluster's nodes, and how the cluster reacts to losing a node."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -19,13 +19,13 @@ from raytx.orchestrator.deploy.supervisor.ray_head import exposure_warnings, joi
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import Place
 
-# Recommended for the head, as environment variables that begin with RAY_
+# The recommended settings for the head, which are set as environment variables prefixed with RAY_.
 HEALTH_CHECKS = {
     "health_check_period_ms": 1_000,
     "health_check_timeout_ms": 2_000,
     "health_check_failure_threshold": 3,
 }
-# Recommended for every node: how often it asks whether the head still knows it
+# The recommended interval at which every node checks that the head still knows it.
 SELF_CHECK, SELF_CHECK_MS = "raylet_liveness_self_check_interval_ms", 2_000
 RAY_DEFAULTS = {
     SELF_CHECK: 60_000,
@@ -80,13 +80,13 @@ def fault_tolerance(settings: Mapping[str, Any]) -> Diagnosis:
     return Diagnosis(
         "GCS fault tolerance",
         Health.WARN,
-        "none: without the head all actors end, and orders wait until the cluster is back",
-        "no data is lost; to avoid the wait, give the head a Redis (RAY_REDIS_ADDRESS)",
+        "none: if the head is lost, all actors exit, and orders wait until the cluster is back",
+        "no data is lost; to avoid the wait, configure Redis for the head (RAY_REDIS_ADDRESS)",
     )
 
 
 def self_check(settings: Mapping[str, Any]) -> Diagnosis:
-    """Check how long nodes take to notice a head that has forgotten them, by the head's setting."""
+    """Check how long nodes take to notice a replaced head, judging by the head's own setting."""
     longest_s = int(settings[SELF_CHECK]) / 1_000
     found = f"a node notices a new head within {longest_s:g} s"
     if longest_s <= NOTICE_S_WARN or settings["gcs_storage"] != "memory":
@@ -109,12 +109,15 @@ def _nodes(place: Place) -> Diagnosis:
         return Diagnosis("nodes", Health.OK, f"{found}; they reach the database")
     health = Health.WARN if fewest else Health.BAD
     return Diagnosis(
-        "nodes", health, found, "add a node: the actors of a lost node need one to move to"
+        "nodes",
+        health,
+        found,
+        "add a node: if a node is lost, its actors need another node to restart on",
     )
 
 
 def _ray_settings() -> dict[str, Any]:
-    """In a task on the head, which has the environment of its `ray start`."""
+    """Read Ray's settings. This runs on the head, in the environment of its `ray start`."""
     found = {name: os.environ.get(f"RAY_{name}", value) for name, value in RAY_DEFAULTS.items()}
     if os.environ.get("RAY_REDIS_ADDRESS"):
         found["gcs_storage"] = "redis"

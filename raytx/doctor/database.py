@@ -12,20 +12,20 @@ from raytx.orchestrator.storage.postgres.url import find_url
 Facts = Mapping[str, Any]
 
 LAG_S_MAX, LAG_BYTES_MAX = 1.0, 16 << 20
-# After this many commits beside one snapshot, an update of a popular row takes ten times as long
+# Once a snapshot has been open for this many commits, updating a hot row takes ten times as long.
 SNAPSHOT_AGE_MAX = 20_000
 DEAD_ROWS_MAX = 100_000
-# For the log, a few services, their successors and readers
+# This is enough for the log, a few services, their successors and some readers.
 FREE_CONNECTIONS_MIN = 20
 
 
 def examine_database(data: Path | str) -> list[Diagnosis]:
-    """Check the server that `--data` names; nothing for a data directory."""
+    """Check the server that `--data` names. A data directory has no such checks."""
     url = find_url(data)
     if url is None:
         return []
     try:
-        # It says so if the driver is missing
+        # This raises a helpful error if the driver is missing.
         place_at(data)
         from raytx.orchestrator.storage.postgres.server_facts import read_facts  # noqa: PLC0415 - psycopg is an extra
 
@@ -52,7 +52,10 @@ def _rights(facts: Facts) -> Diagnosis:
     if facts["foreign_tables"]:
         found = f"{facts['foreign_tables']} tables in schema {schema} belong to another role"
         return Diagnosis(
-            "rights", Health.BAD, found, f"connect as their owner, or give them to {role}"
+            "rights",
+            Health.BAD,
+            found,
+            f"connect as their owner, or transfer their ownership to {role}",
         )
     if not facts["may_create"]:
         do = (
@@ -65,17 +68,20 @@ def _rights(facts: Facts) -> Diagnosis:
 def _standby(facts: Facts) -> Diagnosis:
     health, count = Health.WARN, facts["standbys"]
     if facts["is_standby"]:
-        found, do = "this server is one", "fine for an audit; name the primary to run a deployment"
+        found, do = (
+            "this server is a standby",
+            "fine for an audit; name the primary to run a deployment",
+        )
     elif not facts["standby_names"]:
         found = f"{count} asynchronous: a failover loses the latest outcomes" if count else "none"
-        do = "name one in synchronous_standby_names, unless the storage itself is replicated"
+        do = "name a standby in synchronous_standby_names, unless the storage itself is replicated"
     elif facts["synchronous"]:
         health, found, do = Health.OK, f"{facts['synchronous']} of {count} synchronous", ""
     elif count and not facts["may_monitor"]:
         health, found, do = Health.OK, f"{count}; commits wait for {facts['standby_names']}", ""
     else:
-        health, found = Health.BAD, "no synchronous one is connected: every commit waits"
-        do = "start it, or change synchronous_standby_names"
+        health, found = Health.BAD, "no synchronous standby is connected: every commit waits"
+        do = "start the standby, or change synchronous_standby_names"
     return Diagnosis("standby", health, found, do)
 
 
@@ -87,14 +93,14 @@ def _lag(facts: Facts) -> Diagnosis:
         return Diagnosis("standby lag", Health.WARN, "hidden from this role", do)
     lags = facts["lag_s"] > LAG_S_MAX or facts["lag_bytes"] > LAG_BYTES_MAX
     found = f"{facts['lag_s']:.3f} s, {facts['lag_bytes']:,} bytes"
-    do = "check its disk and network: a failover to it loses that much"
+    do = "check the standby's disk and network: a failover would lose this much data"
     return graded("standby lag", Health.WARN if lags else Health.OK, found, do)
 
 
 def _commits(facts: Facts) -> Diagnosis:
     found = facts["synchronous_commit"]
     health = Health.OK if found in ("on", "remote_apply") else Health.WARN
-    do = "raytx sets it to on for itself; other programs may lose their last commits"
+    do = "raytx turns it on for its own connections; other programs may lose their latest commits"
     return graded("synchronous_commit", health, found, do)
 
 
@@ -114,7 +120,7 @@ def _fsync(facts: Facts) -> Diagnosis:
 def _snapshots(facts: Facts) -> Diagnosis:
     age, holder = facts["oldest_snapshot"]
     health = Health.WARN if age > SNAPSHOT_AGE_MAX else Health.OK
-    do = f"end {holder}: popular rows get slower while it keeps their old versions"
+    do = f"end {holder}: it keeps old row versions alive, which slows down frequently updated rows"
     return graded("oldest snapshot", health, f"{age:,} transactions old", do)
 
 
@@ -123,7 +129,7 @@ def _dead_rows(facts: Facts) -> Diagnosis:
         return Diagnosis("dead rows", Health.WARN, "autovacuum is off", "set autovacuum = on")
     dead, live, table = facts["most_dead"] or (0, 0, "")
     health = Health.WARN if dead > live + DEAD_ROWS_MAX else Health.OK
-    found = f"{dead:,} beside {live:,} live ones in {table}" if dead else "few"
+    found = f"{dead:,} against {live:,} live rows in {table}" if dead else "few"
     return graded(
         "dead rows", health, found, f"end old snapshots, then VACUUM {facts['schema']}.{table}"
     )

@@ -35,14 +35,14 @@ from raytx.orchestrator.storage.sqlite.file_system import (
 PYTHON_MIN = (3, 11)
 # The versions that pyproject.toml allows
 RAY_MIN, RAY_BELOW = (2, 52), (2, 62)
-# For json_each without a special build, partial indexes, and tables without rowid
+# This version has json_each built in, and supports partial indexes and WITHOUT ROWID tables.
 SQLITE_MIN = (3, 38, 0)
-# For the reserved space of 24 MiB in each database, write-ahead logs and logs
+# This covers the 24 MiB reserve of each database, the write-ahead logs and the log files.
 FREE_BYTES_BAD = 256 << 20
 FREE_BYTES_WARN = 2 << 30
 FSYNC_MS_WARN = 20.0
 FSYNC_MS_BAD = 1_000.0
-# No disk confirms a write in 10 µs: something answers before the data is stored
+# No disk completes a sync in 10 µs, so a faster sync was confirmed before the data was stored.
 FSYNC_MS_UNREAL = 0.01
 OPEN_FILES_BAD = 256
 OPEN_FILES_WARN = 1_024
@@ -50,7 +50,7 @@ MEMORY_BYTES_BAD = 512 << 20
 MEMORY_BYTES_WARN = 2 << 30
 CLOCK_STEP_MS = 50.0
 FUTURE_MS = 60_000
-# The limit of unix(7), less what Ray adds
+# The path limit of unix(7), minus the suffix that Ray adds.
 SOCKET_DIRECTORY_MAX = 107 - 62 - len("/raytx-12345678")
 DASHBOARD_PORT = 8265
 VOLATILE = frozenset({"tmpfs", "ramfs", "devtmpfs"})
@@ -94,7 +94,7 @@ def sqlite(machine: Machine) -> Diagnosis:
 
 
 def msgspec(machine: Machine) -> Diagnosis:
-    """Check the codec: it is compiled code, which a wheel of another platform lacks."""
+    """Check the compiled codec, which is missing if the wheel was built for another platform."""
     return _imported(machine, "msgspec", "msgspec._core")
 
 
@@ -112,7 +112,10 @@ def file_system(machine: Machine) -> Diagnosis:
         )
         return report(Health.BAD, f"{found}, {danger_of(found)}", do)
     if found in VOLATILE:
-        do = "use it only for trials: acknowledged transactions do not survive a power cut here"
+        do = (
+            "use this location only for trials: acknowledged transactions do not survive a "
+            "power cut here"
+        )
         return report(Health.WARN, f"{found}, in memory", do)
     if found.startswith("overlay"):
         do = "mount a volume for the data directory, or it is deleted with the container"
@@ -128,7 +131,7 @@ def room(machine: Machine) -> Diagnosis:
 
 
 def fsync(machine: Machine) -> Diagnosis:
-    """Check that the disk confirms writes, and how fast: every transaction waits for it."""
+    """Check that fsync works and how long it takes, since every transaction waits for it."""
     report = partial(Diagnosis, "fsync")
     try:
         taken = machine.fsync_ms()
@@ -138,12 +141,18 @@ def fsync(machine: Machine) -> Diagnosis:
     median, most = taken[len(taken) // 2], taken[-1]
     found = f"median {median:.2f} ms, longest {most:.1f} ms"
     if median > FSYNC_MS_BAD:
-        do = "use a faster disk: on this one the watchdog considers processes stuck and ends them"
+        do = (
+            "use a faster disk: on this one the watchdog considers processes stuck and "
+            "terminates them"
+        )
         return report(Health.BAD, found, do)
     if median > FSYNC_MS_WARN:
         return report(Health.WARN, found, "use a faster disk: every transaction waits for fsyncs")
     if median < FSYNC_MS_UNREAL:
-        do = "use another disk: no disk is that fast, so it confirms writes before they are stored"
+        do = (
+            "use another disk: no real disk is this fast, so this one must be confirming "
+            "writes before they are stored"
+        )
         return report(Health.WARN, found, do)
     return report(Health.OK, found)
 
@@ -170,7 +179,7 @@ def permissions(machine: Machine) -> Diagnosis:
     if mode is None:
         return report(Health.OK, f"{data}, not created yet")
     if mode & 0o077 and readable:
-        found = f"mode {mode:04o}, and others may read {readable[0]}"
+        found = f"mode {mode:04o}, and others can read {readable[0]}"
         return report(Health.BAD, found, f"chmod -R go= {data}")
     if mode & 0o077:
         return report(Health.WARN, f"mode {mode:04o}", f"chmod 700 {data}")
@@ -183,15 +192,17 @@ def clock(machine: Machine) -> Diagnosis:
     newest_ms, report = machine.newest_ms(), partial(Diagnosis, "clock")
     if passed_ms <= 0:
         do = "repair the machine's clock source"
-        return report(Health.BAD, "the monotonic clock stands still", do)
+        return report(Health.BAD, "the monotonic clock does not advance", do)
     if newest_ms is not None and newest_ms > machine.now_ms() + FUTURE_MS:
         ahead_s = (newest_ms - machine.now_ms()) // 1_000
-        found = f"files of the data directory are {ahead_s} s in the future: it was set back"
+        found = f"files of the data directory are {ahead_s} s in the future: the clock was set back"
         do = "correct the clock and keep it synchronized (chrony, systemd-timesyncd)"
         return report(Health.WARN, found, do)
     if abs(stepped_ms) > CLOCK_STEP_MS:
         do = "configure time synchronization to slew, not step (chrony, systemd-timesyncd)"
-        return report(Health.WARN, f"it was stepped by {stepped_ms:.0f} ms during the check", do)
+        return report(
+            Health.WARN, f"the clock was stepped by {stepped_ms:.0f} ms during the check", do
+        )
     return report(Health.OK, "it runs evenly")
 
 
@@ -220,14 +231,14 @@ def ports(machine: Machine) -> Diagnosis:
         found = f"no process can listen on 127.0.0.1: {refused}"
         return Diagnosis("ports", Health.BAD, found, "allow it in the sandbox or firewall")
     if unresolved := machine.resolves():
-        found = f"the host's name has no address: {unresolved}"
+        found = f"the host name does not resolve: {unresolved}"
         return Diagnosis("ports", Health.WARN, found, "add it to /etc/hosts")
-    return Diagnosis("ports", Health.OK, "127.0.0.1 listens, the host's name has an address")
+    return Diagnosis("ports", Health.OK, "can listen on 127.0.0.1, and the host name resolves")
 
 
 def dashboard(machine: Machine) -> Diagnosis:
     if refused := machine.listens(DASHBOARD_PORT):
-        do = "nothing: raytx takes the next free port"
+        do = "no action is needed: raytx uses the next free port"
         return Diagnosis("dashboard", Health.WARN, f"port {DASHBOARD_PORT}: {refused}", do)
     return Diagnosis("dashboard", Health.OK, f"port {DASHBOARD_PORT} is free")
 
@@ -303,7 +314,7 @@ def _dotted(version: tuple[int, ...]) -> str:
 
 
 class Machine:
-    """Takes each reading on demand. The data directory need not exist."""
+    """Reads facts about this machine on demand. The data directory need not exist."""
 
     def __init__(self, data: Path, watch_s: float = CLOCK_WATCH_S) -> None:
         self.data = data.expanduser().absolute()
@@ -319,7 +330,7 @@ class Machine:
             return ""
 
     def imports(self, module: str) -> str:
-        """Return why a module cannot be imported, "" if it can."""
+        """Return the reason why a module cannot be imported, or "" if it can."""
         try:
             importlib.import_module(module)
         except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer
@@ -350,7 +361,7 @@ class Machine:
         return sorted(taken)
 
     def locks(self) -> bool:
-        """Return whether a second flock of one file is refused; raises OSError without locks."""
+        """Return whether a second flock is refused; raise OSError if flock is unsupported."""
         with self._scratch() as first:
             second = os.open(f"/proc/self/fd/{first.fileno()}", os.O_RDWR)
             try:
@@ -408,7 +419,7 @@ class Machine:
         return len(os.sched_getaffinity(0))
 
     def listens(self, port: int) -> str:
-        """Return why no process can listen on a loopback port, "" if one can; port 0 is any."""
+        """Return why a loopback port cannot be bound, or "" if it can. Port 0 means any port."""
         with socket.socket() as one:
             try:
                 one.bind(("127.0.0.1", port))
@@ -418,7 +429,7 @@ class Machine:
         return ""
 
     def resolves(self) -> str:
-        """Return why this host's own name has no address, "" if it has one."""
+        """Return why this host's name does not resolve, or "" if it does."""
         try:
             socket.getaddrinfo(socket.gethostname(), None)
         except OSError as error:
@@ -445,7 +456,7 @@ class Machine:
 
 
 def _left_in_group() -> int:
-    """Return what this process's control group leaves of its memory limit; huge without one."""
+    """Return the memory left under this process's cgroup limit; a huge value if unlimited."""
     group = Path("/sys/fs/cgroup")
     for limit, used in (
         (group / "memory.max", group / "memory.current"),

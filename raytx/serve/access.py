@@ -31,14 +31,14 @@ class HttpAccess:
     ) -> None:
         if token is not None and len(token) < TOKEN_CHARS_MIN:
             raise config_error(
-                f"the token of the HTTP API must have at least {TOKEN_CHARS_MIN} characters: make "
-                "one with `openssl rand -hex 32`"
+                f"the token of the HTTP API must have at least {TOKEN_CHARS_MIN} characters: "
+                "generate one with `openssl rand -hex 32`"
             )
         self._token = None if token is None else token.encode()
         self._origins = [_checked_origin(one, has_token=bool(token)) for one in allowed_origins]
         names = frozenset(name.lower() for name in allowed_hosts)
         self._any_host = ANY_HOST in names
-        # Most requests name the same host
+        # Cache the result, because most requests name the same host.
         self._is_own = lru_cache(HOSTS_KEPT)(
             partial(is_own_host, names=names | {"localhost"}, any_address=False)
         )
@@ -65,10 +65,10 @@ class HttpAccess:
     def _check_origin(self, request: Request) -> None:
         """Refuse requests that a web site sends through a browser on this machine."""
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
-        # DNS rebinding: the site's own name leads here
+        # With DNS rebinding, another site's host name resolves to this server.
         if not self._any_host and not self._is_own(host):
-            problem = "this server has no token and does not know that host name"
-            remedy = "use its address, or allow the name if it is its own"
+            problem = "this server has no token and does not accept that host name"
+            remedy = "use the server's IP address, or allow the host name if it is correct"
             raise _denied(WRONG_HOST, "Host", f"{problem}: {remedy}")
         if (
             origin is not None
@@ -90,7 +90,9 @@ def _checked_origin(origin: str, *, has_token: bool) -> str:
     if origin == ANY_HOST:
         if has_token:
             return origin
-        problem = "without a token, every web site could submit transactions: name the origins"
+        problem = (
+            "without a token, any web site could submit transactions: list the allowed origins"
+        )
     elif found := _ORIGIN.fullmatch(origin.lower()):
         return found[1].removesuffix({"http": ":80", "https": ":443"}.get(found[2], ""))
     else:

@@ -66,14 +66,15 @@ Find = Callable[[LogReader], StoredTransaction | None]
 
 # How often the log is read for a transaction that has no outcome yet
 POLL_S: Final = 0.02
-# How long a shard may take to confirm that a flow still sleeps; it does not while the flow runs
+# How long to wait for a shard to confirm that a flow is still sleeping. The shard does not answer
+# while the flow is running.
 RECHECK_S: Final = 0.25
-# How long a request waits for the deployment, in addition to its own wait
+# How long a request waits for the deployment, on top of the wait that the caller asked for.
 ANSWER_S_MAX: Final = 10.0
 # Requests mostly wait for their outcomes: with Ray Serve's default of 5, five slow transactions
 # would block a replica
 ONGOING_REQUESTS_MAX = 1_000
-# Recorded with the events that arrive here
+# The sender that is recorded for events that arrive through this API.
 SENDER: Final = "HTTP API"
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
@@ -88,24 +89,25 @@ def create_app(
     allowed_origins: Iterable[str] = (),
     path_prefix: str = "",
 ) -> Starlette:
-    """Make the HTTP API of a deployment, as an ASGI application to run or to mount.
+    """Create a deployment's HTTP API as an ASGI application that you can run or mount.
 
     Args:
         client: a client of the deployment, which the caller must close.
-        token: the bearer token that every request must have, at least 32 characters. Without one,
-            only requests that name a loopback address are answered, or one of `allowed_hosts`. That
-            keeps out web sites; where other machines reach the server, give a token.
-        allowed_hosts: other host names that need no token; "*" = any.
-        webhooks: the URL that gets the outcomes, by the saga's name; "*" = of all other sagas. They
-            are sent while the application's lifespan runs.
+        token: the bearer token that every request must have, at least 32 characters long. Without a
+            token, the API answers only requests addressed to a loopback address or to one of
+            `allowed_hosts`. That keeps out web sites, but you need a token if other machines can
+            reach the server.
+        allowed_hosts: other host names that need no token; "*" allows any name.
+        webhooks: the URL that receives the outcomes of each saga, by saga name; "*" stands for all
+            other sagas. Webhooks are sent during the application's lifespan.
         webhook_secret: the webhooks' signing key: `whsec_` and at least 24 random bytes in base64.
         allowed_origins: web sites whose pages may call the API (CORS), such as
-            "https://shop.example"; "*" = any, which needs a token.
+            "https://shop.example"; "*" allows any site and requires a token.
         path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
             strip it or keep it.
 
     Raises:
-        DefiniteError: E_CONFIG: token, URL, secret, origin or prefix cannot be used.
+        DefiniteError: E_CONFIG if the token, a URL, the secret, an origin or the prefix is invalid.
     """
     access = HttpAccess(token, allowed_hosts, allowed_origins)
     sender = Webhooks(client, webhooks, webhook_secret) if webhooks else None
@@ -123,7 +125,7 @@ def ray_serve_app(
     allowed_origins: Iterable[str] = (),
     deployment: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Make the HTTP API a Ray Serve application, for `serve.run` or `serve run`.
+    """Wrap the HTTP API as a Ray Serve application, for `serve.run` or `serve run`.
 
     Every replica connects to the deployment by itself. With a data directory, it must run on a
     machine that has the directory. One replica sends the webhooks. The arguments that are not
@@ -131,7 +133,7 @@ def ray_serve_app(
 
     Args:
         data: the data directory, or a PostgreSQL URL.
-        app: import path of the app, where nothing runs or ran on the directory.
+        app: the app's import path, needed only if no deployment has run on the directory yet.
         deployment: options of `serve.deployment`, such as `{"num_replicas": 2}`.
             `max_ongoing_requests` is 1,000 unless it is given here.
 
@@ -144,7 +146,8 @@ def ray_serve_app(
         raise config_error(
             f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
         ) from None
-    # A replica may run on another machine, which lacks this machine's directory for a URL
+    # Pass a URL on unchanged: a replica may run on another machine, which lacks the URL's local
+    # directory.
     location = str(data if is_url(data) else named_directory(data))
     hosts, origins = list(allowed_hosts), list(allowed_origins)
 
@@ -167,9 +170,9 @@ def ray_serve_app(
 
 class _Wait(NamedTuple):
     seconds: float
-    # Finds the transaction in the log
+    # A function that finds the transaction in the log.
     find: Find
-    # Empty unless the request names it
+    # The saga's name, or empty if the request does not name one.
     saga: str = ""
     until_applied: bool = False
     # Whether to answer as soon as a flow sleeps, unless its timer is due within the wait
@@ -310,7 +313,8 @@ class HttpApi:
             )
         except DefiniteError as error:
             if error.code == ErrorCode.UNKNOWN_SAGA:
-                # The flow's version is not deployed: the request is right, and a retry may succeed
+                # The request is valid but the flow's version is not deployed, so a retry may
+                # succeed.
                 raise RequestError(
                     HTTPStatus.SERVICE_UNAVAILABLE, error.message, code=error.code
                 ) from None
@@ -352,8 +356,8 @@ class HttpApi:
     async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
         """Wait for the outcome; after the wait, return OPEN as soon as the transaction is durable.
 
-        With `gives_up`, the client then stops sending the request. Only the handle raises definite
-        errors; if the deployment or its log does not answer, the error is E_UNREACHABLE.
+        With `gives_up`, the client then stops resending the request. Definite errors come only from
+        the handle. If the deployment or its log does not answer, the error is E_UNREACHABLE.
         """
         until_s = time.monotonic() + wait.seconds
         try:
@@ -362,7 +366,8 @@ class HttpApi:
                     found = await self._progress(handle, wait, until_s)
                     return await self._document(found, handle.key, wait.saga)
                 if handle.last_wait is not None:
-                    # Its polls are up to 5 s apart, so the flow may have moved on
+                    # The handle's polls are up to 5 s apart, so the flow may have moved on since
+                    # the last one.
                     with suppress(TimeoutError):
                         asleep = await self._within(handle.waiting(), RECHECK_S)
                         return await self._document(asleep or await handle, handle.key, wait.saga)
@@ -400,7 +405,7 @@ class HttpApi:
             self._client.abandon(handle)
 
     def _open_document(self, stored: StoredTransaction) -> Transaction:
-        """The document of a transaction that is durable, and continues without this request."""
+        """Return the document of a durable transaction that continues after this request."""
         begun, wait = stored.begun, waiting_in(stored)
         if wait is None:
             return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
@@ -458,7 +463,7 @@ def _input_of(saga: Saga, body: bytes) -> Any:
     except ValidationError as error:
         raise _misfit(f"{saga.name}: {describe(error)}", error) from None
     except TypeError as error:
-        # Of one of the app's validators; `Saga.encode_input` treats it the same way
+        # One of the app's validators raised this. `Saga.encode_input` treats it the same way.
         raise _misfit(f"{saga.name}: TypeError: {error}") from None
 
 
@@ -486,7 +491,7 @@ def _finder(saga: Saga, key: str, data: Any) -> Find:
         stored = log.by_key(key)
         if stored is None:
             return None
-        # Another input under this key is about to be refused
+        # If the key belongs to a different input, this request is about to be refused.
         fingerprint = input_fingerprint(saga.name, saga.encode_input(data))
         is_same = fingerprint == stored.begun.fingerprint
         return stored if is_same else None

@@ -28,9 +28,9 @@ from raytx.orchestrator.wire.records import StoredTransaction
 
 OPEN: Final = "OPEN"
 COMMITTED: Final = "COMMITTED"
-# As `describe_failure` and `location_of` write it
+# This matches source locations as `describe_failure` and `location_of` format them.
 _SOURCE_LINE: Final = re.compile(r", line \d+, ")
-# A slash in their messages comes from the caller's request
+# A slash in the messages of these errors comes from the caller's request, not from a server path.
 _QUOTE_REQUEST: Final = frozenset(
     {
         ErrorCode.INVALID_INPUT,
@@ -44,7 +44,7 @@ _QUOTE_REQUEST: Final = frozenset(
         ErrorCode.WAIT_TIMEOUT,
     }
 )
-# For refusals that do not say when to try again
+# The default delay for refusals that do not say when to retry.
 RETRY_AFTER_MS: Final = 1_000
 KEY_HEADER: Final = "Idempotency-Key"
 ENCODING_HEADER: Final = "Content-Encoding"
@@ -68,10 +68,10 @@ _STATUS_OF: Final = {
 
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True):
-    """What a sleeping flow waits for."""
+    """The event or timer that a sleeping flow is waiting for."""
 
     event: Annotated[str, Meta(description="The event's name; empty for a timer.")]
-    item: Annotated[str, Meta(description="Distinguishes several events of one name.")]
+    item: Annotated[str, Meta(description="Distinguishes several events with the same name.")]
     since: Annotated[str, Meta(description="When the wait began (ISO 8601, UTC).")]
     until: Annotated[str, Meta(description="When it times out, or the timer is due.")]
 
@@ -98,9 +98,9 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         bool, Meta(description="After a commit: the result of at least one step is unavailable.")
     ] = False
     code: Annotated[
-        str, Meta(description="After an abort: the service's code, or one of raytx (E_...).")
+        str, Meta(description="After an abort: the service's code, or a raytx code (E_...).")
     ] = ""
-    message: Annotated[str, Meta(description="After an abort: the reason, for people.")] = ""
+    message: Annotated[str, Meta(description="After an abort: the human-readable reason.")] = ""
     service: Annotated[str, Meta(description="The service whose step caused the abort.")] = ""
     step: str = ""
     attempts: int = 0
@@ -114,7 +114,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AcceptedEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """An event that is durable. The transaction's outcome shows what became of it."""
+    """An event that has been stored durably. The transaction's outcome shows its effect."""
 
     transaction: str
     event: str
@@ -136,7 +136,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     title: Annotated[str, Meta(description="The HTTP status in words.")]
     status: int
     code: Annotated[str, Meta(description="Stable, for programs.")]
-    detail: Annotated[str, Meta(description="What is wrong, for people.")]
+    detail: Annotated[str, Meta(description="A human-readable description of the problem.")]
     field: Annotated[
         str, Meta(description="The header, the parameter or the member of the body that is wrong.")
     ] = ""
@@ -149,7 +149,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def as_document(
     found: Outcome | Waiting, key: str, app: App, saga: str, stored: StoredTransaction | None
 ) -> Transaction:
-    """The document of an outcome or a sleeper, without file names or source lines of the server."""
+    """Build the document of an outcome or a sleeping flow, hiding server paths and source lines."""
     fields = json_outcome(app, saga, found, stored)
     if isinstance(found, Waiting):
         fields |= {"status": OPEN, "waiting": Wait(**fields["waiting"])}
@@ -163,15 +163,15 @@ def as_document(
 
 
 def reveals_server(code: str, message: str) -> bool:
-    """Whether a message of raytx may quote a path, a URL or a source line of the server."""
+    """Return whether a raytx message may contain a server path, URL or source line."""
     if code not in CATALOGUE:
-        # A service's refusal, which is written for the caller
+        # This is a service's refusal, whose message is meant for the caller.
         return False
     return bool(_SOURCE_LINE.search(message)) or ("/" in message and code not in _QUOTE_REQUEST)
 
 
 def encode(document: Any) -> bytes:
-    """JSON of a document; values typed as secrets are redacted."""
+    """Encode a document as JSON, redacting values that are typed as secrets."""
     return _ENCODER.encode(document)
 
 
@@ -191,7 +191,7 @@ class RequestError(DefiniteError):
 
 
 def misfit(error: DefiniteError) -> DefiniteError:
-    """Name the member of the body that an event's or a query's model has refused."""
+    """Return an error that names the body member rejected by an event's or query's model."""
     if error.code != ErrorCode.INVALID_INPUT:
         return error
     found = _IN_MODEL.match(error.message)
@@ -200,7 +200,7 @@ def misfit(error: DefiniteError) -> DefiniteError:
 
 
 async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
-    """Answer an error of the client as the HTTP API does, in a Starlette or FastAPI app.
+    """Turn a client error into the HTTP API's response, for your own Starlette or FastAPI app.
 
     Register it with `exception_handlers={RaytxError: error_response}`. The response is a problem
     document (RFC 9457) with the error's code and a matching status: 404 for an unknown
@@ -208,7 +208,8 @@ async def error_response(request: Request, error: RaytxError) -> Response:  # no
     with `Retry-After` if the request should be retried. It reveals no path of the server.
     """
     if error.code == ErrorCode.KEY_CONFLICT:
-        # The app's key need not come from the header that the HTTP API would name
+        # Name the field "key", because your own app may not take the key from the HTTP API's
+        # header.
         error = RequestError(HTTPStatus.CONFLICT, error.message, "key", error.code)
     return answer_to(error)
 
@@ -253,7 +254,7 @@ def _field_of(error: RaytxError) -> str:
         return KEY_HEADER
     if error.code not in CATALOGUE:
         return ""
-    # The message may begin with it, as in "key: ..."
+    # The message may begin with the field's name, as in "key: ...".
     named = _NAMED.match(error.message)
     return named[1] if named else ""
 
@@ -269,11 +270,11 @@ def _status_of(error: RaytxError) -> int:
     if isinstance(error, RequestError):
         return error.status
     if error.code not in CATALOGUE:
-        # A query's refusal
+        # A query refused the request.
         return HTTPStatus.UNPROCESSABLE_ENTITY
     if isinstance(error, DefiniteError) and error.code in _STATUS_OF:
         return _STATUS_OF[ErrorCode(error.code)]
     if isinstance(error, DefiniteError) and not isinstance(error, RefusedForNowError):
         return HTTPStatus.INTERNAL_SERVER_ERROR
-    # Refused for now, or the deployment cannot be reached
+    # The request was refused temporarily, or the deployment cannot be reached.
     return HTTPStatus.SERVICE_UNAVAILABLE

@@ -37,11 +37,12 @@ _IN: Final = "validation"
 _OUT: Final = "serialization"
 VERSION: Final = "1"
 _SCHEMAS: Final = "#/components/schemas/"
-# Before the names of our own schemas, so that an app's model may have the same name
+# This prefix on the API's own schema names prevents clashes with the app's models.
 _OWN: Final = "raytx."
 _INTRODUCTION: Final = (
-    "Transactions across services: all steps of one are committed, or none is. Retry a request "
-    f"that had no answer with the same {KEY_HEADER}: it joins the first one."
+    "Transactions across services: either all steps of a transaction commit, or none do. Retry a "
+    f"request that had no answer with the same {KEY_HEADER}: the retry joins the original "
+    "transaction."
 )
 _SUBMIT_STATUSES: Final = {
     "201": "Committed.",
@@ -64,7 +65,7 @@ _SIGNAL_STATUSES: Final = {
 
 
 class ApiPages:
-    """`/openapi.json`, and `/docs`, which shows it without a script."""
+    """Serves `/openapi.json`, and a `/docs` page that renders it without JavaScript."""
 
     def __init__(self, app: App) -> None:
         self._app = app
@@ -90,9 +91,9 @@ class ApiPages:
 
 
 def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
-    """The OpenAPI document for these sagas, by name, and for the app's events and queries.
+    """Build the OpenAPI document for the given sagas and the app's events and queries.
 
-    Its paths are relative to the server's.
+    Its paths are relative to the server's base path.
     """
     events, queries = _events(app.sagas if app else sagas.values()), _queries(app)
     models, schemas = _model_schemas(
@@ -119,13 +120,13 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
             "schemas": schemas,
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
-        # Either none, or the token
+        # A request has either no authentication or the bearer token.
         "security": [{}, {"token": []}],
     }
 
 
 def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
-    """The models of each event. Flows of older versions may still sleep, so they count too."""
+    """Return each event's models, including those of older flows that may still be sleeping."""
     found: dict[str, list[type[BaseModel]]] = {}
     for event in (one for saga in sagas if isinstance(saga, Flow) for one in saga.events):
         if event.model not in found.setdefault(event.name, []):
@@ -164,7 +165,9 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
 
 
 def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
-    about = "Tells events of one name apart. It is percent-encoded, and a bare + is refused."
+    about = (
+        "Distinguishes events with the same name. It is percent-encoded, and a bare + is refused."
+    )
     item = _parameter("item", "query", about, maxLength=ITEM_CHARS_MAX)
     wait = _wait("How many seconds to retry while the transaction is unknown", 0)
     return {
@@ -191,8 +194,9 @@ def _query_paths(queries: Mapping[tuple[str, str], Query], models: Schemas) -> J
         answer = {"position": {"type": "integer"}, "answers": _map({}), "refused": _map(refusal)}
         snapshot = _read(
             "Run several queries as one snapshot",
-            "The answers show each transaction completely or not at all. Under names of your "
-            'choice, send {"queries": {"NAME": {"service": ..., "query": ..., "request": ...}}}.',
+            "The answers show each transaction completely or not at all. Choose a name for each "
+            'query, and send {"queries": {"NAME": {"service": ..., "query": ..., "request": '
+            "...}}}.",
             _object({"queries": _map({"oneOf": choices})}),
             _object(answer),
             "A query is wrong, or its service cannot take part in snapshots.",
@@ -216,15 +220,15 @@ def _submit(saga: Saga, schema: Json) -> Json:
     key = _parameter(
         KEY_HEADER,
         "header",
-        f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body is the same "
-        "transaction.",
+        f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body always refer "
+        "to the same transaction.",
     )
     about = f"Time until the decision; {saga.deadline_ms} by default."
     deadline = _integer("deadline_ms", about, 1, DEADLINE_MS_MAX)
     operation = _operation(f"Submit {saga.name}", [key, deadline, _until()], WAIT_S)
     operation["responses"] = _responses("Transaction", _SUBMIT_STATUSES)
     content: Json = {"schema": schema}
-    # The saga may have no example, or one that JSON cannot show
+    # The saga may have no example, or an example that cannot be represented as JSON.
     with suppress(RaytxError, ValueError):
         example = fresh_context().run(lambda: saga.sample(0).model_dump_json(by_alias=True))
         content["example"] = json.loads(example)
@@ -264,7 +268,7 @@ def _integer(name: str, description: str, minimum: int, maximum: int) -> Json:
 
 
 def _until() -> Json:
-    description = "With applied, the wait also lasts until every service has applied the outcome."
+    description = "With `applied`, the wait also lasts until every service has applied the outcome."
     return _parameter("until", "query", description, enum=["outcome", "applied"])
 
 
@@ -292,7 +296,7 @@ def _parameter(name: str, place: str, description: str, **schema: Any) -> Json:
 
 
 def _responses(document: str, statuses: Mapping[str, str]) -> Json:
-    """Describe each status: a 2xx has this document, and any other a problem."""
+    """Describe each status. A 2xx returns this document, and any other status a problem."""
     success = {"application/json": {"schema": _reference(document)}}
     failure = {"application/problem+json": {"schema": _reference("Problem")}}
     return {
@@ -308,7 +312,7 @@ def _reference(document: str) -> Json:
 def _model_schemas(
     inputs: Iterable[type[BaseModel]], outputs: Iterable[type[BaseModel]]
 ) -> tuple[Schemas, Json]:
-    # A type of the user's may have no schema: then anything is described as allowed
+    # A user-defined type may have no JSON schema. In that case, the document allows any value.
     found: Schemas = {(model, _IN): {} for model in inputs}
     found |= {(model, _OUT): {} for model in outputs}
     described = []
@@ -323,14 +327,15 @@ def _model_schemas(
 
 
 class _PortableSchema(GenerateJsonSchema):
-    """Leaves out what pydantic accepts in a model and OpenAPI tools reject in a schema."""
+    """Omits schema features that pydantic accepts but OpenAPI tools reject."""
 
     def str_schema(self, schema: StringSchema) -> Json:
         found = super().str_schema(schema)
         try:
             re.compile(found.get("pattern", ""))
         except re.error:
-            # pydantic's regular expressions are Rust's, with classes such as \p{L}
+            # pydantic uses Rust's regular expressions, whose classes such as \p{L} are not
+            # portable.
             found["x-pattern"] = found.pop("pattern")
         return found
 

@@ -19,13 +19,13 @@ from raytx.orchestrator.values.codec import field_name
 from raytx.orchestrator.values.json_documents import compression_of, read_document
 from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 
-# JSON takes more room than the encoded input
+# JSON takes more space than the encoded input.
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX
 # A longer body is read in a thread, so that other requests are served meanwhile
 INLINE_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30
 WAIT_S_MAX: Final = 60
-# Of submits and cancels that say nothing: most take milliseconds, so they get the outcome
+# The default wait for submits and cancels. Most take milliseconds, so they return with the outcome.
 WAIT_S: Final = 10
 _PREFERRED_WAIT: Final = re.compile(r'(?:^|[\s,;])wait\s*=\s*"?(\d{1,15})', re.IGNORECASE)
 _RESPOND_ASYNC: Final = re.compile(r"(?:^|[\s,;])respond-async\b", re.IGNORECASE)
@@ -36,7 +36,7 @@ _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
 def key_of(request: Request) -> str:
-    """The idempotency key: plain text, or in double quotes as structured headers write it."""
+    """Return the idempotency key, which may be plain or quoted as in structured headers."""
     given = request.headers.getlist(KEY_HEADER)
     if len(given) != 1:
         what = "is missing" if not given else "appears more than once"
@@ -58,15 +58,16 @@ def identity_of(request: Request, allowed: Collection[str] = _CANCEL_PARAMETERS)
 
 
 def _key_in_url(request: Request, allowed: Collection[str]) -> str:
-    """The parameter `key`, which is the percent-encoded value of the header.
+    """Return the `key` parameter, which is the header's value in percent-encoded form.
 
-    A spelling that clients use for different keys is refused, since a POST must not guess.
+    A spelling that different clients use for different keys is rejected, because a POST must not
+    guess.
     """
     pairs = _parameters(request)
     given = [value for name, _, value in pairs if name == b"key"]
     if len(given) != 1:
         raise _invalid_key("name the transaction with this parameter, once: ?key=...")
-    # The rest of a key that has an unencoded & looks like another parameter
+    # If a key contains an unencoded &, the rest of the key looks like another parameter.
     is_strict = request.method == "POST"
     if any(
         not equals or (is_strict and name.decode("latin-1") not in allowed)
@@ -77,7 +78,10 @@ def _key_in_url(request: Request, allowed: Collection[str]) -> str:
         raise _invalid_key(problem)
     value = unquote_to_bytes(given[0])
     if value != value.strip(b" "):
-        raise _invalid_key("a header loses spaces at its ends: put the key in double quotes (%22)")
+        raise _invalid_key(
+            "leading and trailing spaces are stripped from headers: put the key in double "
+            "quotes (%22)"
+        )
     return _key(value, "key")
 
 
@@ -104,7 +108,7 @@ def wants_applied(request: Request) -> bool:
 
 
 def item_of(request: Request) -> str:
-    """The parameter `item`. An event cannot be taken back, so a misspelt parameter is refused."""
+    """Return the `item` parameter. Misspelt parameters are rejected, since events are final."""
     if unknown := request.query_params.keys() - set(EVENT_PARAMETERS):
         raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
     given = [value for name, _, value in _parameters(request) if unquote_to_bytes(name) == b"item"]
@@ -126,7 +130,7 @@ def _parameters(request: Request) -> list[tuple[bytes, bytes, bytes]]:
 
 
 def _ambiguity(value: bytes) -> str:
-    """Why clients may mean different texts by this spelling; "" if they cannot."""
+    """Explain why this spelling is ambiguous between clients, or return "" if it is not."""
     if b"+" in value:
         return "a + is ambiguous in a URL: write %2B for a plus, and %20 for a space"
     return "it is not percent-encoded: write a % as %25" if _BARE_PERCENT.search(value) else ""

@@ -1,6 +1,6 @@
 """Sends the outcome of every transaction to the URLs that the operator has configured.
 
-Outcomes are read from the transaction log, so none is lost when this process exits. The note
+Outcomes are read from the transaction log, so none is lost when this process exits. The file
 `webhooks.json` records how far the log was read, and which outcomes still await a 2xx.
 
 Every limit applies per saga, so a hung receiver or an unavailable service delays no other saga. A
@@ -52,21 +52,21 @@ from raytx.orchestrator.wire.records import Decided, StoredTransaction
 from raytx.serve.documents import Event, as_document, encode
 
 STATE_SCHEMA: Final = 1
-# For all sagas that have no URL of their own
+# This key selects the URL for all sagas that have none of their own.
 ALL_SAGAS: Final = "*"
-# Outcomes of one saga that wait for a 2xx; with so many, no more of them are read
+# Once this many outcomes of a saga are waiting for a 2xx, no more of its outcomes are read.
 WAITING_MAX: Final = 1_000
-# Concurrent requests for one saga
+# The maximum number of concurrent requests for one saga.
 SENDING_MAX: Final = 32
-# Records that one pass over the log reads
+# The maximum number of records that one pass over the log reads.
 READ_MAX: Final = 10_000
 ANSWER_S_MAX: Final = 15
 RETRY: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)
-# Another process writes the log, so there is no event to wait for
+# The log must be polled, because another process writes it.
 POLL_S: Final = 0.2
-# Between two attempts to become the process that sends
+# The delay between attempts to become the sending process.
 STANDBY_S: Final = 1.0
-# After an error of the disk or the log
+# The delay after a disk or log error.
 TROUBLE_S: Final = 10.0
 _LOGGER = logging.getLogger("raytx")
 
@@ -93,7 +93,7 @@ class _Delivery(NamedTuple):
 
 
 class Webhooks:
-    """Sends outcomes within `async with`; one process per machine does so.
+    """Sends outcomes inside an `async with` block. Only one process per machine sends them.
 
     `urls` are by saga name, with "*" for all others. An unusable URL, secret or proxy raises
     E_CONFIG.
@@ -113,7 +113,8 @@ class Webhooks:
         self._path = self._place.webhooks_path
         self._log, self._position = "", ReadPosition(0, 0)
         self._behind: dict[str, int] = {}
-        # Transactions whose outcome the last run did not deliver, until they are in `_waiting`
+        # Transactions whose outcomes the previous run did not deliver. They stay here until they
+        # move to `_waiting`.
         self._left_over: list[str] = []
         self._waiting: dict[str, _Delivery] = {}
 
@@ -137,7 +138,7 @@ class Webhooks:
 
     async def _run(self, lock: int) -> None:
         try:
-            # There is no event when another process gives it up
+            # Poll, because there is no notification when another process releases the lock.
             while not try_lock(lock):  # noqa: ASYNC110
                 await asyncio.sleep(STANDBY_S)
             await self._send_all()
@@ -160,7 +161,8 @@ class Webhooks:
                 if not self._log:
                     await asyncio.to_thread(self._load)
                 waiting = Counter(delivery.saga for delivery in self._waiting.values())
-                # Nothing is awaited after the read: an outcome that counts as read is waiting
+                # Do not await anything after this read: every outcome that counts as read must
+                # already be queued.
                 self._position, self._behind, found = await asyncio.to_thread(self._read, waiting)
                 self._left_over = []
                 for one in found:
@@ -194,7 +196,7 @@ class Webhooks:
     def _read(
         self, waiting: Counter[str]
     ) -> tuple[ReadPosition, dict[str, int], list[TransactionSummary]]:
-        """Read the decisions that have room, given the number of undelivered outcomes by saga.
+        """Read new decisions for the sagas that are below their limit of undelivered outcomes.
 
         Returns the new position, the sagas that are behind it, and the transactions.
         """
@@ -224,7 +226,8 @@ class Webhooks:
         return ReadPosition(history, head), behind, found
 
     def _receiver_of(self, found: TransactionSummary) -> _Receiver | None:
-        # A key that was cancelled before its submit has no saga; a failover may lose a decision
+        # A key that was cancelled before its submit has no saga, and a failover may have lost the
+        # decision.
         if not found.saga or not found.decided_ms:
             return None
         return self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
@@ -242,19 +245,21 @@ class Webhooks:
         while problem:
             attempt += 1
             try:
-                # The results of a commit come from its services, so this waits while one is down
+                # The results of a commit come from its services, so this call waits while a service
+                # is down.
                 outcome = await self._client.lookup(transaction=found.transaction)
                 body = await self._body(found, outcome)
                 problem = await receiver.post(found.saga, _id_of(outcome), body)
             except Exception as error:  # noqa: BLE001 - every failure is retried
                 if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
                     _LOGGER.error(  # noqa: TRY400 - no traceback needed
-                        "webhook of %s is dropped: the log has purged it", found.transaction
+                        "webhook of %s was dropped: the log has purged its transaction",
+                        found.transaction,
                     )
                     break
                 problem = error.message if isinstance(error, RaytxError) else type(error).__name__
             if problem:
-                # The 1st, 2nd, 4th, 8th ... failure
+                # Log only the 1st, 2nd, 4th, 8th failure and so on.
                 if attempt & (attempt - 1) == 0:
                     _LOGGER.warning(
                         "webhook of %s: attempt %d: %s", found.transaction, attempt, problem
@@ -285,7 +290,7 @@ class _Receiver:
     def __init__(self, url: str, signer: Signer) -> None:
         self.connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
-        # On the event loop's clock; infinite after a 410
+        # The end of the pause on the event loop's clock. It is infinite after a 410.
         self._paused_until_s = -math.inf
 
     async def post(self, saga: str, identity: str, body: bytes) -> str:
@@ -337,7 +342,8 @@ def _decided(log: LogReader, stored: StoredRecord) -> TransactionSummary | None:
 def _id_of(outcome: Outcome) -> str:
     """The `webhook-id`, by which receivers drop duplicates.
 
-    A failover that loses a decision can give a transaction a second outcome, which is no duplicate.
+    A failover that loses a decision can give a transaction a second outcome, which must not be
+    dropped as a duplicate.
     """
     if outcome.committed:
         return outcome.transaction

@@ -1,4 +1,4 @@
-"""Tests of services: drive one in memory, without Ray, database or orchestrator."""
+"""Test benches, which drive one service in memory without Ray, a database or the orchestrator."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -30,16 +30,16 @@ from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind
 
-# The message of an operation that is run, by the state that it leads to
+# The kind of message that runs an operation, by the ledger state that it leads to.
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
 
 
 class ServiceBench:
     """One service with its state and ledger in memory.
 
-    Requests and results are encoded and decoded as in a deployment. An `ask_x` or an `async def`
-    handler runs to its end on the event loop to which the service's asyncio clients are bound, so
-    not within a running one.
+    Requests and results are encoded and decoded as in a deployment. An `ask_x` or `async def`
+    handler runs to completion on the event loop to which the service's asyncio clients are bound,
+    so do not call the bench from a running event loop.
 
     Each operation of a transaction is prepared or performed once: the bench has none of the
     ledger's rules for retried and late messages. To prepare an operation again, or to commit or
@@ -91,19 +91,20 @@ class ServiceBench:
         return self._run(transaction, operation, request, "DONE")
 
     def commit(self, transaction: str, operation: str) -> Refused | None:
-        """Commit an operation that is prepared.
+        """Commit a prepared operation.
 
         Returns:
-            The `Refused` of an `async def` handler, after which the operation is still prepared.
+            The `Refused` that an `async def` handler returned, if any. The operation then stays
+            prepared.
         """
         return self._finish(transaction, operation, "COMMITTED")
 
     def rollback(self, transaction: str, operation: str) -> None:
-        """Roll back an operation that is prepared."""
+        """Roll back a prepared operation."""
         self._finish(transaction, operation, "ROLLED_BACK")
 
     def done(self, transaction: str, operation: str, request: Any) -> Any:
-        """Prepare an operation and, unless it refuses, commit it; returns what `prepare` does."""
+        """Prepare an operation and commit it unless it is refused; return the prepare's result."""
         result = self.prepare(transaction, operation, request)
         if not isinstance(result, Refused | NotYet):
             self.commit(transaction, operation)
@@ -120,9 +121,9 @@ class ServiceBench:
             The answer, or the `Refused` that the query returned.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT, naming the field of the request that is wrong, or the
-                queries that there are; E_TOO_LARGE.
-            TypeError: the query writes, or returns something else than its annotation says.
+            DefiniteError: E_INVALID_INPUT, naming the invalid field of the request or listing the
+                available queries; E_TOO_LARGE.
+            TypeError: the query writes, or returns a value that does not match its annotation.
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
         return query.ask(self.state.read_only(), query.read_request(_encoded(request)))[0]
@@ -161,7 +162,9 @@ class ServiceBench:
 
     def _transact(self, operation: Operation, command: Command, request: BaseModel) -> Any:
         if command.kind is not Kind.PREPARE:
-            raise KeyError(f"{operation.name} is not performed: use prepare and commit, or done")
+            raise KeyError(
+                f"{operation.name} is not a perform operation: use prepare and commit, or done"
+            )
         transaction, locks, committed = command.transaction, self._locks, self.state.layer()
         own = locks.buffered(transaction, 0) if locks.rows_of(transaction) else {}
         used = KeysUsed(committed.layered(own, []), operation.name)
@@ -237,7 +240,7 @@ class ServiceBench:
         return None
 
     def _call(self, handler: Any, *arguments: Any) -> Any:
-        """Call a handler; its writes count only after `_keep`."""
+        """Call a handler. Its writes take effect only after `_keep`."""
         self._scratch = OperationState(self.state.layer())
         return handler(self._scratch, *arguments)
 
@@ -248,7 +251,7 @@ class ServiceBench:
 class PlainState(OperationState):
     """A service's state as its handlers see it.
 
-    A value read is a fresh copy, so that changing it without assigning it changes nothing.
+    Each read returns a fresh copy, so modifying a value has no effect until you assign it back.
     """
 
     def __init__(self) -> None:
@@ -260,7 +263,7 @@ class PlainState(OperationState):
         return {key: value for key, value in self._writes.items() if value is not None}
 
     def restore(self, values: dict[str, bytes]) -> None:
-        """Go back to a snapshot."""
+        """Restore the state from a snapshot."""
         self._writes, self._index = dict(values), None
 
     def read_only(self) -> State:
@@ -269,7 +272,7 @@ class PlainState(OperationState):
         return QueryState(layer.value, layer.keys, layer.scan)
 
     def layer(self) -> BatchState:
-        """Return the present values as the stored state of a batch."""
+        """Return a batch state on top of the current values."""
         if self._index is None:
             self._index = []
         return self._stored_nothing.layered(self._writes, self._index)
@@ -298,7 +301,7 @@ def _read_request(operation: Operation, payload: bytes) -> BaseModel:
 
 
 class SqlServiceBench(ServiceBench):
-    """A `ServiceBench` on the app's tables; the end of a `with` block undoes all that was written.
+    """A `ServiceBench` on the app's tables. Leaving its `with` block undoes all writes.
 
     Handlers have the savepoints, timeouts and settings of a deployment. The ledger is in memory.
 
@@ -332,7 +335,7 @@ class SqlServiceBench(ServiceBench):
         self.close()
 
     def close(self) -> None:
-        """Undo all that was written, and close the connection."""
+        """Undo all writes, and close the connection."""
         self._transaction.rollback()
         self.db.close()
 
@@ -349,7 +352,7 @@ class SqlServiceBench(ServiceBench):
 
     def _check(self, service: Service) -> None:
         if not isinstance(service, SqlService):
-            raise config_error(f"service: {service!r} is no SqlService: use ServiceBench")
+            raise config_error(f"service: {service!r} is not a SqlService: use ServiceBench")
 
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         with self._savepoint():
@@ -372,7 +375,7 @@ class SqlServiceBench(ServiceBench):
 
     @contextmanager
     def _savepoint(self) -> Iterator[None]:
-        """Keep what the test has written, and undo what the block does not keep."""
+        """Keep the test's own writes, and undo the block's writes unless it keeps them."""
         try:
             self._transaction.reread_constraints()
             self._transaction.keep()

@@ -30,7 +30,7 @@ class PostgresServer:
 
     Args:
         scratch: parent of its temporary directory; "" for the system's.
-        empty: whether it has no data and does not run until `copy` or `follow`.
+        empty: if true, the server has no data and does not start until `copy` or `follow`.
         settings: server settings that differ from the defaults.
 
     Attributes:
@@ -85,11 +85,11 @@ class PostgresServer:
             shutil.rmtree(self.directory)
 
     def start(self) -> None:
-        """Start it, and wait until it accepts connections."""
+        """Start the server, and wait until it accepts connections."""
         self._run("pg_ctl", "-l", self.directory / "log", "-t", START_S_MAX, "-w", "start")
 
     def stop(self) -> None:
-        """Stop it without a checkpoint, as a crash does."""
+        """Stop the server without a checkpoint, as a crash would."""
         running = self._data / "postmaster.pid"
         if running.exists():
             self._run("pg_ctl", "-m", "immediate", "-W", "stop")
@@ -99,7 +99,7 @@ class PostgresServer:
             _wait(lambda: not running.exists(), "stop")
 
     def copy(self, primary: PostgresServer, *options: str) -> None:
-        """Stop it, and replace its data with a base backup of another server."""
+        """Stop the server, and replace its data with a base backup of another server."""
         self.stop()
         shutil.rmtree(self._data, ignore_errors=True)
         self._run(
@@ -108,7 +108,7 @@ class PostgresServer:
         self._configure()
 
     def follow(self, primary: PostgresServer, *, synchronous: bool) -> None:
-        """Make it the standby of a server that has none, and wait until it streams."""
+        """Become the only standby of another server, and wait until replication streams."""
         self.copy(primary, "--write-recovery-conf")
         self.start()
         primary.wait_for("SELECT bool_and(state = 'streaming') FROM pg_stat_replication")
@@ -123,7 +123,7 @@ class PostgresServer:
         self.wait_for(f"SELECT pg_last_wal_replay_lsn() >= '{position}'")
 
     def hold_replication(self) -> None:
-        """Send the standby nothing more, until this server stops."""
+        """Stop replicating to the standby until this server stops."""
         self._held.append(psutil.Process(self.sql("SELECT pid FROM pg_stat_replication")))
         self._held[-1].suspend()
 
@@ -140,7 +140,7 @@ class PostgresServer:
             return connection.value(statement)
 
     def wait_for(self, query: str) -> None:
-        """Wait until a query answers true."""
+        """Wait until a query returns true."""
         _wait(lambda: self.sql(query), f"answer true to {query}")
 
     def cpu_s(self) -> float:
@@ -171,7 +171,7 @@ def url_of_all(*servers: PostgresServer) -> str:
 
 
 def find_programs() -> Path | None:
-    """Return the directory of the server's programs: on the PATH, or Debian's newest; else None."""
+    """Find PostgreSQL's programs on the PATH or in Debian's newest version; None if absent."""
     if named := shutil.which("initdb"):
         return Path(named).resolve().parent
     found = Path("/usr/lib/postgresql").glob("*/bin/initdb")

@@ -43,9 +43,10 @@ from raytx.testing.simulation.workload import Workload, flows_of
 from raytx.testing.simulation.world import ViolationError
 
 T = TypeVar("T")
-# Schedules that a process runs at a time: few, so that progress shows and all workers are busy
+# The number of schedules per job. It is small, so that progress is visible and all workers stay
+# busy.
 CHUNK = 50
-# Gets a saga's name and a line that says how far its test is
+# This callback receives a saga's name and a line that describes the progress of its test.
 Progress = Callable[[str, str], None]
 
 
@@ -57,9 +58,9 @@ class CheckPlan:
     app: str = ""
     seeds: int = 2_000
     first_seed: int = 0
-    # For all sagas together; 0 = until each has had its `seeds`
+    # The time limit for all sagas together. With 0, each saga runs its number of `seeds`.
     minutes: float = 0.0
-    # None = all
+    # None means all pairs.
     pairs: int | None = 200
     parts: tuple[str, ...] = ("contract", "sweep", "simulator")
     workers: int = 1
@@ -80,7 +81,7 @@ class Results:
     # The saga and the schedule of the first violation, reduced to as few faults as possible
     shrunk: tuple[str, Run] | None = None
     elapsed_s: dict[str, float] = field(default_factory=dict)
-    # Of the exceptions in the app's code, whether or not they made a check fail
+    # The tracebacks of exceptions in the app's code, whether or not they made a check fail.
     tracebacks: Tracebacks = field(default_factory=dict)
 
     @property
@@ -109,7 +110,7 @@ def find_sagas(plan: CheckPlan) -> tuple[App, str, list[str]]:
         module = import_module(module_name)
         found = getattr(module, attribute)
     except DefiniteError:
-        # An invalid saga or service has a message of its own.
+        # An invalid saga or service already has its own error message.
         raise
     except Exception as error:
         if failed_in_app(error):
@@ -132,9 +133,9 @@ def run_all(plan: CheckPlan, progress: Progress = lambda _saga, _line: None) -> 
     """Run a plan, up to the first violation that the sweep or the simulator finds.
 
     Raises:
-        DefiniteError: E_CONFIG, E_SAGA_DEFINITION; E_SERVICE_ERROR where code of the app raised
-            outside of any handler, for example in an audit, or made a real external call.
-            The message ends with the tracebacks of the app's exceptions.
+        DefiniteError: E_CONFIG or E_SAGA_DEFINITION; E_SERVICE_ERROR if the app's code raised
+            outside any handler, for example in an audit, or made a real external call. The message
+            ends with the tracebacks of the app's exceptions.
     """
     with _app_errors_reported(plan) as tracebacks:
         return _run_all(plan, progress, Results(tracebacks=tracebacks))
@@ -170,7 +171,8 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     if "contract" in plan.parts:
         with results.timed("contract"):
             results.contracts = _check_contracts(plan, app, names)
-    # The sweep would retry a handler that raises until every deadline, which takes minutes
+    # If a handler raises, the sweep would retry it until the deadline in every case, which takes
+    # minutes.
     raises = bool(results.tracebacks) and not results.ok
     has_wrong_flow = any(report.is_flow and not report.ok for report in results.contracts)
     if "sweep" in plan.parts and not raises and not has_wrong_flow:
@@ -250,7 +252,7 @@ def _chunks(
     until_s = time.monotonic() + plan.minutes * 60
     starts = dict.fromkeys(sagas, plan.first_seed)
     while sagas and time.monotonic() < until_s:
-        # Each saga gets the same CPU time, but none waits for the first results of another
+        # Give each saga the same CPU time, without waiting for another saga's first results.
         spent_s = {saga: explored[saga].cpu_s if saga in explored else 0.0 for saga in sagas}
         saga = min(sagas, key=lambda one: (spent_s[one], starts[one]))
         yield saga, range(starts[saga], starts[saga] + CHUNK)
@@ -258,7 +260,7 @@ def _chunks(
 
 
 def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: int) -> Iterator[T]:
-    """Like `starmap`, in worker processes; `Executor.map` would take all the jobs at once."""
+    """Run `starmap` in worker processes. `Executor.map` would consume all jobs at once."""
     if workers == 1:
         yield from starmap(function, jobs)
         return
@@ -309,7 +311,7 @@ def _app_with(module: Any, saga: Saga) -> str:
 
 
 def render(plan: CheckPlan, done: Results) -> RenderableType:
-    """Render a table, every violation with its trace, and last the app's exceptions."""
+    """Render a table, then every violation with its trace, and finally the app's exceptions."""
     table = Table(
         "part", "name", "tried", "details", "violations", box=None, pad_edge=False, expand=False
     )
@@ -391,8 +393,8 @@ def _outcomes(swept: SweepReport) -> str:
 def _explored(e: Explored) -> str:
     return (
         f"{_rate(e):,.0f} per CPU second; {len(e.traces):,} distinct traces; {e.faults:,} faults; "
-        f"{e.committed:,} committed, {e.aborted:,} aborted; "
-        f"{e.idle:,} without an outcome or a fault do not count"
+        f"{e.committed:,} committed, {e.aborted:,} aborted; {e.idle:,} had no outcome or no fault "
+        "and are not counted"
     )
 
 
@@ -418,7 +420,7 @@ def _violations(plan: CheckPlan, done: Results) -> list[str]:
 
 
 def _failure(run: Run | TrialResult) -> str:
-    """Describe a violation below its trace, or above a short one if the app's code has failed."""
+    """Describe a violation below its trace, or above a short trace if the app's code failed."""
     assert run.violation is not None
     letter, text = run.violation
     broken = f"guarantee {letter} ({Guarantee(letter).meaning}) was broken: {text}"

@@ -43,18 +43,19 @@ from raytx.orchestrator.values.codec import encode_plain
 
 T = TypeVar("T")
 
-# Of scratch databases and scratch schemas
+# The name prefix of scratch databases and scratch schemas.
 PREFIX: Final = "raytx_test_"
-# Replaces a new value that the database has generated: it differs between equivalent runs
+# This placeholder replaces new database-generated values, which differ between equivalent runs.
 GENERATED: Final = "(generated)"
-# Handlers run while the transaction is open
+# Allow a long idle time, because handlers run while the transaction is open.
 IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = '5min'"
-# How `AppTransaction` begins
+# This matches the statements with which `AppTransaction` begins.
 _BEGIN: Final = re.compile(r"BEGIN;[^;]*; COMMIT; BEGIN ([^;]*)")
 _SAVEPOINT: Final = "SAVEPOINT raytx_batch"
 # pg_dump encloses its output in these psql commands
 _RESTRICT: Final = re.compile(r"^\\(un)?restrict \w+$", re.MULTILINE)
-# A run holds a connection that is named after its database, from before CREATE until after DROP
+# Finds abandoned scratch databases. A live run holds a connection named after its database from
+# before CREATE until after DROP.
 _ABANDONED: Final = f"""
 SELECT datname::text FROM pg_database
 WHERE datname ~ '^{PREFIX}[0-9a-f]{{16}}$' AND pg_get_userbyid(datdba) = current_user
@@ -72,7 +73,8 @@ SELECT c.oid, CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || reln
     ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid
         WHERE indrelid = c.oid AND indisprimary AND attnum = ANY(indkey) ORDER BY attnum)
 {_OF_THE_APP} AND relkind IN ('r', 'p')"""
-# Columns that the database fills in, and foreign keys to them; each with the generating column
+# Finds the columns that the database fills in and the foreign keys to them, each with the column
+# that generates the value.
 _GENERATED_COLUMNS: Final = r"""
 WITH RECURSIVE generated (relation, number, source, name) AS (
     SELECT attrelid, attnum, attrelid, attname
@@ -103,8 +105,8 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
     The database that the URL names is only used to create and drop the other one.
 
     Raises:
-        DefiniteError: E_CONFIG, the file is invalid or the role may not create a database;
-            E_SERVICE_ERROR, a handler ended the transaction.
+        DefiniteError: E_CONFIG if the file is invalid or the role may not create a database;
+            E_SERVICE_ERROR if a handler ended the transaction.
         IndefiniteError: E_UNREACHABLE.
     """
     script, name = _read_script(schema), PREFIX + secrets.token_hex(8)
@@ -118,7 +120,7 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
                 try:
                     yield database
                 except Exception:
-                    # Any other error is a consequence of this one
+                    # Report a misuse first, because any other error is a consequence of it.
                     database.raise_if_misused()
                     raise
                 database.raise_if_misused()
@@ -265,7 +267,7 @@ class ScratchDatabase(PostgresConnection):
 
 
 class _LedgerInMemory(MemoryServiceTables):
-    """The contract check's counterpart of `AppTables`: a journal is cheap to copy."""
+    """The contract check's counterpart of `AppTables`, using a journal that is cheap to copy."""
 
     _transaction: AppTransaction | None = None
 
@@ -328,13 +330,15 @@ def _read_script(schema: Path) -> str:
     try:
         return _RESTRICT.sub("", schema.read_text("utf-8-sig"))
     except OSError as error:
-        raise _schema_error(schema, f"it cannot be read: {error.strerror}") from None
+        raise _schema_error(schema, f"the file cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise _schema_error(schema, "it is not UTF-8 text: name a file of SQL statements") from None
+        raise _schema_error(
+            schema, "the file is not UTF-8 text: name a file of SQL statements"
+        ) from None
 
 
 def _run_script(connection: PostgresConnection, script: str, schema: Path) -> None:
-    # The file gets the role's settings, as handlers do
+    # Run the file with the role's default settings, which handlers also get.
     connection.script("RESET ALL")
     try:
         connection.script(script)

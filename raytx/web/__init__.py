@@ -1,1 +1,1 @@
-"""What the console and the HTTP API share: the check of host names, and safe HTML pages."""
+"""Code shared by the console and the HTTP API: host name checks and safe HTML pages."""

@@ -11,9 +11,9 @@ WRONG_HOST = 421
 def is_own_host(header: str, names: frozenset[str], *, any_address: bool) -> bool:
     """Whether a Host header has one of the server's names or addresses.
 
-    A request that a web site sends by DNS rebinding has the site's own name, and is refused.
-    Starlette's TrustedHostMiddleware only compares with a list of names, so it cannot accept every
-    address, which a server behind a forwarded port needs.
+    A request that a web site sends by DNS rebinding carries the site's own host name, and is
+    refused. Starlette's TrustedHostMiddleware only compares against a list of names, so it cannot
+    accept every IP address, as a server behind a forwarded port must.
 
     Args:
         any_address: accept every IP address, and not only loopback addresses.

@@ -1,1 +1,1 @@
-"""Checks that a service follows the rules that the protocol has for every participant."""
+"""Checks that a service follows the protocol's rules for participants."""

@@ -1,11 +1,11 @@
 """The contract check: runs a service on sample requests and looks for violations of the protocol.
 
-A service may declare what may differ: keys of its state that only count (`ignore_keys`), and
-attributes that hold no state (`ignore_attributes`). The check cannot see that the order of a set of
-strings differs between processes, nor effects outside the process.
+A service may be exempted for state keys that are mere counters (`ignore_keys`), and for attributes
+that hold no state (`ignore_attributes`). The check cannot detect that the order of a set of strings
+differs between processes, and it cannot see effects outside the process.
 
 A serializable service has no rollback handlers, and raytx orders its concurrent steps. Its handlers
-must only answer, be deterministic and keep nothing outside the state. `flows.py` checks flows.
+only have to answer, be deterministic and keep nothing outside the state. `flows.py` checks flows.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 CASES = 100
 
 EXAMPLES = 16
-# Numbers from here on are for transactions before the check's own ones.
+# Transactions that run before the check's own are numbered from here.
 OPENING = 0x1000
 
 
@@ -96,8 +96,8 @@ def check_app(
         A report for each service, then one for each flow.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION where an example or the opening is wrong, or an event
-            needs sample bodies.
+        DefiniteError: E_SAGA_DEFINITION if an example or the opening is invalid, or an event needs
+            sample bodies.
     """
     if database is None:
         refuse_own_tables(app.services, NOT_IN_MEMORY)
@@ -195,15 +195,16 @@ def _case_numbers(cases: int, case: int | None) -> Sequence[int]:
 
 @dataclass(slots=True)
 class _Recorded:
-    """One service on which the examples run, and their requests."""
+    """A service that the examples run against, with the requests that they sent to it."""
 
     harness: ContractHarness
-    # Whether a flow may use it. Which operations a flow calls is then known only by running it
+    # Whether a flow may use the service. The only way to learn which operations a flow calls is to
+    # run it.
     in_flow: bool = False
     samples: dict[Sample, None] = field(default_factory=dict)
     # Operations that were accepted, possibly only after other steps
     accepted: set[str] = field(default_factory=set)
-    # Operations that an example calls without any refusal or event before
+    # Operations that an example calls before any refusal or event has occurred.
     unconditional: set[str] = field(default_factory=set)
 
 
@@ -282,12 +283,12 @@ def _answer_name(reply: Reply) -> str:
 
 
 def _sent(saga: Saga, given: BaseModel) -> BaseModel:
-    """Encode and decode an input, as it is before a shard reads it."""
+    """Encode and decode an input, as happens on its way to a shard."""
     return saga.decode_input(saga.encode_input(given))
 
 
 class _Held(NamedTuple):
-    """A step that was sent, and its service's state before that."""
+    """A step that was sent, with its service's state before the step."""
 
     step: Step | FlowStep
     sample: Sample
@@ -295,7 +296,7 @@ class _Held(NamedTuple):
 
 
 class _CleanRun:
-    """All services of an app, and one transaction after the other without faults."""
+    """Runs transactions on all services of an app, one at a time and without faults."""
 
     def __init__(self, app: App, setup: Setup) -> None:
         self._app, self._seed, self._database = app, setup.seed, setup.database
@@ -363,7 +364,7 @@ class _CleanRun:
         for step, sample, _ in reversed(self._held):
             if step.name in steps:
                 self._send(Kind.ROLLBACK, step, sample)
-                # The states that were noted before later steps may include its effect
+                # The states that were saved before later steps may include this step's effect.
                 self._has_abandoned = True
         self._held = [one for one in self._held if one.step.name not in steps]
 
@@ -436,7 +437,7 @@ class _CleanRun:
         for step, sample, before in reversed(self._held):
             harness = self._harnesses[step.service]
             self._send(Kind.ROLLBACK, step, sample)
-            # After a wrong rollback, the earlier steps are not to blame
+            # Once one rollback has left a wrong state, do not blame the rollbacks of earlier steps.
             if is_restored and not harness.locks:
                 is_restored = expect_restored(harness, sample, before)
 

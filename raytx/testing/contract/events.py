@@ -1,4 +1,4 @@
-"""Sample bodies of a flow's events, chosen so that its branches on them are taken."""
+"""Sample bodies for a flow's events, chosen to exercise the branches that depend on them."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ HOW_TO_GIVE_EXAMPLES = (
 
 @lru_cache(maxsize=64)
 def bodies_of(event: Event[Any]) -> list[bytes]:
-    """Return the model's examples or made-up bodies, then the first with each choice changed.
+    """Return the model's examples or generated bodies, followed by variants of the first body.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION: an example does not fit, or no body can be made up.
+        DefiniteError: E_SAGA_DEFINITION if an example is invalid, or no body can be generated.
     """
     schema, model = event.model.model_json_schema(), event.model.__name__
     try:
@@ -34,7 +34,7 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
     if not bodies:
         raise DefiniteError(
             ErrorCode.SAGA_DEFINITION,
-            f"event {event.name!r}: the test cannot make up a valid {model}. Add sample bodies "
+            f"event {event.name!r}: the test cannot generate a valid {model}. Add sample bodies "
             f"to the class: {HOW_TO_GIVE_EXAMPLES}",
         )
     first = event.read(bodies[0]).model_dump(by_alias=True)

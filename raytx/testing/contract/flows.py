@@ -35,11 +35,11 @@ from raytx.testing.contract.harness import BEGAN_MS
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
 from raytx.testing.contract.side_effects import NondeterminismCheck, collector_paused
 
-# For each example
+# The maximum number of paths explored per example.
 PATHS_MAX = 32
-# A flow may wait in a loop for an event that no sample body resembles
+# Limit the waits, because a flow may loop until it gets an event that no sample body matches.
 WAITS_MAX = 32
-# A set of two strings has the same order under half of all seeds
+# Try several seeds, because half of all seeds leave a set of two strings in the same order.
 HASH_SEEDS = (1, 2, 3)
 OTHER_PROCESS_S_MAX = 120
 _CODE = re.compile(r"[A-Z][A-Z0-9_]{1,63}")
@@ -57,13 +57,13 @@ _OTHER_PROCESS = "the order of a set differs between processes: iterate over sor
 
 
 class Services(Protocol):
-    """The services that answer a flow's steps, for one transaction after the other."""
+    """The services that answer a flow's steps, one transaction at a time."""
 
     def begin(self) -> str:
         """Return the id of a new transaction."""
 
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
-        """Send a step; `unconditional` if no refusal or wait has come before it."""
+        """Send a step. It is `unconditional` if no refusal or wait preceded it."""
 
     def abandon(self, steps: Collection[str]) -> None:
         """Roll back these steps before the transaction ends."""
@@ -73,10 +73,10 @@ class Services(Protocol):
 
 
 class Path(msgspec.Struct):
-    """One run of a function, with all that another process needs to replay it."""
+    """One run of a flow's function, with everything that another process needs to replay it."""
 
     begun: Begun
-    # By step name: service, operation and request
+    # The service, operation and request of each step, by step name.
     asked: dict[str, tuple[str, str, bytes]] = {}
     answers: dict[str, StepAnswer] = {}
     # The records of its stages, events and wakes, in order
@@ -86,17 +86,18 @@ class Path(msgspec.Struct):
 
 
 class _Choices:
-    """Makes the given choices, then always the first, and notes the alternatives to those."""
+    """Makes the given choices, then always takes the first option and records the alternatives."""
 
     def __init__(self, given: tuple[int, ...]) -> None:
         self._given = given
         self._made: list[int] = []
-        # The choices that lead to each alternative, after a key for what it would try
+        # For each alternative, a key that identifies what it would try, and the choices that lead
+        # to it.
         self.alternatives: list[tuple[Hashable, tuple[int, ...]]] = []
 
     def choose(self, about: Hashable, options: Sequence[Any]) -> Any:
         is_given = len(self._made) < len(self._given)
-        # A function that is not deterministic may have other options than before
+        # A nondeterministic function may offer different options than on the previous run.
         chosen = self._given[len(self._made)] % len(options) if is_given else 0
         if not is_given:
             self.alternatives += [((about, n), (*self._made, n)) for n in range(1, len(options))]
@@ -117,7 +118,7 @@ class FlowCheck:
         return self._run(payload, _Choices(()), keep=True)
 
     def explore(self, payload: bytes) -> None:
-        """Run the paths of one input, those with an untried choice first; then commit the first."""
+        """Run one input's paths, starting with untried choices, and then commit the first path."""
         waiting: deque[tuple[int, ...]] = deque([()])
         tried: set[Hashable] = set()
         for _ in range(PATHS_MAX):
@@ -141,7 +142,7 @@ class FlowCheck:
         flow, transaction = self._flow, self._services.begin()
         begun = Begun(transaction, "", b"", flow.name, flow.version, payload, BEGAN_MS, 0, 0)
         path = Path(begun)
-        # A collection could find the abandoned coroutines of other code
+        # Pause the garbage collector, which could warn about coroutines that other code abandoned.
         with warnings.catch_warnings(record=True) as warned, collector_paused():
             warnings.simplefilter("always", RuntimeWarning)
             last = self._follow(path, choices)
@@ -215,7 +216,7 @@ class FlowCheck:
                 yield f"no example waits for the event {name}: add one that does"
 
     def _replay_elsewhere(self, app: App) -> Iterator[str]:
-        """Yield a note if no other process can load the flow."""
+        """Replay the paths in other processes, or yield a note if they cannot load the flow."""
         where = _import_path_of(app, self._flow)
         request = msgspec.msgpack.encode((where, self._flow.name, self._flow.version, self._paths))
         with ThreadPoolExecutor() as pool:
@@ -235,7 +236,7 @@ class FlowCheck:
 
 
 def refusal_codes(step: FlowStep) -> list[str]:
-    """The codes to refuse a step with: also those that its caller may compare `.code` with."""
+    """Return codes to refuse a step with, including any that its caller may compare `.code` to."""
     code = step.site.code
     constants = code.co_consts if "code" in code.co_names else ()
     collections = (item for item in constants if isinstance(item, tuple | frozenset))
@@ -245,7 +246,7 @@ def refusal_codes(step: FlowStep) -> list[str]:
 
 
 def _replay(flow: Flow, path: Path, count: int) -> str:
-    """Recover a flow from its first records, up to the next; return how it differs, or ""."""
+    """Replay a prefix of a flow's records up to the next record; return any difference, or ""."""
     run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]))
     following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
     try:
@@ -268,7 +269,10 @@ def _replay(flow: Flow, path: Path, count: int) -> str:
     elif following is None and _ending(move) == path.ending:
         return ""
     before = "went on" if following else path.ending
-    return f"on replay, the flow {_ending(move)}{location_of(flow.run)}, but at first it {before}"
+    return (
+        f"on replay, the flow {_ending(move)}{location_of(flow.run)}, but on the first run it "
+        f"{before}"
+    )
 
 
 def replay_for_parent() -> None:
@@ -277,11 +281,11 @@ def replay_for_parent() -> None:
     where, name, version, paths = decode(sys.stdin.buffer.read())
     flow = load_app(where).saga(name, version)
     assert isinstance(flow, Flow)
-    # Each prefix is also a part of the whole
+    # Replaying all records also covers every shorter prefix.
     problems = [_replay(flow, path, 0) or _replay(flow, path, len(path.records)) for path in paths]
     sys.stdout.write(f"\n{msgspec.json.encode(problems).decode()}\n")
     sys.stdout.flush()
-    # The app's module may have started threads, or print at exit
+    # Exit immediately, because the app's module may have started threads or may print at exit.
     os._exit(0)
 
 
@@ -324,7 +328,8 @@ def _other_request(step: FlowStep, path: Path) -> str:
     first = path.asked.get(step.name)
     now, before = _described(*_request_of(step)), first and f"asked for {_described(*first)}"
     return (
-        f"on replay, the flow asked for {now} ({step.site}), but at first it {before or 'did not'}"
+        f"on replay, the flow asked for {now} ({step.site}), but on the first run it "
+        f"{before or 'did not'}"
     )
 
 
@@ -368,7 +373,7 @@ def _fault(last: Next, path: Path) -> str:
 
 
 def _never_awaited(warned: Sequence[warnings.WarningMessage]) -> str:
-    """`Tx` notices its own calls; only Python notices those of the app's `async def` functions."""
+    """Report the app's own unawaited coroutines, which Python detects but `Tx` cannot."""
     for one in warned:
         if str(one.message).endswith("was never awaited"):
             return f"{one.message} ({one.filename}, line {one.lineno}): write await before the call"

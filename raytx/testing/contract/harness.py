@@ -59,12 +59,12 @@ class Sample(NamedTuple):
 
 
 class StepMessage(NamedTuple):
-    """A message about the step of a transaction, which has a small number for a name."""
+    """A message about one step of a transaction, which is identified by a small number."""
 
     kind: Kind
     number: int
     sample: Sample
-    # Only where a transaction has several steps of one operation
+    # This is set only if a transaction has several steps with the same operation.
     step: str = ""
 
     def __str__(self) -> str:
@@ -88,7 +88,7 @@ class _HandlerChecks:
 
     def __init__(self, service: Participant, setup: Setup) -> None:
         self.verdicts = Verdicts(setup.seed)
-        # The service's operations are frozen, and slow to compare
+        # Skip the service's bound operations, which are frozen and slow to compare.
         self._attributes = HiddenStateCheck(service, {*setup.ignore_attributes, "_bound"})
         self._nondeterminism = NondeterminismCheck()
 
@@ -112,7 +112,7 @@ class _HandlerChecks:
             )
             expect(Rule.CODEC, _codec_problem(call.request, f"the request of {handler}"))
             self.check_attributes(handler, call.operation, call.request, sent)
-        # Nobody reads the answer to a query back
+        # A query's answer is never stored and decoded again, so it needs no round-trip check.
         if isinstance(returned, BaseModel) and call.part != "query":
             expect(Rule.CODEC, _codec_problem(returned, f"the result of {handler}"))
         return returned
@@ -164,7 +164,7 @@ class ContractHarness:
 
     def fork(self) -> ContractHarness:
         if self._database is not None:
-            assert not self.sent, "a database can only return to its saved contents"
+            assert not self.sent, "a database can be forked only before any message is sent"
             self._database.restore()
             self._cells = self._cells or self._database.cells(self._ignored)
         fork = ContractHarness(self.service, self._setup, self.journal.entries, self._checks)
@@ -172,7 +172,7 @@ class ContractHarness:
         return fork
 
     def reopen(self) -> None:
-        """Restart the service: only its journal remains."""
+        """Restart the service, keeping only its journal."""
         self.sent.append("(the service is restarted)")
         self._participant = self._open()
 
@@ -215,7 +215,7 @@ class ContractHarness:
 
     @property
     def waits(self) -> list[tuple[str, str]]:
-        """(transaction, step) whose asynchronous part has not answered."""
+        """The (transaction, step) pairs whose asynchronous part has not answered yet."""
         return list(self._participant.asked)
 
     def query(self, name: str, request: bytes) -> bytes | DefiniteError:

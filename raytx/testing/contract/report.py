@@ -24,14 +24,14 @@ class Rule(Enum):
     FINISHES = "a prepared step can be committed and rolled back, whatever happened since"
     COMMUTES = "queries give the same answers in whichever order commits are applied"
     IDEMPOTENT = "a repeated message changes nothing and gets the same reply"
-    RETRIES = "retries, batches and restarts have the same result as each message once"
+    RETRIES = "retries, batches and restarts give the same result as delivering each message once"
     EMPTY = "a rollback without a prepare, and the prepare that comes after it, change nothing"
-    REPLAYS = "the same request on the same state has the same reply and the same writes"
+    REPLAYS = "the same request on the same state gives the same reply and the same writes"
     NO_LEAK = "a request that is refused, deferred or fails changes nothing"
     KEEPS_NOTHING = "handlers keep nothing outside the state"
     READ_ONLY = "handlers do not change requests and results"
     CODEC = "requests and results are the same after encoding and decoding"
-    QUERIES = "a query answers without writing, and the same until something changes"
+    QUERIES = "a query answers without writing, and gives the same answer until something changes"
     LATE_ANSWER = "an asynchronous part that answers after the rollback changes nothing"
     DETERMINISTIC = "a flow asks for the same steps and waits whenever it is replayed"
     RUNS = "a flow awaits every call, uses no asyncio, and raises nothing but Abort"
@@ -117,7 +117,8 @@ class Verdicts:
     seed: int
     checks: Counter[Rule] = field(default_factory=Counter)
     found: dict[tuple[Rule, str], Finding] = field(default_factory=dict)
-    # By operation, keys that depend on the order of commits, although no sample query shows it
+    # For each operation, the keys that depend on the order of commits although no sample query
+    # reveals it.
     unordered: dict[str, list[str]] = field(default_factory=dict)
     # The random case that is running.
     case: int | None = None
@@ -152,7 +153,7 @@ class Verdicts:
 
 
 def differing(expected: Mapping[str, bytes], found: Mapping[str, bytes]) -> list[str]:
-    """Return the keys whose values differ, whatever the order in maps and sets."""
+    """Return the keys whose values differ, ignoring the order of maps and sets."""
     if expected == found:
         return []
     changed = (key for key in expected.keys() | found.keys() if expected.get(key) != found.get(key))
@@ -162,7 +163,7 @@ def differing(expected: Mapping[str, bytes], found: Mapping[str, bytes]) -> list
 
 
 def differences(expected: Mapping[str, bytes], found: Mapping[str, bytes]) -> list[str]:
-    """Describe the keys that differ, with expected and found value."""
+    """Describe the keys that differ, with their expected and actual values."""
     keys = differing(expected, found)
     lines = [
         f"{key}: expected {_shown(expected.get(key))}, found {_shown(found.get(key))}"
@@ -195,6 +196,6 @@ def _shown(value: bytes | None) -> str:
 
 
 def short(value: Any) -> str:
-    """Format a value on one line, cut where it is long."""
+    """Format a value on one line, truncating it if it is long."""
     text = repr(value)
     return text if len(text) <= SHOWN_TEXT_MAX else f"{text[:SHOWN_TEXT_MAX]}..."

@@ -27,7 +27,7 @@ PREPARE, COMMIT, ROLLBACK, PERFORM = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, K
 REPEATS = 3
 _A, _B = 1, 2
 
-# After each of these, A is rolled back; then the state must be that of B alone.
+# After each of these sequences, A is rolled back, and the state must be as if only B had run.
 _ORDERS: Final = (
     ((PREPARE, _A), (PREPARE, _B)),
     ((PREPARE, _B), (PREPARE, _A)),
@@ -36,7 +36,7 @@ _ORDERS: Final = (
     ((PREPARE, _B), (COMMIT, _B), (PREPARE, _A)),
 )
 
-# Requests for one query
+# The maximum number of sample requests per query.
 REQUESTS_MAX = 4
 
 TRANSACTIONS = (2, 4)
@@ -48,7 +48,7 @@ RESTART_SHARE = 0.15
 _Ran = tuple[str, int]
 _ENDS: Final = (Kind.COMMIT, Kind.ROLLBACK, Kind.ROLLBACK, None)
 
-# For any two operations, the most pairs of different requests, and of equal ones
+# The maximum number of pairs of different requests, and of equal requests, for any two operations.
 PAIRS_MAX = 6
 # Share of a random case's transactions that conflict with its first one.
 CONFLICTING_SHARE = 0.6
@@ -85,7 +85,7 @@ def expect_answer(harness: ContractHarness, sample: Sample, reply: Reply) -> Non
 
 
 def expect_restored(harness: ContractHarness, sample: Sample, before: dict[str, bytes]) -> bool:
-    problem = "after the rollback, the state is not that before the prepare"
+    problem = "after the rollback, the state differs from the state before the prepare"
     return harness.expect_state(Rule.RESTORES, before, sample, problem)
 
 
@@ -113,8 +113,8 @@ def own_share(harness: ContractHarness, sample: Sample, other: Sample) -> None:
     prepared = alone.state()
     alone.send(COMMIT, _B, other)
     problem = (
-        "after its rollback, the state is not that after "
-        f"{other.operation} of the other transaction alone"
+        "after its rollback, the state differs from the state after only the other transaction's "
+        f"{other.operation}"
     )
     for order in _ORDERS:
         fork = harness.fork()
@@ -122,7 +122,8 @@ def own_share(harness: ContractHarness, sample: Sample, other: Sample) -> None:
             reply = fork.send(kind, number, sample if number == _A else other)
             is_accepted = reply.status is Status.YES if number == _A else _same(reply, vote)
             if kind is PREPARE and not is_accepted:
-                # One held what the other needed: there is nothing to compare.
+                # One transaction held something that the other needed, so there is nothing to
+                # compare.
                 break
         else:
             fork.send(ROLLBACK, _A, sample)
@@ -140,7 +141,7 @@ def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
         ):
             fork.send(end, _B, other)
             fork.reopen()
-            # The harness checks that it does not fail.
+            # The harness checks that the commit does not fail.
             fork.send(COMMIT, _A, sample)
 
 
@@ -155,8 +156,8 @@ def commutes(
 ) -> None:
     """Apply a commit before and after another transaction's commit or perform.
 
-    A snapshot applies the commits that are still on their way, perhaps in another order than the
-    service will. If that order shows, two snapshots of the same transactions differ.
+    A snapshot applies the commits that are still in flight, possibly in a different order than the
+    service will. If the order is visible, two snapshots of the same transactions differ.
     """
     ends = [(COMMIT, _A, sample), (COMMIT if other.prepares else PERFORM, _B, other)]
     first, second = harness.fork(), harness.fork()
@@ -211,7 +212,7 @@ def _repeat(fork: ContractHarness, kind: Kind, sample: Sample, first: Reply) -> 
     what = f"a repeated {kind.name.lower()}"
     fork.expect_state(Rule.IDEMPOTENT, before, sample, f"{what} changed something")
     other = next((reply for reply in repeated if not _same(reply, first)), None)
-    problem = f"{what} was answered {other!r}, first {first!r}"
+    problem = f"{what} got the reply {other!r}, but the first reply was {first!r}"
     fork.expect(Rule.IDEMPOTENT, other is None, sample, problem)
 
 
@@ -223,11 +224,11 @@ def _together(
     for kind in kinds:
         replies = fork.send_all([StepMessage(kind, _A, sample)] * REPEATS)
         alike = len(replies) == REPEATS and all(_same(reply, replies[0]) for reply in replies)
-        problem = f"{REPEATS} duplicates at the same time were answered {replies!r}"
+        problem = f"{REPEATS} concurrent duplicates got the replies {replies!r}"
         fork.expect(Rule.IDEMPOTENT, alike, sample, problem)
         if not replies or replies[0].status is Status.NO:
             break
-    problem = "duplicates at the same time gave another state than single messages"
+    problem = "concurrent duplicates produced a different state than single messages"
     fork.expect_state(Rule.IDEMPOTENT, one_by_one.state(), sample, problem)
 
 
@@ -252,10 +253,10 @@ def _expect_no_change(
     kinds: Sequence[Kind],
     what: str,
 ) -> None:
-    """Send messages of which every prepare must be refused, and every rollback acknowledged."""
+    """Send messages, expecting every prepare to be refused and every rollback acknowledged."""
     answers = [fork.send(kind, _A, sample).status.name for kind in kinds]
     expected = ["NO" if kind is PREPARE else "ACK" for kind in kinds]
-    problem = f"{what}, and what followed, were answered {', '.join(answers)}"
+    problem = f"{what} and the messages after it got the replies {', '.join(answers)}"
     fork.expect(Rule.EMPTY, answers == expected, sample, problem)
     fork.expect_state(Rule.EMPTY, before, sample, f"{what} changed something")
 
@@ -278,7 +279,7 @@ def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = N
             return
         for kind, (reply, state) in zip(kinds, first, strict=False):
             again, what = two.send(kind, _A, sample), f"the same {kind.name.lower()}"
-            answers = f"{_describe(reply)}, and by another process {_describe(again)}"
+            answers = f"{_describe(reply)}, but in another process {_describe(again)}"
             two.expect(Rule.REPLAYS, _same(reply, again), sample, f"{what} was answered {answers}")
             problem = f"{what} wrote something else in another process"
             two.expect_state(Rule.REPLAYS, state, sample, problem)
@@ -325,7 +326,7 @@ def _describe(reply: Reply) -> str:
 
 
 def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[bytes]:
-    """Build encoded query requests from sample fields of the same names; none if one is missing."""
+    """Build encoded query requests from sample fields with matching names, if all are present."""
     found: dict[str, list[Any]] = {name: [] for name in model.model_fields}
     for sample in samples:
         for name, value in _fields(decode_plain(sample.request)):
@@ -345,14 +346,16 @@ def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[by
 def check_query(
     harness: ContractHarness, name: str, requests: Sequence[bytes], samples: Sequence[Sample]
 ) -> None:
-    """Ask a query in the initial state, and while each operation is prepared and after it."""
+    """Run a query in the initial state, and during and after each prepared operation."""
     for fork in _situations(harness, samples) if requests else ():
         for request in requests:
             sample = Sample(f"query_{name}", False, request)
             first, again = fork.query(name, request), fork.query(name, request)
             failed = isinstance(first, DefiniteError) and first.code == ErrorCode.SERVICE_ERROR
             fork.expect(Rule.QUERIES, not failed, sample, f"it raised: {_shown(first)}")
-            problem = f"it answered {_shown(first)}, then {_shown(again)}, and nothing had changed"
+            problem = (
+                f"it answered {_shown(first)}, then {_shown(again)}, although nothing had changed"
+            )
             fork.expect(Rule.QUERIES, _shown(first) == _shown(again), sample, problem)
 
 
@@ -373,7 +376,7 @@ def _shown(answer: bytes | DefiniteError) -> str:
 
 
 def _fields(value: Any) -> Iterator[tuple[str, Any]]:
-    """Every field in plain data, at any depth."""
+    """Yield every field of the plain data, at any depth."""
     if isinstance(value, dict):
         for name, item in value.items():
             yield str(name), item
@@ -390,17 +393,17 @@ class _Plan:
     number: int
     sample: Sample
     end: Kind | None
-    # Its first definite vote
+    # The transaction's first definite vote.
     vote: Status | None = None
 
     def last(self) -> StepMessage | None:
-        """Return the message that ends it, unless that is a commit without a yes vote."""
+        """Return the transaction's final message, unless it is a commit without a yes vote."""
         if self.end is None or (self.end is COMMIT and self.vote is not Status.YES):
             return None
         return StepMessage(self.end, self.number, self.sample)
 
     def next(self, rng: random.Random) -> StepMessage:
-        """Return one of the messages that may come now; earlier ones may be repeated."""
+        """Return a message that may arrive next, possibly a duplicate of an earlier one."""
         kinds = [self.sample.first]
         if self.end is ROLLBACK:
             # A rollback may overtake its prepare.
@@ -444,23 +447,26 @@ def _send_batch(
 def _check_repeats(
     fork: ContractHarness, harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan]
 ) -> None:
-    """Check that handlers ran once, and that single messages in their order give the same state."""
+    """Check that handlers ran once, and that sending each message once gives the same state."""
     sample = next(iter(plans.values())).sample
     finished = [key for key in ran if key[0] != "prepare"]
     twice = sorted({key for key in finished if finished.count(key) > 1})
     fork.expect(Rule.RETRIES, not twice, sample, f"handlers ran twice for one transaction: {twice}")
     once = harness.fork()
     _replay(once, ran, plans)
-    problem = "repeated messages, batches and restarts give another state than each message once"
+    problem = (
+        "repeated messages, batches and restarts produce a different state than delivering "
+        "each message once"
+    )
     fork.expect_state(Rule.RETRIES, once.state(), sample, problem)
 
 
 def _check_rollbacks(
     harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan]
 ) -> None:
-    """Check that rolled back transactions left nothing; report the fewest that break the rule.
+    """Check that rolled-back transactions left no trace; report the smallest set that did.
 
-    Not checked where their presence has changed the vote of another transaction.
+    The check is skipped if they changed the vote of another transaction.
     """
     gone = {number for part, number in ran if part == "rollback"}
     if not gone or any(harness.broke(Rule.RESTORES, plans[number].sample) for number in gone):
@@ -474,20 +480,23 @@ def _check_rollbacks(
         if still:
             ran, trace, left = fewer, shorter, still
     wrong = next(number for part, number in ran if part == "rollback")
-    problem = "after the rollbacks, the state is not that of the remaining transactions alone"
+    problem = (
+        "after the rollbacks, the state differs from the state that the remaining transactions "
+        "alone would produce"
+    )
     trace.expect(Rule.OWN_SHARE, not left, plans[wrong].sample, problem, difference=left)
 
 
 def _compare(
     harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan], gone: Collection[int]
 ) -> tuple[ContractHarness, list[str]]:
-    """Return the differences between all transactions and only those that were not rolled back."""
+    """Compare the state after all transactions with that after only the ones not rolled back."""
     every, rest = harness.fork(), harness.fork()
     votes = _replay(every, ran, plans)
     others = _replay(rest, [key for key in ran if key[1] not in gone], plans)
     for number, vote in others.items():
         if number not in votes or not _same(vote, votes[number]):
-            # The holds of the others have changed this vote: there is nothing to compare.
+            # The other transactions' holds changed this vote, so there is nothing to compare.
             return every, []
     return every, differences(rest.state(), every.state())
 
@@ -511,14 +520,14 @@ class ConflictingRequests:
         self._keys = {sample: _written(harness.fork(), sample) for sample in samples}
 
     def pairs(self) -> list[tuple[Sample, Sample]]:
-        """Return pairs for every two operations that prepare: conflicting ones, or else any."""
+        """Return request pairs for every two preparing operations, preferring conflicting ones."""
         operations = sorted({sample.operation for sample in self._samples if sample.prepares})
         return [
             pair for one, other in product(operations, repeat=2) for pair in self._pairs(one, other)
         ]
 
     def commit_pairs(self) -> list[tuple[Sample, Sample]]:
-        """Return `pairs`, and those of an operation that prepares with one that performs."""
+        """Return `pairs`, plus pairs of a preparing operation and a performing one."""
         operations = sorted({(sample.operation, sample.prepares) for sample in self._samples})
         return [
             pair

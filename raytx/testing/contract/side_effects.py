@@ -47,7 +47,7 @@ _RANDOM = frozenset({"random", "getrandbits"})
 _OF_A_PROCESS = frozenset({"id", "hash"})
 # The timestamps of log lines and the timeouts of the database driver do not affect any result
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
-# It times the handlers of a `SqlService`
+# This module reads the clock to time the handlers of a `SqlService`.
 _SQL_RUNTIME = "raytx.actors.runtime.sql_runner"
 _RUNTIME = ("raytx.orchestrator.", "raytx.actors.runtime.", "raytx.testing.", "raytx.checkers.")
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
@@ -84,10 +84,10 @@ class HiddenStateCheck:
 
 
 def _shape(value: Any, met: dict[int, Any]) -> Any:  # noqa: PLR0911
-    """Return something comparable with all of a value's contents.
+    """Return a comparable representation of a value's entire contents.
 
-    Code and opaque objects are compared by name only. `met` keeps the values that were already
-    seen: it ends cycles, and keeps ids from being used again.
+    Code and opaque objects are compared by name only. `met` holds the values that were already
+    seen, which breaks cycles and prevents their ids from being reused.
     """
     kind = type(value)
     if kind in _PLAIN:
@@ -124,9 +124,10 @@ def _reduced(value: Any, met: dict[int, Any]) -> Any:
 
 def _reduced_iterator(value: Any) -> Any:
     if sys.version_info >= (3, 14):
-        # These iterators cannot be pickled any more, but show their position or their source
+        # These iterators can no longer be pickled, but their repr or referents reveal their
+        # position or source.
         return type(value), repr(value), gc.get_referents(value)
-    # Python 3.12 and 3.13 warn of that.
+    # Python 3.12 and 3.13 warn that pickling these iterators is deprecated.
     with warnings.catch_warnings(action="ignore"):
         return value.__reduce_ex__(4)
 
@@ -163,7 +164,7 @@ class NondeterminismCheck:
                 sys.setprofile(before)
 
     def first_use(self) -> str:
-        """Return the first call since the last time, or ""."""
+        """Return the first call recorded since this method was last called, or ""."""
         first, self._first = self._first, ""
         return first
 
@@ -189,7 +190,7 @@ def _app_frame(innermost: FrameType) -> FrameType:
         and frame.f_globals.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names
     ]
     own = [frame for frame in outside if not frame.f_code.co_filename.startswith(_LIBRARIES)]
-    # An installed app is the outermost package that raytx has called
+    # If the app is an installed package, it is the outermost package that raytx called.
     return (own or outside[-1:] or [innermost])[0]
 
 
@@ -210,7 +211,7 @@ def _source(called: Any, frame: FrameType) -> str:
 
 
 def _own(frame: FrameType) -> bool:
-    """Return whether user code makes the call, and not the copying or printing of objects."""
+    """Return whether the call comes from user code rather than from copying or printing objects."""
     code = frame.f_code
     return code.co_name != "__hash__" and not code.co_filename.startswith(_LIBRARIES)
 

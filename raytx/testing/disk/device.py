@@ -1,4 +1,4 @@
-"""A disk with a page cache: it loses unsynced data with the power, fills up, and fails on demand.
+"""A disk with a page cache that loses unsynced data on power loss, fills up and fails on demand.
 
 - A write goes to the page cache. A sync of the file makes its writes durable.
 - A loss of power keeps durable data and any subset of the unsynced writes. A sector of 512 bytes is
@@ -7,7 +7,8 @@
 - A created, renamed or removed name is durable after a sync of its directory; before that, a loss
   of power may undo any subset of these changes.
 - The death of a process keeps the page cache.
-- A failed sync marks the pages clean: a later sync succeeds, and a loss of power still loses them.
+- A failed sync marks the pages clean, so a later sync succeeds but a loss of power still loses
+  them.
 
 All random choices follow from the seed, and no time passes.
 """
@@ -29,9 +30,9 @@ from raytx.testing.simulation.world import Crashed
 
 Operation = Literal["write", "sync", "truncate", "create", "rename", "remove", "sync_directory"]
 SECTOR: Final = 512
-# Share of the surviving unsynced writes that are cut after a loss of power.
+# The fraction of the surviving unsynced writes that are torn by a power loss.
 _TORN_SHARE: Final = 0.3
-# A path, and the file that it names from now on
+# A path and the file that it refers to after the change.
 _Name = tuple[str, "Inode | None"]
 
 
@@ -39,7 +40,7 @@ class Resource(Protocol):
     """Something that a process has open, and that the device closes when it kills the process."""
 
     path: str
-    # Whether that process is another one than the database's owner
+    # Whether the resource belongs to a process other than the database's owner.
     other_process: bool
 
     def kill(self) -> None: ...
@@ -78,7 +79,7 @@ class Device:
         self._number = 0
 
     def fork(self, seed: int | str) -> Self:
-        """Return another disk with the present contents, all of them durable; cheap."""
+        """Return a cheap copy of the disk in which all current contents are durable."""
         other: Device = type(self)(seed, capacity=self.capacity)
         for path, inode in self._names.items():
             copy = Inode(bytes(inode.cached))
@@ -107,7 +108,7 @@ class Device:
         self._kill(lambda path: _belongs(path, str(database)), other_process=False)
 
     def drop_clean_pages(self) -> None:
-        """Drop clean pages from the page cache, also those that a failed sync has marked clean."""
+        """Drop clean pages from the page cache, including those that a failed sync marked clean."""
         for inode in self._names.values():
             inode.drop_clean()
 
@@ -129,8 +130,8 @@ class Device:
             path: only files whose path ends with this are affected.
             after: how many operations succeed first.
             times: how many then fail.
-            applied: whether the disk carries them out all the same; None = random. After a failed
-                sync, a later sync does not write the remaining pages either.
+            applied: whether the disk performs the operations despite the error; None chooses at
+                random. After a failed sync, a later sync does not write the remaining pages either.
         """
         self._faults.setdefault(operation, []).append(_Fault(error, path, after, times, applied))
 
@@ -151,7 +152,7 @@ class Device:
         return {path: bytes(inode.cached) for path, inode in self._names.items()}
 
     def store(self, path: str, content: bytes) -> None:
-        """Replace a file durably, as somebody who tampers with it would."""
+        """Replace a file durably, to simulate tampering."""
         self._names[path] = self._durable_names[path] = Inode(content)
         self._unsynced_names = [named for named in self._unsynced_names if path not in dict(named)]
         self.used = sum(inode.size for inode in self._names.values())
@@ -224,7 +225,7 @@ class Device:
             self._unsynced_names = kept
 
     def lock(self, path: str) -> FileHandle:
-        """Take a lock; the process that held it is killed, as the production lock does."""
+        """Take a lock, killing the process that held it, as the production lock does."""
         if any(handle.path == path for handle in self.resources):
             self.process_kill(Path(path.removesuffix(".lock")))
         handle = FileHandle(path, Inode())
@@ -232,7 +233,7 @@ class Device:
         return handle
 
     def number(self) -> int:
-        """Return the next number, from 1."""
+        """Return the next number of a sequence that starts at 1."""
         self._number += 1
         return self._number
 
@@ -261,10 +262,10 @@ class Device:
 
     @contextlib.contextmanager
     def _name_operation(self, operation: Operation, path: str) -> Iterator[None]:
-        """Let the process crash before a change of names, or the change fail, applied or not.
+        """Inject a crash before a directory change, or fail the change with or without applying it.
 
-        The process is the one that owns the file. For a directory that is unknown, so any process
-        that was killed counts.
+        The affected process is the file's owner. A directory has no known owner, so any killed
+        process counts.
         """
         self._last_killed = None
         if self.on_point is not None:
@@ -304,7 +305,7 @@ class Device:
 
     def _kill(self, chosen: Callable[[str], bool], *, other_process: bool) -> None:
         self._last_killed = chosen
-        # Files first, so that a connection writes nothing when it closes
+        # Close files first, so that a connection cannot write anything when it closes.
         for one in sorted(self.resources, key=lambda one: not isinstance(one, FileHandle)):
             if chosen(one.path) and other_process >= one.other_process:
                 self.close(one)
@@ -334,7 +335,7 @@ def _set_names(names: dict[str, Inode], named: tuple[_Name, ...]) -> None:
 
 
 def _belongs(path: str, database: str) -> bool:
-    """Return whether a file belongs to a database: itself, its write-ahead log, lock and others."""
+    """Return whether a file is a database or a companion such as its write-ahead log or lock."""
     return path == database or path.startswith((f"{database}-", f"{database}."))
 
 
@@ -359,7 +360,7 @@ class Inode:
 
     @property
     def size(self) -> int:
-        """The space that it takes, in bytes."""
+        """The space that the file occupies, in bytes."""
         return max(len(self.cached), self.reserved)
 
     def change(self, change: Change) -> None:
@@ -372,7 +373,7 @@ class Inode:
         self.unsynced.clear()
 
     def sync_part(self, random: Random, share: float) -> None:
-        """Fail a sync: a part becomes durable; the rest counts as clean, and is never written."""
+        """Simulate a failed sync: some writes become durable, and the rest are never written."""
         for change in self.unsynced:
             if random.random() < share:
                 self.durable = applied(self.durable, change)
@@ -385,7 +386,7 @@ class Inode:
             self.cached = applied(self.cached, change)
 
     def lose_unsynced(self, random: Random, share: float) -> None:
-        """Lose power: durable data survives, and any part of the rest."""
+        """Simulate a power loss, which keeps durable data and a random part of the rest."""
         kept = [change for change in self.unsynced if random.random() < share]
         for index, change in enumerate(kept):
             if change.data is not None and random.random() < _TORN_SHARE:

@@ -26,6 +26,6 @@ class SimulatedDisk(Device):
         self.files: Files = SimulatedFiles(self)
 
     def reader(self, database: Path) -> Connection:
-        """Connect from another process, which outlives the owner and shares memory with it."""
+        """Connect as another process that outlives the owner and shares memory with it."""
         assert self.shared_memory is not None
         return open_connection(self, str(database), other_process=True)

@@ -43,7 +43,7 @@ _ERRORS: Final = {
     apsw.SQLITE_CANTOPEN: (apsw.CantOpenError, "unable to open database file"),
     apsw.SQLITE_FULL: (apsw.FullError, "database or disk is full"),
 }
-# Part of a file's name where another process than the database's owner opens it.
+# This marks the name of a file that is opened by a process other than the database's owner.
 _OTHER_PROCESS: Final = "-other"
 _SHARED_FLAGS: Final = (
     apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
@@ -89,7 +89,7 @@ class SimulatedFiles:
         return sys.maxsize if self._disk.capacity is None else self._disk.capacity - self._disk.used
 
     def make_directory(self, path: Path) -> None:
-        """See `Files`; directories are always there."""
+        """See `Files`. Simulated directories always exist."""
 
     def network(self, path: Path) -> str:
         return ""
@@ -107,7 +107,7 @@ class SimulatedFiles:
         self._disk.remove(str(path))
 
     def new_uuid(self) -> str:
-        """See `Files`; the same in every run."""
+        """See `Files`. The result is the same in every run."""
         return f"{self._disk.number():032x}"
 
 
@@ -138,12 +138,12 @@ class _SimulatedFile:
 
 
 def open_connection(disk: Device, path: str, *, other_process: bool = False) -> Connection:
-    # It has the methods that the product uses.
+    # SimulatedConnection has all the methods that the product uses.
     return cast("Connection", SimulatedConnection(disk, path, other_process=other_process))
 
 
 class SimulatedConnection:
-    """A connection of a simulated process; once that is killed, every call raises `Crashed`."""
+    """A simulated process's connection. Once the process is killed, every call raises `Crashed`."""
 
     def __init__(self, disk: Device, path: str, *, other_process: bool = False) -> None:
         self.path, self.other_process = path, other_process
@@ -160,7 +160,7 @@ class SimulatedConnection:
         if disk.shared_memory is None:
             self.execute("PRAGMA locking_mode = EXCLUSIVE")
         self.execute("PRAGMA wal_autocheckpoint = 0")
-        # Like every connection that only reads.
+        # Configure it like every other read-only connection.
         if other_process:
             self.keep_log()
 
@@ -183,7 +183,8 @@ class SimulatedConnection:
     def close(self) -> None:
         """Close the connection; a dead process writes nothing more."""
         alive, self._busy = self._alive, True
-        # The disk must still know the connection: closing writes, and may kill the process.
+        # Keep the connection registered with the disk for now, because closing it writes data and
+        # may crash the process.
         self._close()
         self._busy = False
         if self in self._disk.resources:
@@ -255,7 +256,7 @@ class _File:
         return bytes(self._contents()[offset : offset + amount])
 
     def xWrite(self, data: bytes, offset: int) -> None:
-        # Faster than `_io`: a schedule has hundreds of writes.
+        # This is faster than `_io`, which matters because a schedule has hundreds of writes.
         try:
             self._disk.write(self._handle, bytes(data), offset)
         except (Crashed, OSError) as error:
@@ -280,7 +281,7 @@ class _File:
     def xFileControl(self, _operation: int, _pointer: int) -> bool:
         return False
 
-    # The owner's lock allows only one connection, so SQLite's locks have nothing to do.
+    # The owner's lock allows only one connection, so SQLite's own locks can be no-ops.
     def xLock(self, level: int) -> None:
         self._contents()
 
@@ -362,7 +363,7 @@ class _Vfs(apsw.VFS):
                 disk.sync_directory(path.rpartition("/")[0])
 
 
-# Registered with SQLite for as long as this reference exists
+# The VFS stays registered with SQLite only as long as this reference exists.
 _VFS: Final = _Vfs()
 
 
@@ -389,7 +390,7 @@ def _io(code: int) -> Iterator[None]:
 
 
 def _as_sqlite(error: Crashed | OSError, code: int) -> apsw.Error:
-    """Translate an error of the disk as SQLite's own layer for Unix would."""
+    """Translate a disk error as SQLite's Unix VFS would."""
     if isinstance(error, Crashed):
         # `SimulatedConnection` then raises `Crashed`.
         return _io_error(apsw.SQLITE_IOERR)
