@@ -42,7 +42,7 @@ _DETAILS = (
 cli = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, add_completion=False)
 
 
-# Typer runs the command by calling the class
+# Typer runs the command by calling the class.
 @cli.command("run", help=HELP)
 @dataclass(frozen=True, kw_only=True)
 class BenchmarkCommand(BenchmarkOptions):
@@ -141,6 +141,6 @@ def _number(value: float | None) -> str:
 
 
 if __name__ == "__main__":
-    # SIGTERM interrupts like Ctrl-C, so that temporary data is removed
+    # SIGTERM interrupts like Ctrl-C, so that temporary data is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     cli()

@@ -23,7 +23,7 @@ from raytx.orchestrator.wire.records import TransactionState
 MB = 1 << 20
 LOG_ROLE = "log"
 RAY = "ray"
-# Ray's name for the processes that actors run in
+# Ray's name for the processes that actors run in.
 _WORKER = "ray::"
 INDIRECT = "indirect"
 _SIZE = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
@@ -74,7 +74,7 @@ def event_times_s(data: Path, name: str) -> Iterator[float]:
     """Yield the Unix time of each event with this name in a data directory's logs."""
     for path in (data / "logs").glob("*.jsonl"):
         for line in path.read_text().splitlines():
-            # Parse only the few lines that matter
+            # Parse only the few lines that matter.
             if f'"{name}"' in line and (event := json.loads(line)).get("event") == name:
                 yield datetime.fromisoformat(event["time"]).timestamp()
 

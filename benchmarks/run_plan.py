@@ -61,7 +61,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     further: int = 0
     scratch: str = ""
     scenario: LoadKind = LoadKind.SHOP
-    # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform)
+    # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform).
     customers: int = 100_000
     zipf: float = 0.0
     # The number of steps per flow, and the number of sleeping flows in `history`.

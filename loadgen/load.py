@@ -51,7 +51,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
     """
     plan.check()
     bound_ms, capacity = plan.capacity_p99_ms, None
-    # An invalid trace or saga is reported before anything starts
+    # An invalid trace or saga is reported before anything starts.
     prepared = prepare(plan) if bound_ms is None else None
     with LoadSession(plan, console) as session:
         if bound_ms is None:
@@ -176,7 +176,7 @@ class LoadSession:
         say = partial(self._console.print, highlight=False, soft_wrap=True)
         say("the run ended early; checking the orders placed so far:")
         try:
-            # An embedded deployment waits for its open transactions when it stops
+            # An embedded deployment waits for its open transactions when it stops.
             if not self.deployment.owned:
                 self._wait_until_ended(EARLY_END_WAIT_S_MAX, self._began_ms)
             audited, checked = self._check()

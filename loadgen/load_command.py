@@ -51,7 +51,7 @@ _UNPARSED = (
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 
 
-# Typer reads the options from the fields, and runs the command by calling the class
+# Typer reads the options from the fields, and runs the command by calling the class.
 @load_cli.callback()
 @dataclass(frozen=True, kw_only=True)
 class LoadCommand:

@@ -361,7 +361,7 @@ class DryRun:
     def __init__(self, prepared: Prepared) -> None:
         plan, workload, arrivals = prepared.plan, prepared.workload, prepared.plan.arrivals
         count = workload.orders if arrivals is None else sum(1 for _ in arrivals.offsets())
-        # With a duration or a capacity search, the number of orders is not known in advance
+        # With a duration or a capacity search, the number of orders is not known in advance.
         open_end = plan.duration_s is not None or plan.capacity_p99_ms is not None
         orders = plan.orders if open_end else count
         contents = {} if orders is None else workload.contents(orders)

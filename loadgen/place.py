@@ -148,7 +148,7 @@ def driver_processes(
             there.close()
             children.append(_Child(name, process, here))
         for index, child in enumerate(children):
-            # If the process has died, `_receive` below reports why
+            # If the process has died, `_receive` below reports why.
             with suppress(ConnectionError):
                 child.pipe.send(None if baskets is None else baskets[index :: plan.processes])
         for child in children:
@@ -214,10 +214,10 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
             )
             writer.flush()
             pipe.send(placed)
-            # Wait until the parent has read this process's CPU time
+            # Wait until the parent has read this process's CPU time.
             pipe.recv()
     except EOFError:
-        # The parent has ended the run
+        # The parent has ended the run.
         return
     except RaytxError as error:
         kind = DefiniteError if isinstance(error, DefiniteError) else IndefiniteError

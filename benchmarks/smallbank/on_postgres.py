@@ -44,7 +44,7 @@ _ADD = "UPDATE checking SET balance = balance + $2 WHERE id = $1"
 _WITHDRAW = "UPDATE savings SET balance = balance - $2 WHERE id = $1 AND balance >= $2"
 _EMPTY = "UPDATE savings SET balance = 0 WHERE id = $1"
 _CHECKING = "SELECT balance FROM checking WHERE id = $1"
-# The index scan locks both rows in the order of their ids
+# The index scan locks both rows in the order of their ids.
 _PAY = """UPDATE checking SET balance = balance + CASE id WHEN $1 THEN -$3 ELSE $3 END
 WHERE id IN ($1, $2)"""
 _MERGE = """UPDATE checking SET balance = CASE id WHEN $1 THEN 0 ELSE balance + $3 END

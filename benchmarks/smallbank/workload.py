@@ -24,7 +24,7 @@ AMOUNTS_MINOR = {
 }
 # The opening balance of each account.
 OPENING_MINOR = 3_000_000
-# The transactions that bring money into the bank, or take it out
+# The transactions that bring money into the bank, or take it out.
 _SIGNS = {"deposit_checking": 1, "transact_savings": -1, "write_check": -1}
 
 

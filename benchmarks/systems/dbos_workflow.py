@@ -56,7 +56,7 @@ class Shop:
     def __init__(self) -> None:
         self.stock, self.money = rivals.Stock(), rivals.Money()
         self.parcels, self.outbox = rivals.Parcels(), rivals.Outbox()
-        # `+=` on a number is not atomic
+        # `+=` on a number is not atomic.
         self._lock = threading.Lock()
 
     def load_seed_data(self, _key: str, data: dict[str, Any]) -> str:
@@ -161,7 +161,7 @@ def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _start_meter(server: PostgresServer | None) -> Callable[[], Usage]:
-    # A `Meter` would miss the server's processes that start or exit meanwhile
+    # A `Meter` would miss the server's processes that start or exit meanwhile.
     before_s, meter = server.cpu_s() if server else 0.0, Meter(list)
 
     def stop() -> Usage:

@@ -34,7 +34,7 @@ KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
 # This must stay below an order's deadline of 30 s.
 OPEN_S_MAX = 25.0
 POLL_S = 0.02
-# A shard allows half of its open transactions to wait for one service
+# A shard allows half of its open transactions to wait for one service.
 ROOM = 4
 _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND saga = 'place_order'"
 

@@ -46,7 +46,7 @@ class AsyncPort:
 
     def _start(self, handle: Handle, saga: str, data: Any) -> None:
         task = self._loop.create_task(self._run(handle, saga, data))
-        # The loop keeps only weak references to tasks
+        # The loop keeps only weak references to tasks.
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

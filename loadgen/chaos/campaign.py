@@ -42,7 +42,7 @@ from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 
-# Approximate duration of a round in which a node or a database fails
+# Approximate duration of a round in which a node or a database fails.
 ROUND_S = 30.0
 # This exceeds any achievable rate, so the run never runs out of orders.
 ORDERS_PER_S = 3_000
@@ -67,7 +67,7 @@ SIMULATED: Mapping[str, Mapping[str, float]] = {
 class Fault(ABC):
     """One kind of chaos run, which injects a fault in each of its rounds."""
 
-    # Set by the runner before the first round
+    # Set by the runner before the first round.
     campaign: Campaign
     # If set, every round must have injected a fault of this kind.
     kind: FaultKind | None = None

@@ -56,7 +56,7 @@ _WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
 SNAPSHOT_ORDERS, SNAPSHOT_LISTS = 4, 12
 SNAPSHOT_S_MAX = 5.0
 
-# A service, one of its queries, and the request
+# A service, one of its queries, and the request.
 Query = tuple[str, str, Any]
 
 
@@ -192,7 +192,7 @@ class ChaosClient:
         self._recorded = RecordedClient(client, history, Appends.orders_are)
         self._lock = threading.Lock()
         self.counts: Counter[str] = Counter()
-        # The monotonic time, key and name of the events that are still to be sent
+        # The monotonic time, key and name of the events that are still to be sent.
         self._events: list[tuple[float, str, str]] = []
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:

@@ -13,33 +13,33 @@ from raytx.orchestrator.errors import invalid_input
 class FaultKind(StrEnum):
     """A kind of fault. The values are the names that `--faults` accepts."""
 
-    # SIGKILL of one actor
+    # SIGKILL of one actor.
     KILL = "kill"
-    # ray.kill(no_restart=False) of one actor
+    # ray.kill(no_restart=False) of one actor.
     RAY_KILL = "ray-kill"
-    # SIGSTOP of one actor, later SIGCONT
+    # SIGSTOP of one actor, later SIGCONT.
     STOP = "stop"
     # SIGKILL of one actor, and then of its successor before the successor starts serving.
     NESTED = "nested"
-    # SIGKILL of several actors at once
+    # SIGKILL of several actors at once.
     TOGETHER = "together"
-    # SIGKILL at the N-th write or sync of the actor's files
+    # SIGKILL at the N-th write or sync of the actor's files.
     STRACE = "strace"
-    # Every sync of one actor is delayed for a while
+    # Every sync of one actor is delayed for a while.
     SLOW_DISK = "slow-disk"
-    # One sync of one actor fails with EIO
+    # One sync of one actor fails with EIO.
     DISK_ERROR = "disk-error"
-    # The data directory's file system is full for a while
+    # The data directory's file system is full for a while.
     FULL_DISK = "full-disk"
-    # SIGKILL of the load driver, which is started again and repeats its keys
+    # SIGKILL of the load driver, which is started again and repeats its keys.
     DRIVER = "driver"
-    # SIGKILL of Ray's raylet
+    # SIGKILL of Ray's raylet.
     RAYLET = "raylet"
-    # SIGKILL of Ray's GCS
+    # SIGKILL of Ray's GCS.
     GCS = "gcs"
-    # SIGKILL of the supervisor, which also stops the Ray head
+    # SIGKILL of the supervisor, which also stops the Ray head.
     KEEPER = "keeper"
-    # SIGKILL of every process of the deployment at once, and of the driver
+    # SIGKILL of every process of the deployment at once, and of the driver.
     ALL = "all"
     # SIGKILL of every process on a machine, which also loses its disk. Used only by --nodes.
     NODE = "node"
@@ -64,7 +64,7 @@ ONE_ACTOR = frozenset(
     }
 )
 HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
-# Faults that a driver in the same process survives
+# Faults that a driver in the same process survives.
 ON_ACTORS = ONE_ACTOR | {FaultKind.TOGETHER}
 PLANNED = frozenset(FaultKind) - {
     FaultKind.FAILOVER,
@@ -73,10 +73,10 @@ PLANNED = frozenset(FaultKind) - {
     FaultKind.PARTITION,
 }
 USUAL = PLANNED - {FaultKind.FULL_DISK}
-# Faults of actors that have a database
+# Faults of actors that have a database.
 DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ERROR})
 LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, FaultKind.ALL})
-# Faults of a node or a database server that the actors survive
+# Faults of a node or a database server that the actors survive.
 OUTSIDE = frozenset({FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION})
 # Faults that do not kill a process directly.
 LEAVES_ALIVE = OUTSIDE | {

@@ -101,7 +101,7 @@ class PlannedFaults(Fault):
     COMMITS_PER_MINUTE = 1_000
     # The minimum rate of aborts, and of orders that are submitted more than once.
     RARE_PER_MINUTE = 10
-    # Ray's name for a call of an actor
+    # Ray's name for a call of an actor.
     _PUSH_TASK = "CoreWorkerService.grpc_client.PushTask"
 
     def __init__(self, options: ChaosOptions) -> None:
@@ -196,7 +196,7 @@ class Failovers(Fault):
     """
 
     kind = FaultKind.FAILOVER
-    # How long commits wait for a synchronous standby before the crash
+    # How long commits wait for a synchronous standby before the crash.
     _HELD_MS = (0, 500)
     _OPERATOR_POLL_S = 0.25
 
@@ -266,7 +266,7 @@ class Failovers(Fault):
         """Cancel transactions that a failover parked, since the load awaits their outcomes."""
         code = ErrorCode.FAILOVER
         while not done.wait(self._OPERATOR_POLL_S):
-            # The database is unavailable during a failover
+            # The database is unavailable during a failover.
             with suppress(RaytxError, StoreError):
                 with closing(LogReader(deployed.place.read_log())) as log:
                     parked = log.find(TransactionQuery(parked=True, code=code, limit=1))
@@ -328,7 +328,7 @@ class KilledNodes(Fault):
                 fault.took_ms = took_ms + (dead_ns - fault.at_ns) / 1e6
             campaign.record(fault)
             restarted.result()
-        # The load runs until the next kill is due
+        # The load runs until the next kill is due.
         time.sleep(max(campaign.began_s + number * ROUND_S - time.monotonic(), 0))
 
     def verify(self) -> Iterator[str]:
@@ -421,7 +421,7 @@ class Zombies(_LostNodes):
 
     kind = FaultKind.ZOMBIE
     _ADDRESSES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
-    # How long a zombie may send messages while its successor serves
+    # How long a zombie may send messages while its successor serves.
     _ZOMBIE_MS = (500, 2_500)
     _EXIT_S_MAX = 20.0
 
@@ -499,7 +499,7 @@ class Partitions(_LostNodes):
     _HOLD_MS = (300, 1_500)
     # How long a node that Ray has declared dead may take to exit once it is reachable again.
     _EXIT_S_MAX = 10.0
-    # The namespaces of the nodes
+    # The namespaces of the nodes.
     _HEAD, _OTHERS = 0, (1, 2)
 
     def describe(self) -> str:
@@ -529,7 +529,7 @@ class Partitions(_LostNodes):
         time.sleep(self.draw.randint(*self._HOLD_MS) / 1_000)
         self.heal()
         for fault in faults:
-            # The recovery time counts from here, because the shard was unreachable until now
+            # The recovery time counts from here, because the shard was unreachable until now.
             fault.at_ns = time.monotonic_ns()
         self.campaign.await_recoveries(faults)
         if is_long and wait_for_exit(node.raylet, self._EXIT_S_MAX):

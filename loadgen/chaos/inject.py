@@ -126,7 +126,7 @@ class FaultInjector:
         with condition:
             fault = self._record(step, actor)
             self._healing.wait(step.hold_ms / 1_000)
-        # The recovery time counts from the end of the fault
+        # The recovery time counts from the end of the fault.
         fault.at_ns = time.monotonic_ns()
 
     def _record(
@@ -175,7 +175,7 @@ def injected(process: ProcessId, calls: Sequence[str], fault: str) -> Iterator[N
     try:
         yield
     finally:
-        # On SIGTERM, strace detaches from the process
+        # On SIGTERM, strace detaches from the process.
         tracer.terminate()
         with suppress(subprocess.TimeoutExpired):
             tracer.wait(STRACE_S_MAX)

@@ -38,7 +38,7 @@ from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 
-# After a restart, the driver places this many of its last orders again
+# After a restart, the driver places this many of its last orders again.
 REPEATED = 512
 START_S_MAX = 120.0
 RAY_KILL_S_MAX = 10.0
@@ -175,7 +175,7 @@ class LoadProcess(Load):
     def _send(self, **command: Any) -> None:
         assert self._process is not None
         assert self._process.stdin is not None
-        # If the driver has exited, the caller notices that while it waits for the answer
+        # If the driver has exited, the caller notices that while it waits for the answer.
         with suppress(OSError):
             self._process.stdin.write(json.dumps(command).encode() + b"\n")
             self._process.stdin.flush()
@@ -224,7 +224,7 @@ class LoadWorker:
                 self._send(ray_killed_ns=ray_kill(self._client.deployment, command["ray_kill"]))
             elif "drain" in command:
                 self._feed.draining = True
-        # The parent has exited
+        # The parent has exited.
         os._exit(EXIT_FAILED)
 
     def _take_snapshots(self) -> None:
@@ -254,7 +254,7 @@ class LoadWorker:
 
 def _main(arguments: str) -> int:
     out = os.dup(1)
-    # Ray prints to stdout, which carries the messages
+    # Ray prints to stdout, which carries the messages.
     os.dup2(2, 1)
     options, life, first = msgspec.json.decode(arguments, type=tuple[LoadOptions, int, Progress])
     try:

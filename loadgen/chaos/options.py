@@ -52,8 +52,7 @@ class ChaosOptions:
     partitions: Annotated[
         int | None,
         Option(
-            min=1,
-            help="Separate run: partition nodes this many times (needs root for namespaces).",
+            min=1, help="Separate run: partition nodes this many times (needs root for namespaces)."
         ),
     ] = None
     failovers: Annotated[

@@ -22,7 +22,7 @@ from raytx.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
 from raytx.orchestrator.errors import DefiniteError, config_error, unreachable_error
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 
-# Ray resources of the nodes that may run actors with a database, and shards
+# Ray resources of the nodes that may run actors with a database, and shards.
 STORE, SHARD = "raytx_store", "raytx_shard"
 _STOP_S_MAX = 20.0
 _STARTS_MAX = 3
@@ -70,7 +70,7 @@ class RayCluster:
         self.nodes: dict[str, RayNode] = {}
 
     def __enter__(self) -> Self:
-        # Sockets need a short path
+        # Sockets need a short path.
         self._directory = Path(tempfile.mkdtemp(prefix="raytx-n"))
         return self
 
@@ -90,7 +90,7 @@ class RayCluster:
         options = usual | {"resources": list(resources)} | options
         node = [sys.executable, "-m", "raytx.loadgen.chaos.ray_node", json.dumps(options)]
         log = self._directory / f"node-{ip}.log"
-        # Ray allows a node 30 s for its start, which a busy machine may exceed
+        # Ray allows a node 30 s for its start, which a busy machine may exceed.
         for _ in range(_STARTS_MAX):
             with log.open("ab") as errors:
                 process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
@@ -287,7 +287,7 @@ class Network:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # The links are removed with their namespaces
+        # The links are removed with their namespaces.
         for space in (*range(self._size), "router"):
             with suppress(DefiniteError):
                 _ip(f"netns del {self._name}-{space}")

@@ -1,9 +1,9 @@
 """Check stock and money, in the shop and in the banks.
 
 A SKU and an account are both a `Balance`. `Expected` derives their totals from the log's decisions
-alone, without any ledger or service's code, and `check_states` compares the services' final states
-with them. Balances and orders that an open transaction touches are not compared, since its effects
-may or may not be there. `NeverNegativeCheck` follows the balances over time.
+alone, without any ledger or service code, and `check_states` compares the services' final states
+with those totals. Balances and orders that an open transaction touches are not compared, since its
+effects may or may not have been applied. `NeverNegativeCheck` follows the balances over time.
 """
 
 import re
@@ -27,7 +27,7 @@ from raytx.orchestrator.wire.records import Begun, Decision
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
 BANKS: Final = ("north_bank", "south_bank")
-# How each transition of one unit changes a balance, and the operations that credit at commit
+# How each transition of one unit changes a balance, and the operations that credit at commit.
 _HOLD, _RELEASE = Balance(0, 1, 0, 0, 0), Balance(0, -1, 0, 0, 0)
 _SELL, _RETURN, _RECEIVE = Balance(-1, -1, 1, 0, 0), Balance(1, 0, 0, 1, 0), Balance(1, 0, 0, 0, 1)
 _CREDITS: Final = {
@@ -39,17 +39,17 @@ _CREDITS: Final = {
 
 
 class Transition(NamedTuple):
-    """One change by a row; a row's `last` one follows its first, also in the same millisecond."""
+    """One change made by a row. Its `last` change follows its first, even within a millisecond."""
 
     ms: int
     last: bool
     per_unit: Balance
-    # The phase of its order from then on; None for a credit
+    # The phase that the order enters, or None for a credit.
     phase: str | None = None
 
 
 def transitions_of(service: str, row: LedgerRow) -> Iterator[Transition]:
-    # A tombstone has no request
+    # A tombstone has no request.
     if row.state in ("ASKED", "REFUSED", "DONE") or not isinstance(row.request, dict):
         return
     if HOLDS.get(service) == row.operation:
@@ -71,12 +71,12 @@ class Totals(msgspec.Struct, gc=False):
 
 
 class _Book(NamedTuple):
-    # The part of their keys before the slash
+    # The key prefix of these balances, up to the slash.
     kind: str
     read: Callable[[Any], Balance]
-    # The service's own words for the fields of `Totals`
+    # The service's own names for the fields of `Totals`.
     totals: tuple[str, str, str]
-    # The invariant that a missing balance breaks
+    # The invariant that a missing balance breaks.
     missing: Invariant = Invariant.CONSERVED
 
 
@@ -92,7 +92,7 @@ _BOOKS: Final = {
     BANKS, _Book("account", _bank_balance, ("sent", "received", "opened"), Invariant.KEPT)
 )
 
-# A service, a SKU or account, a field of `Totals`, and the units that a commit adds to it
+# A service, a SKU or account, a field of `Totals`, and the units that a commit adds to it.
 _Moves = Iterator[tuple[str, str, str, int]]
 
 
@@ -125,7 +125,7 @@ class _Order(msgspec.Struct):
     lines: list[_Line]
     amount_minor: int
     phone: str | None = None
-    # Only a return can leave the stock unchanged
+    # Only a return can leave the stock unchanged.
     restock: bool = True
 
     @property
@@ -193,8 +193,9 @@ class Bought(msgspec.Struct, gc=False):
 class Expected:
     """The balances and orders that follow from the committed transactions.
 
-    `services` identify the shop or the banks. In any other app, sagas of the same names may mean
-    something else, so nothing is expected. `amounts` keeps the logged amounts of the `asked` keys.
+    `services` tells whether the app is the shop or the banks. In any other app, sagas with the same
+    names may mean something else, so nothing is expected. `amounts` keeps the logged amounts of the
+    `asked` keys.
     """
 
     def __init__(self, services: Iterable[str], asked: Container[str]) -> None:
@@ -204,7 +205,7 @@ class Expected:
         self._sagas = _BANK_SAGAS if self.is_bank else _SHOP_SAGAS if self.is_shop else {}
         self._asked = asked
         self._returns: list[_Return] = []
-        # Both by service, then by SKU or account
+        # Both mappings are keyed by service, then by SKU or account.
         self.totals = {service: defaultdict[str, Totals](Totals) for service in _BOOKS}
         self.open_balances = {service: set[str]() for service in _BOOKS}
         self.orders: dict[str, Bought] = {}
@@ -215,7 +216,7 @@ class Expected:
     def decided(self, begun: Begun, decision: Decision) -> None:
         data = self._input(begun)
         if data is None:
-            # A key that was cancelled before its submit arrived has no saga
+            # A key that was cancelled before its submit arrived has no saga.
             self.unknown_sagas |= {begun.saga} - {""}
             return
         if begun.key in self._asked and isinstance(data, _Order | _Transfer):
@@ -252,7 +253,7 @@ class Expected:
         data: _Input = msgspec.msgpack.decode(
             without_notes(begun.input), type=self._sagas[begun.saga]
         )
-        # Since the sagas' second version, a line may be a discount or a fee instead of goods
+        # Since the sagas' second version, a line may be a discount or a fee instead of goods.
         if isinstance(data, _Order) and begun.version > 1:
             data.lines = [
                 line for line in data.lines if line.unit_price_minor >= 0 and line.sku not in FEES
@@ -273,7 +274,7 @@ def check_amounts(
             text = f"it was committed {order.times} times"
             report.add(Invariant.PAID, order_id, text, weight=order.times)
         if (excess := order.refunded_minor - order.amount_minor) > 0:
-            text = f"{order.refunded_minor} minor units were refunded of {order.amount_minor}"
+            text = f"{order.refunded_minor} minor units were refunded out of {order.amount_minor}"
             report.add(Invariant.PAID, order_id, text, weight=excess)
 
 
@@ -302,7 +303,7 @@ def check_states(
         report.counts["orders_committed"] = len(expected.orders)
 
 
-# How to report a committed order that has no effect at a service
+# The message for a committed order that had no effect, by service.
 _NO_EFFECT: Final = {
     "inventory": "inventory has no record of it",
     "payment": "payment has no record of it",
@@ -315,9 +316,9 @@ class _StateCheck:
     def __init__(self, expected: Expected, report: CheckReport) -> None:
         self._expected, self._report = expected, report
         self._orders, self._open = expected.orders, expected.open_orders
-        # The number of keys seen, by their part before the slash
+        # The number of keys seen for each key prefix.
         self.kinds: Counter[str] = Counter()
-        # Each returns whether the record is the effect that a committed order must have
+        # Each check returns whether the record shows the effect that a committed order must have.
         self._order_checks: dict[str, Callable[[str, Any], bool]] = {
             "order": self._stock,
             "payment": self._payment,
@@ -468,10 +469,10 @@ _SHORT_OF_MONEY: Final = re.compile(r"account \S+ is short by (\d+) ")
 class NeverNegativeCheck:
     """Checks O: the available units, rebuilt over time from the rows, are never negative.
 
-    A row has the milliseconds at which it was prepared and finished. The batch that wrote it was
-    one local transaction, and all its rows have the same times. So the state at the end of each
-    millisecond existed, and only these states are checked. Within a millisecond the order is
-    unknown: the amount that a refusal reports must lie between the extremes.
+    A row records the milliseconds at which it was prepared and finished. Each batch is one local
+    transaction, and all its rows have the same times. The state at the end of each millisecond
+    therefore really existed, and only these states are checked. The order within a millisecond is
+    unknown, so the amount that a refusal reports must lie between the possible extremes.
 
     The moves are kept in a temporary database, not in memory.
     """
@@ -538,7 +539,7 @@ class NeverNegativeCheck:
 
 
 def _seen(service: str, row: LedgerRow) -> Iterator[tuple[str, int]]:
-    """Yield what was available when a refusal was made, by its message."""
+    """Yield the available amount that a refusal's message reports."""
     if service == "inventory":
         for sku, available in _SHORT_OF_STOCK.findall(row.message):
             yield sku, int(available)

@@ -1,8 +1,8 @@
 """Check a run: the clients' history against offline reads of the log and of every database.
 
-Besides the invariants of its data, a run must meet limits. L, liveness: after the last fault, every
-transaction ends in time. B, bounds: measured values are within their caps. N, enough: a run in
-which nothing happened proves nothing.
+Besides the invariants on its data, a run must meet three kinds of limit. Liveness (L): after the
+last fault, every transaction ends in time. Bounds (B): measured values are within their caps.
+Enough (N): the run had enough activity to prove something.
 """
 
 from collections import Counter
@@ -25,7 +25,7 @@ from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.audit_rules import Check
 from raytx.orchestrator.runtime.app import App
 
-# Kinds of notes in a history
+# Kinds of notes in a history.
 MEASURED = "measured"
 RECOVERED = "recovered"
 HEALED = "healed"
@@ -33,12 +33,13 @@ HEALED = "healed"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Limits of a check; the defaults hold for every run.
+    """The limits that a run must meet. The defaults suit every run.
 
-    `duplicates_min` counts keys with several requests, and `counts_min` bounds other counts of the
-    report. With `settle_ms`, every transaction must end that soon after its start or the last note
-    `healed`. `caps` bound the values in the notes `measured`, by names that may have * and ?. The
-    clock may have been set back by `clock_ms`. A ledger above `replay_rows_max` is not replayed.
+    `duplicates_min` is the minimum number of keys with several requests, and `counts_min` holds
+    minimums for other counts of the report. With `settle_ms`, every transaction must end within
+    that time of its start or of the last `healed` note. `caps` limit the values in `measured`
+    notes, by names that may contain the wildcards * and ?. The clock may have been set back by up
+    to `clock_ms`. A ledger with more than `replay_rows_max` rows is not replayed.
     """
 
     commits_min: int = 0
@@ -66,7 +67,9 @@ def check_liveness(
             if settle_ms is not None:
                 violated(f"it is still {logged}{' and parked' if logged.parked else ''}")
         elif settle_ms is not None and took_ms > settle_ms:
-            text = f"it ended {took_ms} ms after the last fault, {settle_ms} ms are allowed"
+            text = (
+                f"it ended {took_ms} ms after the last fault, but only {settle_ms} ms are allowed"
+            )
             violated(text, weight=took_ms)
     report.counts["longest_to_end_ms"] = longest_ms
 
@@ -80,14 +83,14 @@ def gauges(notes: Iterable[Note]) -> dict[str, int]:
 
 
 def check_caps(limits: Limits, measured: dict[str, int], report: CheckReport) -> None:
-    """Check B: all values are within their caps. A cap without a value fails: it checks nothing."""
+    """Check B: all values are within their caps. A cap that matches no value is a failure."""
     for pattern, most in limits.caps.items():
         named = {name: value for name, value in measured.items() if fnmatchcase(name, pattern)}
         if not named:
             report.add(Invariant.BOUNDED, pattern, "no value of that name was measured")
         for name, value in named.items():
             if value > most:
-                text = f"it reached {value:,}, the cap is {most:,}"
+                text = f"it reached {value:,}, but the cap is {most:,}"
                 report.add(Invariant.BOUNDED, name, text, weight=value - most)
 
 
@@ -131,8 +134,8 @@ def check(
 ) -> CheckReport:
     """Check a run, with its deployment stopped or running; open transactions are left out.
 
-    `audited` saves a second audit if one was made while nothing was open. `earlier` comes from
-    `read_state_before`.
+    Pass `audited` to avoid a second audit if one was made while nothing was open. `earlier` comes
+    from `read_state_before`.
 
     Raises:
         DefiniteError: E_STORE_REFUSED when a database cannot be read; E_DATA_DIR when there is
@@ -156,7 +159,7 @@ def check_stores(
     *,
     earlier: Mapping[str, StateBefore] = NO_STATES,
 ) -> None:
-    """Check a history against open stores: everything but the audit, caps and quantities."""
+    """Check a history against open stores, except for the audit, caps and minimum counts."""
     report.counts["recoveries"] += len(history.noted(RECOVERED))
     report.counts.update(records=0, ledger_rows=0)
     asked = {operation.key for operation in history.operations if operation.asked}
@@ -184,7 +187,8 @@ def check_stores(
         check_states(expected, stores.ledgers, report)
     else:
         report.left_out.append(
-            "stock and money against the decisions: the oldest were purged from the log"
+            "stock and money against the decisions: the oldest transactions were purged from the "
+            "log"
         )
     check_replay(app, stores.ledgers, limits.replay_rows_max, report, earlier)
 

@@ -16,11 +16,12 @@ from raytx.orchestrator.wire.ids import oldest_id
 
 
 class Claims(msgspec.Struct):
-    """All outcomes of one key; `transaction` and `outcome` are those of the first.
+    """All outcomes of one key. `transaction` and `outcome` come from the first of them.
 
-    Among its `calls`, `submits` counts the submits and cancels, which may bind the key;
-    `rejections` those of them that began nothing; and `conflicts` the replies that the key is bound
-    to another input. `asked` has the integers of the first submit that the checker compares.
+    Of the key's `calls`, `submits` counts the submits and cancels, which may bind the key.
+    `rejections` counts those submits and cancels that began nothing, and `conflicts` counts replies
+    that the key is bound to another input. `asked` holds the integers from the first submit that
+    the checker compares.
     """
 
     calls: int = 0
@@ -116,7 +117,7 @@ def _check_unanswered(
 def check_events(
     signals: Iterable[RecordedOperation], found: Transactions, report: CheckReport
 ) -> None:
-    """Check K for events, one to a flow: an accepted one is in the log, and a late one is not."""
+    """Check K for events (one per flow): accepted events are in the log, and late ones are not."""
     for signal in signals:
         logged = found.by_key.get(signal.key)
         is_stored = bool(logged and logged.flow and logged.flow.events)

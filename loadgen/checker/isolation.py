@@ -1,17 +1,17 @@
 """Check what a reader saw in snapshots while the deployment was running.
 
-I, isolation: stock or money that was held was not available in that snapshot; an order that
-committed was never seen released after it was held; one that aborted was never seen settled.
+Isolation (I): held stock or money never shows as available in the same snapshot. A committed order
+is never seen released after it was held, and an aborted order is never seen settled.
 
-G, cycles: the dependencies between a service's transitions and the snapshots taken of it.
+Cycles (G): the dependencies between a service's transitions and its snapshots form no cycle.
 
-Every SKU, account and order record that was read is a key. Its versions are rebuilt from the
-ledger's rows by their milliseconds, and a read is matched with the version that has its values.
-Transitions of one millisecond have no known order, so none is assumed; those of different
-milliseconds have, since a service commits one batch at a time.
+Every SKU, account and order record that was read is a key. Its versions are rebuilt from the times
+in the ledger's rows, and a read is matched with the version that has the same values. Transitions
+within one millisecond have no known order, so none is assumed. Transitions in different
+milliseconds are ordered, since a service commits one batch at a time.
 
-Across services no such order is promised: two orders may be reserved in one order and paid in the
-other. Sagas as a whole are not serialisable.
+No such ordering is promised across services: two transactions may reserve stock in one sequence and
+pay in the opposite sequence. Sagas as a whole are not serializable.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.runtime.participant import LedgerRow
 
-# Phase of an order that was held and is absent again
+# The phase of an order that was held and has since disappeared.
 _RELEASED = "RELEASED"
 _FIELDS: Final = Balance._fields
-# Balances, or the phase of an order
+# Balances, or the phase of an order.
 Value = tuple[int, ...] | str
 
 
 def check_reads(reads: Iterable[Read], found: Transactions, report: CheckReport) -> None:
-    """Check I: every read alone, and the reads of each order in the sequence they were made."""
+    """Check I for each read on its own, and for the successive reads of each order."""
     orders = orders_by_id(found)
     last: dict[tuple[str, str], str] = {}
     for read in reads:
@@ -75,8 +75,12 @@ def _check_balances(read: Read, report: CheckReport) -> None:
         seen = Balance(**values)
         violated = partial(report.add, Invariant.ISOLATED, f"{read.service} {name}")
         if seen.held != held[name]:
-            what = "shows as available" if seen.held < held[name] else "is kept from everybody"
-            text = f"prepared steps hold {held[name]}, the record shows {seen.held}"
+            what = (
+                "shows as available"
+                if seen.held < held[name]
+                else "is unavailable although nothing holds it"
+            )
+            text = f"prepared steps hold {held[name]}, but the record shows {seen.held}"
             violated(f"{text}: the difference {what}", weight=abs(seen.held - held[name]))
         if seen.on_hand < seen.held:
             violated(f"{seen.on_hand - seen.held} available", weight=seen.held - seen.on_hand)
@@ -92,7 +96,7 @@ def _check_holders(read: Read, found: Transactions, report: CheckReport) -> None
             violated(f"it was seen holding at {read.service}, but the log does not know it")
         elif read.phases.get(logged.business_key, HELD) != HELD:
             shown = read.phases[logged.business_key] or "absent"
-            violated(f"it held for order {logged.business_key}, which was shown as {shown}")
+            violated(f"it had a hold for order {logged.business_key}, which was shown as {shown}")
 
 
 def _check_phase(
@@ -176,7 +180,7 @@ class VersionCheck:
 class _Move(NamedTuple):
     ms: int
     last: bool
-    # What it adds to the balances, or the phase of the order from then on
+    # The amounts that the move adds to the balances, or the phase that the order enters.
     value: Value
 
 
@@ -186,7 +190,7 @@ class _Chain:
     def __init__(self, moves: list[_Move]) -> None:
         self.ms: list[int] = []
         self._versions: defaultdict[Value, list[int]] = defaultdict(list)
-        # Milliseconds with several transitions: the value before, and the changes
+        # For each millisecond with several transitions, the previous value and the changes.
         self._crowded: list[tuple[Value, list[Value]]] = []
         value: Value = ()
         moves.sort(key=attrgetter("ms", "last"))
@@ -206,7 +210,8 @@ class _Chain:
 
     def between(self, value: Value) -> bool:
         """Return whether some of the transitions of one millisecond can give this value."""
-        # The turnover never falls: of those that begin with a lower one, only the last can fit
+        # Turnover never decreases, so among the milliseconds that start with a lower turnover, only
+        # the last can match.
         turnover = _turnover(value)
         first = bisect_left(self._crowded, turnover, key=lambda one: _turnover(one[0]))
         end = bisect_right(self._crowded, turnover, key=lambda one: _turnover(one[0]))

@@ -1,8 +1,8 @@
 """Check the losses that a deployment reports against the outcomes that its callers got.
 
-An outcome is lost if the log has no decision of its transaction, or only one that was made after
-the caller got the outcome. That needs one clock for callers and log, and none of the counters by
-which the deployment finds its losses.
+An outcome is lost if the log has no decision for its transaction, or only a decision that was made
+after the caller got the outcome. This check needs callers and log to share a clock, but it does not
+rely on the counters that the deployment uses to detect its losses.
 """
 
 import math
@@ -17,7 +17,7 @@ from raytx.orchestrator.storage.place import Loss
 
 
 class Failover(NamedTuple):
-    """Unix ms at which the standby had all earlier commits, and at which the primary had exited."""
+    """The Unix ms by which the standby had caught up, and by which the primary had exited."""
 
     safe_ms: int
     stopped_ms: int
@@ -46,7 +46,7 @@ def settle_losses(
     has the time of each transaction's decision in the log.
     """
     safe_ms, stopped_ms = [one.safe_ms for one in failovers], [one.stopped_ms for one in failovers]
-    # By failover; -1 is the time before the first one
+    # Lost outcomes by failover index, where -1 stands for the time before the first failover.
     lost: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
     waiting: defaultdict[int, set[str]] = defaultdict(set)
     reported: defaultdict[int, list[Loss]] = defaultdict(list)
@@ -72,10 +72,10 @@ def _compare(
     count, reported = len({one.transaction for one in lost}), sum(one.decisions for one in losses)
     problem = ""
     if not all(one.is_counted for one in losses):
-        problem = "the loss is reported without its number"
-    # A decision may be lost before it reaches a caller who waits for it
+        problem = "the loss is reported without a count"
+    # A decision may be lost before it reaches the caller that is waiting for it.
     elif not count <= reported <= count + waiting:
         problem = f"callers lost {count} outcomes, but {reported} decisions are reported"
     elif any(one.ended_ms < losses[0].kept_ms for one in lost):
-        problem = "an outcome is lost that a caller got before the reported time"
+        problem = "an outcome was lost although a caller received it before the reported time"
     return OutcomeComparison(count, reported, problem)

@@ -1,12 +1,12 @@
 """Check R: replaying a service's ledger through its handlers gives the service's state.
 
-If it does not, and the service had rows before the run, only the run's own rows are replayed on top
-of the earlier state: the app may have had other rules then, which is not an error. The difference
-is reported as not checked.
+If the replay differs and the service had rows before the run, only the run's own rows are replayed,
+on top of the earlier state. The app may have had different rules before, which is not an error, so
+the earlier difference is reported as not checked.
 
-Rows have the milliseconds of their two transitions, but no sequence number. Among those of one
-millisecond, an order is searched that the handlers accept. It is a violation if there is none, or
-if the final state differs.
+Rows record the milliseconds of their two transitions, but no sequence number. For the transitions
+within one millisecond, the check searches for an order that the handlers accept. It reports a
+violation if there is no such order, or if the final state differs.
 """
 
 from bisect import bisect_left, bisect_right
@@ -37,7 +37,7 @@ class StateBefore(NamedTuple):
 
 
 EMPTY_STATE: Final = StateBefore({}, {})
-# All services without rows before the run
+# The default, which means that no service had rows before the run.
 NO_STATES: Final[Mapping[str, StateBefore]] = {}
 
 
@@ -78,7 +78,7 @@ def check_replay(
     for name, ledger in ledgers.items():
         service = app.by_service[name]
         if service.is_serializable:
-            # Serial replay checks it
+            # Serializable services are checked by the serial replay instead.
             continue
         if service.has_own_tables:
             report.left_out.append(f"replay of {name}: {OWN_TABLES}")
@@ -138,7 +138,7 @@ def _replay(
 
 
 def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
-    # These states change nothing
+    # These states change nothing.
     if row.state in ("ASKED", "REFUSED", before) or not isinstance(row.request, dict):
         return
     if before in ("", "ASKED"):
@@ -148,7 +148,7 @@ def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
 
 
 class _RowsAhead:
-    """Reads the rows of the next transitions together: each read may be a round trip."""
+    """Reads the rows of upcoming transitions in batches, since each read may be a round trip."""
 
     _TRANSITIONS = 256
 
@@ -159,7 +159,7 @@ class _RowsAhead:
     def of(self, transition: _Transition) -> LedgerRow:
         key = (transition.transaction, transition.step)
         if key not in self._rows:
-            # From the start of its millisecond, within which any may be the next one
+            # Read from the start of this millisecond, because any of its transitions may come next.
             start = bisect_left(self._transitions, transition.ms, key=attrgetter("ms"))
             end = bisect_right(self._transitions, transition.ms, key=attrgetter("ms"))
             ahead = self._transitions[start : max(end, start + self._TRANSITIONS)]
@@ -178,9 +178,9 @@ class _Replay:
         self._begun = {key for key, state in earlier.rows.items() if state == "PREPARED"}
 
     def run(self, group: list[_Transition]) -> list[_Transition]:
-        """Apply the transitions of one millisecond in an order that works; return the others."""
-        # Last transitions come first, as in a batch; one whose first transition is in the same
-        # group waits for it
+        """Apply one millisecond's transitions in a valid order; return any that cannot apply."""
+        # Commits and rollbacks come first, as in a batch, unless their prepare is in the same
+        # group, in which case they wait for it.
         waiting = sorted(group, key=lambda transition: not transition.last)
         while waiting:
             rest = [transition for transition in waiting if not self._apply(transition)]
@@ -236,13 +236,13 @@ def _compare(
         expected = replayed.get(key)
         if expected is None or not _same(value, expected):
             gives = "no value" if expected is None else expected
-            violated(key, f"{name} has {value}, its ledger gives {gives}")
+            violated(key, f"{name} has {value}, but its ledger gives {gives}")
     for key in sorted(missing):
-        violated(key, f"{name} does not have it, its ledger gives {replayed[key]}")
+        violated(key, f"{name} does not have it, but its ledger gives {replayed[key]}")
 
 
 def _same(one: Any, other: Any) -> bool:
-    """Return whether two values are equal, ignoring the order of texts in a list.
+    """Return whether two values are equal, ignoring the order of strings in a list.
 
     Entries of one millisecond have no known order.
     """

@@ -102,7 +102,7 @@ class CheckReport(msgspec.Struct):
     def equal(self, invariant: Invariant, about: str, what: str, found: int, expected: int) -> None:
         """Add a violation if two numbers differ; its weight is the difference."""
         if found != expected:
-            text = f"{what} is {found}, must be {expected}"
+            text = f"{what} is {found}, but must be {expected}"
             self.add(invariant, about, text, weight=abs(found - expected))
 
     def to_json(self) -> dict[str, Any]:

@@ -24,9 +24,9 @@ _COMMITTED: Final = {Answer.COMMITTED: True, Answer.ABORTED: False}
 def check_serial(
     history: History, stores: Stores, found: Transactions, app: App, report: CheckReport
 ) -> None:
-    """Check S. A compensating service is replayed only as far as its snapshots need that.
+    """Check S. A compensating service is replayed only as far as its snapshots require.
 
-    Its refusals and its final state are not compared, because they may rest on holds.
+    Its refusals and its final state are not compared, because they may depend on holds.
     """
     serializable = [service.name for service in app.services if service.is_serializable]
     queried = {answer.service for one in history.snapshots for answer in one.answers}
@@ -56,7 +56,7 @@ def check_serial(
     first = _first_of_run(history, found)
     for kind, about, text in replayed.differences:
         if about in found.by_id and about < first:
-            # The app may have had other rules then, which is not an error
+            # The app may have had different rules before this run, which is not an error.
             report.left_out.append(f"{SERIAL} of {about}, from before this run: {text}")
         else:
             report.add(Invariant.SERIAL, about, f"{kind}: {text}")

@@ -26,7 +26,7 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled,
 
 @runtime_checkable
 class LedgerView(Protocol):
-    """The part of a service's database that the checker reads; `StoreReader` fits."""
+    """The part of a service's database that the checker reads; `StoreReader` implements it."""
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """Yield all rows, or those of one transaction, in id order."""
@@ -36,17 +36,17 @@ class LedgerView(Protocol):
     def state(self) -> Mapping[str, Any]: ...
 
     def epochs(self) -> dict[int, int]:
-        """Return the highest epoch seen by partition."""
+        """Return the highest epoch seen for each partition."""
 
     def purged(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Snapshots of all stores. The log's is the newest, so it has every ledger row's transaction.
+    """Snapshots of all stores. The log is read last, so it knows every ledger row's transaction.
 
-    `settled_sequence` is the log's last record before the ledgers were opened; they may not show
-    transactions that ended later.
+    `settled_sequence` is the log's last record before the ledgers were opened. The ledgers may not
+    show transactions that ended later.
     """
 
     log: LogReader
@@ -86,17 +86,17 @@ OnDecided = Callable[[Begun, Decision], None]
 class FlowFacts(msgspec.Struct):
     """What a flow's records say about its steps and waits.
 
-    Each method applies a record, and returns why it is illegal, or an empty text.
+    Each method applies a record and returns the reason why it is illegal, or "" if it is legal.
     """
 
     stages: int = 0
-    # All that may have a ledger row, except locking steps of an aborted or earlier execution
+    # All steps that may have a ledger row, except locking steps of an aborted or earlier execution.
     steps: set[str] = set()
-    # Once it has committed: the steps that commit, and those that are performed afterwards
+    # For a committed flow, the steps that commit and the steps that are performed afterwards.
     commits: set[str] = set()
-    # When a stage abandoned each step, by the shard's clock
+    # When a stage abandoned each step, by the shard's clock.
     abandoned_ms: dict[str, int] = {}
-    # (event, item) of the wait that it sleeps in, and of the events that are stored
+    # The (event, item) pair that the flow is waiting for, and the pairs of its stored events.
     wait: tuple[str, str] | None = None
     events: set[tuple[str, str]] = set()
 
@@ -111,7 +111,7 @@ class FlowFacts(msgspec.Struct):
     def signal(self, record: Signalled) -> str:
         is_new = (record.event, record.item) not in self.events
         self.events.add((record.event, record.item))
-        return "" if is_new else "the event is stored already"
+        return "" if is_new else "the event is already stored"
 
     def wake(self, record: Woken, *, is_cancelled: bool) -> str:
         wait, self.wait = self.wait, None
@@ -123,7 +123,7 @@ class FlowFacts(msgspec.Struct):
 
 
 class Logged(msgspec.Struct, gc=False):
-    """One transaction by its records; times are the log's own, Unix ms, 0: not yet."""
+    """One transaction as its records show it. Times are the log's Unix ms, or 0 if not reached."""
 
     transaction: str
     key: str
@@ -134,9 +134,9 @@ class Logged(msgspec.Struct, gc=False):
     decided_ms: int = 0
     ended_ms: int = 0
     parked: bool = False
-    # Steps that an operator has resolved, and that no ledger confirms yet
+    # Steps that an operator has resolved, and that no ledger confirms yet.
     resolved: frozenset[str] = frozenset()
-    # Whether it ended while the stores were being opened
+    # Whether it ended while the stores were being opened.
     moving: bool = False
     flow: FlowFacts | None = None
 
@@ -149,7 +149,7 @@ class Logged(msgspec.Struct, gc=False):
         return self.decision is Decision.ABORT
 
     def abandoned_ms(self, step: str) -> int:
-        """Return from when a step may be rolled back without a decision; 0 if it may not."""
+        """Return the time from which a step may be rolled back without a decision, or else 0."""
         return self.flow.abandoned_ms.get(step, 0) if self.flow else 0
 
     def commits(self, step: str) -> bool:
@@ -167,8 +167,8 @@ class Logged(msgspec.Struct, gc=False):
 class Transactions:
     """The transactions of a log, which is `whole` if nothing was purged.
 
-    `by_id` is in the order in which they began, and `by_key` has the first one of each key. `open`
-    includes those that ended while the stores were being opened.
+    `by_id` lists the transactions in the order in which they began, and `by_key` has the first
+    transaction of each key. `open` includes those that ended while the stores were being opened.
     """
 
     def __init__(self) -> None:
@@ -197,7 +197,9 @@ def check_epochs(stores: Stores, report: CheckReport) -> None:
         for partition, epoch in ledger.epochs().items():
             if epoch > (most := given.get(partition, 0)):
                 seen = f"it has seen epoch {epoch} of partition {partition}"
-                report.add(Invariant.FENCED, service, f"{seen}, the log assigned at most {most}")
+                report.add(
+                    Invariant.FENCED, service, f"{seen}, but the log assigned at most {most}"
+                )
 
 
 class _Reading:
@@ -226,7 +228,7 @@ class _Reading:
         elif known.ended_ms and not (
             known.resolved and isinstance(record, (records.Parked, records.Act))
         ):
-            self._illegal(stored, "its transaction has ended already")
+            self._illegal(stored, "its transaction has already ended")
         else:
             self._advance(known, stored)
 
@@ -247,10 +249,10 @@ class _Reading:
     def _begun(self, record: Begun, stored: StoredRecord) -> None:
         transaction = record.transaction
         if transaction in self.found.by_id:
-            self._illegal(stored, "its transaction began already")
+            self._illegal(stored, "its transaction has already begun")
             return
         self._check_identity(record)
-        # Share equal texts, which saves memory
+        # Intern the strings to save memory.
         saga = sys.intern(record.saga)
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
@@ -267,7 +269,10 @@ class _Reading:
         partition, epoch = partition_of(record.transaction), epoch_of(record.transaction)
         began = f"it began in epoch {epoch} of partition {partition}"
         if partition != partition_of_key(record.key):
-            fenced(f"it is of partition {partition}, but its key of {partition_of_key(record.key)}")
+            fenced(
+                f"it belongs to partition {partition}, but its key belongs to "
+                f"{partition_of_key(record.key)}"
+            )
         if epoch < (highest := self._highest.get(partition, 0)):
             fenced(f"{began} after one in epoch {highest}", weight=highest - epoch)
         if epoch > self._given.get(partition, 0):
@@ -297,7 +302,7 @@ class _Reading:
             self._report.counts["woken_by_event" if record.by_event else "woken_without_event"] += 1
             return known.flow.wake(record, is_cancelled=known.decision is not None)
         if known.decision is not None:
-            return f"its transaction is {known} already"
+            return f"its transaction is already {known}"
         return known.flow.stage(record) if isinstance(record, Staged) else known.flow.signal(record)
 
     def _parked(

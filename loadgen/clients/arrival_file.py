@@ -147,7 +147,7 @@ def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
         try:
             found.append(_find(table, form))
         except _UnfitError as error:
-            # Split by another separator, `09:00:00,12` is one column with a fraction of a second
+            # Split by another separator, `09:00:00,12` is one column with a fraction of a second.
             width = error.header_width or len(table.head[0].cells)
             unfit.append((error.header_width > 1, width, str(error)))
     if not found:

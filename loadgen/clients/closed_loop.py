@@ -44,7 +44,7 @@ class Driver(Loop):
         finally:
             # No outcome may start another transaction from now on, even after an interrupt.
             self._over = True
-        # Time spent waiting for transactions that hang is part of the measured time
+        # Time spent waiting for transactions that hang is part of the measured time.
         end_ns = min(self._ended_ns, self._stop_ns) if self._feed_ended else self._stop_ns
         tally = self._finish(end_ns)
         if self._failure is not None:

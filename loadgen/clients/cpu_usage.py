@@ -77,7 +77,7 @@ class Meter:
         self._requested: Future[Statuses] | None = None
         self._watched: dict[int, _Watched] = {}
         self._missing: set[str] = set()
-        # Number of restarted processes
+        # Number of restarted processes.
         self.recovered = 0
         psutil.cpu_percent()
         first = statuses()

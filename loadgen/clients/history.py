@@ -37,7 +37,7 @@ from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 HISTORY_SCHEMA = 1
 BUFFERED_LINES_MAX = 512
 FLUSH_US = 500_000
-# The input field that the checker compares with the log
+# The input field that the checker compares with the log.
 CHECKED_FIELD = "amount_minor"
 
 
@@ -45,7 +45,7 @@ class ClientCall(StrEnum):
     SUBMIT = "submit"
     LOOKUP = "lookup"
     CANCEL = "cancel"
-    # Sends an event to a flow; it is ok if the event was accepted
+    # Sends an event to a flow; it is ok if the event was accepted.
     SIGNAL = "signal"
 
 
@@ -436,7 +436,7 @@ def histories(kept: Path | None) -> Iterator[Histories]:
             yield files
         finally:
             for made in files.all:
-                # An empty file would make the next run with the same option fail
+                # An empty file would make the next run with the same option fail.
                 if made.exists() and not made.stat().st_size:
                     made.unlink()
 

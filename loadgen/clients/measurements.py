@@ -164,7 +164,7 @@ class Tally:
         self.lateness_us.update(other.lateness_us)
 
     def __getstate__(self) -> dict[str, Any]:
-        # Driver processes send their tallies through a pipe, and a histogram cannot be pickled
+        # Driver processes send their tallies through a pipe, and a histogram cannot be pickled.
         return vars(self) | {"latencies": self.latencies.encode()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -33,7 +33,7 @@ class OpenLoop(Loop):
         super().__post_init__()
         # Submit delays that have not been added to the tally yet.
         self._late_us = array("q")
-        # Time from the intended arrival to each refusal
+        # Time from the intended arrival to each refusal.
         self.refused_us = array("q")
         # The client's thread appends to this queue, and the thread that called `run` consumes it.
         self._answers: deque[tuple[int, int, Pending]] = deque()

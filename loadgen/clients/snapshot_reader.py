@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.engines import place_at
 PAUSE_S: Final = 0.02
 # Reading takes at most this fraction of the time, to leave the processors to the deployment.
 SHARE: Final = 0.1
-# SKUs or accounts per read
+# SKUs or accounts per read.
 NAMES_MAX: Final = 8
 # The maximum number of orders followed at a time at each service.
 ORDERS_MAX: Final = 64
@@ -114,7 +114,7 @@ class SnapshotWatcher:
         self._stop.set()
         self._thread.join()
         if self._failure is not None and error is None:
-            # Without reads, the check would pass vacuously
+            # Without reads, the check would pass vacuously.
             raise self._failure
 
     def _run(self) -> None:

@@ -10,7 +10,7 @@ from rich.table import Table
 from raytx.loadgen.results.schema import LoadResult
 from raytx.orchestrator.admin.number_text import plain_number
 
-# Settings that do not matter for a comparison
+# Settings that do not matter for a comparison.
 IGNORED = frozenset({"data", "history"})
 
 

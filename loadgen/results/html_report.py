@@ -291,7 +291,7 @@ def _distribution(axes: Axes, result: LoadResult) -> None:
     histogram = HdrHistogram.decode(result.latency_histogram)
     points = [100 - 100 / 10 ** (nines / 8) for nines in range(33)]
     count = histogram.get_total_count()
-    # Percentiles above 1 - 1/count have no data
+    # Percentiles above 1 - 1/count have no data.
     kept = [point for point in points if count and (100 - point) / 100 * count >= 1]
     values = [histogram.get_value_at_percentile(point) / 1_000 for point in kept]
     axes.plot([100 / (100 - point) for point in kept], values)

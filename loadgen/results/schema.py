@@ -116,7 +116,7 @@ class LoadResult(_Part):
     # The p99 and maximum of the generator's own delay. It is None for a closed loop and in older
     # results.
     lateness_ms: dict[str, float] | None = None
-    # Number of orders in the histogram whose latency is a lower bound
+    # Number of orders in the histogram whose latency is a lower bound.
     latency_censored: int = 0
     lines: int | None = None
     units: int | None = None

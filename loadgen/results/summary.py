@@ -24,7 +24,7 @@ from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResu
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.errors import ErrorCode
 
-# Invariants whose violation means that a client got a wrong outcome
+# Invariants whose violation means that a client got a wrong outcome.
 CLIENT_INVARIANTS = (Invariant.KEPT, Invariant.DECIDED, Invariant.EXACTLY_ONCE)
 # The states that the log may show after the run for a transaction whose outcome was unknown.
 LATER = ("committed", "aborted", "open", "absent")
@@ -256,7 +256,7 @@ class Summary:
         reads = f", {counts['reads']:,} reads" if counts["reads"] else ""
         over = f"{counts['operations']:,} operations{reads}"
         head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants over {over}"
-        # A shorter run would not check these either
+        # A shorter run would not check these either.
         never = [
             text for text in self.check.left_out if text.endswith(OWN_TABLES) or SERIAL in text
         ]
@@ -292,7 +292,7 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
     found = []
     in_flight = 0
     for number in range(max(tally.seconds, default=-1) + 1):
-        # Nothing was recorded in a second in which the driver was blocked
+        # Nothing was recorded in a second in which the driver was blocked.
         second = tally.seconds.get(number) or Second(in_flight=in_flight)
         outcomes = {kind.name.lower(): second.outcomes[kind] for kind in _KINDS}
         in_flight = second.in_flight

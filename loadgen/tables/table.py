@@ -56,7 +56,7 @@ def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator
             continue
         taken, row = _quoted(line, left, separator, number)
         if row.problem:
-            # The lines after an unclosed quote are rows of their own
+            # The lines after an unclosed quote are rows of their own.
             left.put_back(taken[1:])
             del taken[1:]
             row = _with_escaped_quotes(line, separator, number) or row
@@ -345,7 +345,7 @@ def _filled(rows: Iterator[TableRow]) -> list[TableRow]:
 
 def _sheets(data: bytes, wanted: str | None) -> list[Table]:
     """Return the sheets of a workbook (xlsx, xlsb, xls, ods), or the wanted one."""
-    # Imported only for workbooks, since most tables are text
+    # Imported only for workbooks, since most tables are text.
     from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum  # noqa: PLC0415
 
     try:
@@ -381,7 +381,7 @@ def _text(cell: Any) -> str:
         # because other cells in the column may be numbers saved as text.
         return repr(cell) if "e" in repr(cell) else f"{cell!r}0"
     if isinstance(cell, datetime):
-        # Spreadsheets store times as fractions of days, which are off by some microseconds
+        # Spreadsheets store times as fractions of days, which are off by some microseconds.
         off = timedelta(microseconds=(cell.microsecond + 500) % 1_000 - 500)
         return str(cell - off)
     return str(cell)

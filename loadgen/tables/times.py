@@ -24,7 +24,7 @@ _DAY_S = 86_400
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
 # The range of spreadsheet dates (days since 1899-12-30) for the years 1970 to 2099.
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
-# Days that were rounded to six decimals are off by up to 0.0432 s
+# Days that were rounded to six decimals are off by up to 0.0432 s.
 _SECOND_OFF_MAX = 0.05
 # Limit the length, because `_CLOCK` takes quadratic time and a cell may hold a whole row if the
 # separator is wrong.

@@ -26,7 +26,7 @@ def take_samples(data: Path, number: int) -> int:
     path = place_at(data).path / NEXT_SAMPLE
     try:
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+") as file:
-            # Runs may begin at the same time
+            # Runs may begin at the same time.
             fcntl.flock(file, fcntl.LOCK_EX)
             text = file.read()
             first = int(text) if text else _last_record(data)

@@ -53,7 +53,7 @@ _REQUIRED = list(COLUMNS)[:-1]
 _NUMBERS = frozenset({"Quantity", "UnitPrice"})
 UNKNOWN_COUNTRY = "Unspecified"
 BAD_ROWS_SHOWN = 5
-# In a file sorted by invoice, an order's lines are at most this many orders apart
+# In a file sorted by invoice, an order's lines are at most this many orders apart.
 ORDERS_AHEAD: Final = 100
 _OUT_OF_SEQUENCE_MAX = 0.02
 # In a file sorted by invoice, at least this fraction of orders starts with a different product than
@@ -109,7 +109,7 @@ class Trace:
     credit_notes: list[CreditNote]
     rows: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
-    # Descriptions of the first few bad rows
+    # Descriptions of the first few bad rows.
     bad: list[str] = field(default_factory=list)
 
     def account(self) -> dict[str, Any]:
@@ -437,7 +437,7 @@ def _customer(text: str) -> str:
 @lru_cache(_CACHE)
 def _country(text: str) -> str:
     country = _name("Country", text)
-    # "NA" is Namibia's code, not a missing value
+    # "NA" is Namibia's code, not a missing value.
     return UNKNOWN_COUNTRY if is_missing(country) and country != "NA" else country
 
 

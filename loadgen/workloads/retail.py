@@ -90,9 +90,9 @@ class LineRange(NamedTuple):
 class OrderProfile(StrEnum):
     # Orders follow the distributions measured at a real shop.
     RETAIL = "retail"
-    # One to three lines of one unit; every SKU and customer is equally likely
+    # One to three lines of one unit; every SKU and customer is equally likely.
     UNIFORM = "uniform"
-    # One line of one unit, always of the same SKU
+    # One line of one unit, always of the same SKU.
     HOT = "hot"
 
 

@@ -46,7 +46,7 @@ class Work(NamedTuple):
     number: int
     saga: str
     key: str
-    # Plain data, or the saga's model
+    # Plain data, or the saga's model.
     input: Any
 
 
@@ -77,7 +77,7 @@ class Source(ABC):
 
     run: str
     orders: int
-    # The sagas that count as orders
+    # The sagas that count as orders.
     orders_are: frozenset[str]
 
     @abstractmethod

@@ -63,7 +63,7 @@ class Found(NamedTuple):
 _WW, _WR, _RW = 0, 1, 2
 _KIND_NAMES = ("ww", "wr", "rw")
 Edges = dict[str, dict[str, Edge]]
-# The earlier and the later transaction, the kind, and the key
+# The earlier and the later transaction, the kind, and the key.
 _Dependency = tuple[ObservedTransaction, ObservedTransaction, int, str]
 
 
@@ -84,7 +84,7 @@ def find_anomalies(transactions: Iterable[ObservedTransaction]) -> list[Found]:
         if cycle is None:
             break
         found.append(_classified(cycle, edges, by_name))
-        # Remove an edge, so that the next search finds another cycle
+        # Remove an edge, so that the next search finds another cycle.
         edges[cycle[0]].pop(cycle[1])
     return found
 

@@ -29,7 +29,7 @@ from raytx.orchestrator.runtime.app import App
 SAGA, FLOW = "append", "append_flow"
 Side = Literal["left", "right"]
 SIDES: Final[tuple[Side, Side]] = ("left", "right")
-# A transaction visits each service twice, so that locks are taken in conflicting orders
+# A transaction visits each service twice, so that locks are taken in conflicting orders.
 ROUNDS: Final = 2
 # The number of keys in use at a time. A new key replaces the oldest every few transactions, which
 # keeps the lists short.
@@ -54,7 +54,7 @@ class Operations(BaseModel):
     """A transaction, or the part of it that one step runs; the operations run in this order."""
 
     operations: list[ListOperation]
-    # A flow first waits this long for the event `go`, and runs whether or not it arrives
+    # A flow first waits this long for the event `go`, and runs whether or not it arrives.
     wait_ms: int = 0
 
 
@@ -130,7 +130,7 @@ def make_transaction(
     operations = []
     for index in range(draw.randint(1, OPERATIONS_MAX)):
         appends = draw.random() < 0.5  # noqa: PLR2004 - half of them
-        # Reads also reach retired keys, and so observe their last appends
+        # Reads also reach retired keys, and so observe their last appends.
         offset = draw.randrange(0 if appends else -keys // 2, keys)
         service, key = key_at(number // TRANSACTIONS_PER_KEY + offset, prefix)
         operations.append(

@@ -165,7 +165,7 @@ class _Replay:
         self._states = {name: BatchState(lambda _: None, tuple) for name in services}
         self._queries = {name: _service(app, name).bound_queries for name in services}
         self._snapshots = sorted(snapshots, key=lambda one: one.sequence, reverse=True)
-        # Refused transactions that are open at the current position
+        # Refused transactions that are open at the current position.
         self._refusing: dict[str, _Logged] = {}
 
     def run(
@@ -360,7 +360,7 @@ class _Attempt:
         results: dict[str, Any] = {}
         waiting = list(saga.prepares)
         while ready := [step for step in waiting if results.keys() >= set(step.after)]:
-            # A step needs no choice if nothing else can run before it at its service
+            # A step needs no choice if nothing else can run before it at its service.
             alone = [
                 step
                 for step in ready
@@ -425,7 +425,7 @@ class _Attempt:
             is_new_wait = isinstance(following, Sleep) and len(run.stages) > len(stages)
             if not (is_new_wait and self._is_logged(run.stages[-1])):
                 return following
-            # The function may have modified its input
+            # The function may have modified its input.
             stages, data = run.stages, None
 
     def _is_logged(self, stage: Staged | None) -> bool:
@@ -507,7 +507,7 @@ class _Attempt:
                 return StepAnswer(call.step, code=result.code, message=result.message)
             if isinstance(result, NotYet):
                 raise _EndError(f"in a serial run step {call.step} waits: {result.reason}")
-            # Encoding may read the state too
+            # Encoding may read the state too.
             encoded, decoded = context.run(operation.encode_result, result)
             if operation.commit is not None:
                 context.run(operation.commit, state, request, decoded)
@@ -576,5 +576,5 @@ def _plain(payload: bytes) -> Any:
 
 
 def _same(one: Any, other: Any) -> bool:
-    # NaN is not equal to itself
+    # NaN is not equal to itself.
     return bool(one == other) or repr(one) == repr(other)

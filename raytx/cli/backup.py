@@ -63,7 +63,7 @@ def _left_out(place: Place) -> list[str]:
             own_tables_of(import_app(place, app_path(place, None, ""))) if place.is_shared else []
         )
     except DefiniteError:
-        # A backup must work on a machine without the app's packages
+        # A backup must work on a machine without the app's packages.
         return ["the tables of any SqlService (the app cannot be imported)"]
 
 

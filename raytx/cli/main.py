@@ -34,7 +34,7 @@ def _hide_flag_types(command: Any, context: Any) -> None:
 
 
 DEFAULT_APP = SHOP_APP
-# The heading of `raytx --help` that also lists `raytx test`
+# The heading of `raytx --help` that also lists `raytx test`.
 TEST_PANEL = "Test"
 
 cli = build_cli(DEFAULT_APP)
@@ -42,7 +42,7 @@ cli.info.cls = PlainFlags
 cli.add_typer(load_cli, name="load", rich_help_panel=TEST_PANEL)
 
 
-# Typer reads the options from the fields, and runs the command by calling the class
+# Typer reads the options from the fields, and runs the command by calling the class.
 @cli.command("chaos", rich_help_panel=TEST_PANEL)
 @dataclass(frozen=True, kw_only=True)
 class ChaosCommand(ChaosOptions):

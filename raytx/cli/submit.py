@@ -207,7 +207,7 @@ def _progress(
     except IndefiniteError as error:
         if error.code != ErrorCode.PENDING or handle.last_wait is None:
             raise
-    # The last poll may be seconds old
+    # The last poll may be seconds old.
     return handle.waiting().answer(_RECHECK_S) or handle.outcome(0)
 
 

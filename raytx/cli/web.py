@@ -260,7 +260,7 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
     typer.echo(
         f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
     )
-    # Everything loaded so far is permanent, so the garbage collector can skip it
+    # Everything loaded so far is permanent, so the garbage collector can skip it.
     gc.collect()
     gc.freeze()
     run_server(
@@ -380,7 +380,7 @@ def run_server(
         ssl_certfile=server.certificate,
         ssl_keyfile=server.private_key,
     )
-    # Uvicorn raises the signal again after its orderly shutdown
+    # Uvicorn raises the signal again after its orderly shutdown.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit(0))
     Server(config).run([server.listener])

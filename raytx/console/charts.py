@@ -30,7 +30,7 @@ KEPT_MS = 10 * 60_000
 GAP_MS = 8_000
 _WINDOW_SAMPLES = 12
 _MINUTE_MS = 60_000
-# The colour of each line, by the chart's title and unit
+# The colour of each line, by the chart's title and unit.
 _CHARTS = {
     ("Decided", "transactions/s"): {"committed": "good", "aborted": "bad", "refused": "warn"},
     ("Time to decision", "ms"): {"p50": "accent", "p99": "busy"},

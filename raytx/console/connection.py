@@ -18,9 +18,9 @@ from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.user_code import describe_failure
 
 SAMPLE_S = 1.0
-# How long a sample waits for the slowest actor
+# How long a sample waits for the slowest actor.
 STATUS_S_MAX = 3.0
-# The delay after a failed attempt to attach, which may have imported the app
+# The delay after a failed attempt to attach, which may have imported the app.
 RETRY_S = 5.0
 # A sample older than this is considered stale.
 SAMPLE_AGE_MS_MAX = 10_000

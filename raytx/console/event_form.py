@@ -35,7 +35,7 @@ from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction
 Schema = Mapping[str, Any]
 # This prefix separates the model's fields from the form's own fields, such as `item`.
 PREFIX = "field."
-# The key of an error that belongs to no field
+# The key of an error that belongs to no field.
 WHOLE = ""
 _SCALARS = frozenset({"string", "integer", "number", "boolean"})
 _EXAMPLES = {
@@ -56,12 +56,12 @@ class Field(NamedTuple):
     label: str
     about: str
     kind: str
-    # The JSON text of each choice, with its label
+    # The JSON text of each choice, with its label.
     choices: dict[str, str]
     default: str
     placeholder: str
     is_nullable: bool
-    # Whether an empty input means the empty string
+    # Whether an empty input means the empty string.
     may_be_empty: bool
     is_required: bool
     has_default: bool
@@ -256,7 +256,7 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
         about=part.get("description", ""),
         kind=kind,
         choices=choices,
-        # A browser removes line breaks from an input
+        # A browser removes line breaks from an input.
         default="" if default is None or kind == "secret" else re.sub("[\r\n]+", " ", shown),
         placeholder=_EXAMPLES.get(form, ""),
         is_nullable=is_nullable and (is_required or kind != "secret"),

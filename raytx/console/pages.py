@@ -31,7 +31,7 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
 from raytx.web.pages import templates_of
 
-# The browser's time zone, stored by the pages' script
+# The browser's time zone, stored by the pages' script.
 ZONE_COOKIE = "raytx_zone"
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
 FAILURES_MAX = 5

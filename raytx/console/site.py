@@ -58,7 +58,7 @@ def _error_page(site: Site, request: Request, error: Exception) -> Response:
     values = {"status": status, "problem": problem, "remedy": remedy}
     values["code"] = error.code if isinstance(error, RaytxError) else ""
     if status == WRONG_HOST:
-        # A page of another site may be able to read the response
+        # A page of another site may be able to read the response.
         values["may_read"] = False
     response = site.render(request, "problem.html", status, **values)
     if isinstance(error, HTTPException):

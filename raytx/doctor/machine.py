@@ -33,7 +33,7 @@ from raytx.orchestrator.storage.sqlite.file_system import (
 )
 
 PYTHON_MIN = (3, 11)
-# The versions that pyproject.toml allows
+# The versions that pyproject.toml allows.
 RAY_MIN, RAY_BELOW = (2, 52), (2, 62)
 # This version has json_each built in, and supports partial indexes and WITHOUT ROWID tables.
 SQLITE_MIN = (3, 38, 0)

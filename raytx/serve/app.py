@@ -64,7 +64,7 @@ from raytx.serve.webhooks import Webhooks
 Endpoint = Callable[[Request], Awaitable[Response]]
 Find = Callable[[LogReader], StoredTransaction | None]
 
-# How often the log is read for a transaction that has no outcome yet
+# How often the log is read for a transaction that has no outcome yet.
 POLL_S: Final = 0.02
 # How long to wait for a shard to confirm that a flow is still sleeping. The shard does not answer
 # while the flow is running.
@@ -72,7 +72,7 @@ RECHECK_S: Final = 0.25
 # How long a request waits for the deployment, on top of the wait that the caller asked for.
 ANSWER_S_MAX: Final = 10.0
 # Requests mostly wait for their outcomes: with Ray Serve's default of 5, five slow transactions
-# would block a replica
+# would block a replica.
 ONGOING_REQUESTS_MAX = 1_000
 # The sender that is recorded for events that arrive through this API.
 SENDER: Final = "HTTP API"
@@ -175,7 +175,7 @@ class _Wait(NamedTuple):
     # The saga's name, or empty if the request does not name one.
     saga: str = ""
     until_applied: bool = False
-    # Whether to answer as soon as a flow sleeps, unless its timer is due within the wait
+    # Whether to answer as soon as a flow sleeps, unless its timer is due within the wait.
     until_asleep: bool = False
 
 
@@ -285,7 +285,7 @@ class HttpApi:
     async def _cancel(self, request: Request) -> Response:
         identity, wait_s = requests.identity_of(request), requests.wait_of(request, requests.WAIT_S)
         handle = self._client.cancel(**identity)
-        # The client keeps sending the cancel after this request has returned OPEN
+        # The client keeps sending the cancel after this request has returned OPEN.
         found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
         return _answer(request, found, HTTPStatus.OK)
 
@@ -371,7 +371,7 @@ class HttpApi:
                     with suppress(TimeoutError):
                         asleep = await self._within(handle.waiting(), RECHECK_S)
                         return await self._document(asleep or await handle, handle.key, wait.saga)
-                # The handle may still get the outcome
+                # The handle may still get the outcome.
                 with suppress(IndefiniteError):
                     stored = await self._read_log(wait.find)
                     if stored is not None and stored.decided is None:
@@ -384,7 +384,7 @@ class HttpApi:
         )
 
     async def _progress(self, handle: Handle, wait: _Wait, until_s: float) -> Outcome | Waiting:
-        """Return the outcome, or the wait that ends the request; raises TimeoutError."""
+        """Return the outcome, or the flow's wait if it ends the request. May raise TimeoutError."""
 
         def left_s() -> float:
             return max(until_s - time.monotonic(), POLL_S)
@@ -400,7 +400,7 @@ class HttpApi:
         return outcome
 
     def _give_up(self, handle: Handle) -> None:
-        # Asking a sleeper's handle whether it is done would start a poll
+        # Asking a sleeper's handle whether it is done would start a poll.
         if handle.last_wait is not None or not handle.done():
             self._client.abandon(handle)
 
@@ -472,7 +472,7 @@ def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
         return RequestError(HTTPStatus.BAD_REQUEST, error.message, KEY_HEADER, error.code)
     if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
         return error
-    # The app's validators may raise anything
+    # The app's validators may raise anything.
     with suppress(Exception):
         try:
             fresh_context().run(input_reader(saga.input), data)

@@ -352,7 +352,7 @@ def _is_valid(default: Any, schema: Any) -> bool:
         text = json.dumps(default, allow_nan=False)
         fresh_context().run(SchemaValidator(schema).validate_json, text, strict=True)
     except SchemaError:
-        # The field refers to a definition outside of its schema
+        # The field refers to a definition outside of its schema.
         return default is not None or schema["type"] == "nullable"
     except Exception:  # noqa: BLE001 - the app's validators may raise anything
         return False

@@ -21,7 +21,7 @@ from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 
 # JSON takes more space than the encoded input.
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX
-# A longer body is read in a thread, so that other requests are served meanwhile
+# A longer body is read in a thread, so that other requests are served meanwhile.
 INLINE_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30
 WAIT_S_MAX: Final = 60

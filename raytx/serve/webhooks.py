@@ -202,7 +202,7 @@ class Webhooks:
         """
         with open_log(self._place) as log:
             history, head = log.resume(self._position)
-            # A failover may have cut off the end of the log
+            # A failover may have cut off the end of the log.
             behind = {saga: min(last, head) for saga, last in self._behind.items()}
             found = [one for one in map(log.lookup, self._left_over) if one is not None]
             waiting.update(one.saga for one in found)
@@ -233,7 +233,7 @@ class Webhooks:
         return self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
 
     def _start(self, found: TransactionSummary) -> None:
-        # After a failover, a transaction may be decided a second time
+        # After a failover, a transaction may be decided a second time.
         if (earlier := self._waiting.pop(found.transaction, None)) is not None:
             earlier.task.cancel()
         if (receiver := self._receiver_of(found)) is not None:
@@ -297,7 +297,7 @@ class _Receiver:
         """Send once; return the problem, or "" if the receiver accepted it."""
         now_s = asyncio.get_running_loop().time
         async with self._turns[saga]:
-            # Another answer may extend the pause
+            # Another answer may extend the pause.
             while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(pause_s)
             headers = self._signer.headers(identity, int(time.time()), body)

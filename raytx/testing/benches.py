@@ -65,7 +65,7 @@ class ServiceBench:
         self.rows: dict[tuple[str, str], LedgerRow] = {}
         self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._locks = LockTable()
-        # The writes of the latest handler
+        # The writes of the latest handler.
         self._scratch = OperationState(self.state.layer())
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:
@@ -131,7 +131,7 @@ class ServiceBench:
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over state and ledger."""
         rows = [self.rows[key] for key in sorted(self.rows)]
-        # A locking step enters the ledger when it ends
+        # A locking step enters the ledger when it ends.
         ended = [row for row in rows if not self._locks.rows_of(row.transaction)]
         return self.service.audit(self.state, iter(ended), **options)
 

@@ -18,7 +18,7 @@ import psutil
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
-# The database's superuser
+# The database's superuser.
 USER = "postgres"
 PORT = 5432
 START_S_MAX = 120
@@ -59,7 +59,7 @@ class PostgresServer:
             "unix_socket_directories": self.directory,
             **settings,
         }
-        # The server refuses to run as root
+        # The server refuses to run as root.
         self._account: dict[str, Any] = {}
         if os.getuid() == 0:
             nobody = pwd.getpwnam("nobody")

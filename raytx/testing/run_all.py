@@ -78,7 +78,7 @@ class Results:
     contracts: list[ContractReport] = field(default_factory=list)
     sweeps: dict[str, SweepReport] = field(default_factory=dict)
     explored: dict[str, Explored] = field(default_factory=dict)
-    # The saga and the schedule of the first violation, reduced to as few faults as possible
+    # The saga and the schedule of the first violation, reduced to as few faults as possible.
     shrunk: tuple[str, Run] | None = None
     elapsed_s: dict[str, float] = field(default_factory=dict)
     # The tracebacks of exceptions in the app's code, whether or not they made a check fail.
@@ -166,7 +166,7 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     _check_database_options(plan, app)
     for flow in flows_of(app):
         for event in flow.events if flow.name in names else ():
-            # Without sample bodies, every wait would merely time out
+            # Without sample bodies, every wait would merely time out.
             bodies_of(event)
     if "contract" in plan.parts:
         with results.timed("contract"):

@@ -52,7 +52,7 @@ IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = '5min'"
 # This matches the statements with which `AppTransaction` begins.
 _BEGIN: Final = re.compile(r"BEGIN;[^;]*; COMMIT; BEGIN ([^;]*)")
 _SAVEPOINT: Final = "SAVEPOINT raytx_batch"
-# pg_dump encloses its output in these psql commands
+# pg_dump encloses its output in these psql commands.
 _RESTRICT: Final = re.compile(r"^\\(un)?restrict \w+$", re.MULTILINE)
 # Finds abandoned scratch databases. A live run holds a connection named after its database from
 # before CREATE until after DROP.
@@ -88,7 +88,7 @@ WITH RECURSIVE generated (relation, number, source, name) AS (
 SELECT relation, attname::text, source, name::text
 FROM generated JOIN pg_attribute ON (attrelid, attnum) = (relation, number)"""
 
-# The id of a table, and the name of a column
+# The id of a table, and the name of a column.
 _Column = tuple[int, str]
 
 
@@ -205,7 +205,7 @@ class ScratchDatabase(PostgresConnection):
         """Return to the saved contents, and begin the transaction of the next test case."""
         self.driver.rollback()
         self.case += 1
-        # A rollback does not reset sequences
+        # A rollback does not reset sequences.
         for position in self._positions:
             self.rows("SELECT setval(?::text::regclass, ?::bigint, ?)", position)
         self.script(f"BEGIN; {IDLE_TIMEOUT}")
@@ -315,7 +315,7 @@ def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
                 f"--postgres: {server.text}: the role may not create a scratch database: "
                 "give it CREATEDB, or name another server"
             )
-        # A run that was killed could not drop its database
+        # A run that was killed could not drop its database.
         for (abandoned,) in connection.rows(_ABANDONED):
             with suppress(psycopg.errors.ObjectInUse):
                 connection.script(f"DROP DATABASE IF EXISTS {abandoned}")

@@ -202,7 +202,7 @@ class _Recorded:
     # run it.
     in_flow: bool = False
     samples: dict[Sample, None] = field(default_factory=dict)
-    # Operations that were accepted, possibly only after other steps
+    # Operations that were accepted, possibly only after other steps.
     accepted: set[str] = field(default_factory=set)
     # Operations that an example calls before any refusal or event has occurred.
     unconditional: set[str] = field(default_factory=set)
@@ -234,7 +234,7 @@ def _check(
     cases = () if harness.locks else cases
     for case in cases if samples else ():
         run_random_case(harness, conflicting, case)
-    # Some requests make sense only after the earlier steps of their transaction
+    # Some requests make sense only after the earlier steps of their transaction.
     if recorded is not None and (recorded.in_flow or harness.locks):
         verdicts.checks += recorded.harness.verdicts.checks
         for key, finding in recorded.harness.verdicts.found.items():
@@ -356,7 +356,7 @@ class _CleanRun:
         expect_answer(self._harnesses[step.service], sample, reply)
         if reply.status is Status.YES:
             return StepAnswer(step.name, reply.result)
-        # A step that is deferred or fails would be retried until its timeout
+        # A step that is deferred or fails would be retried until its timeout.
         code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
         return StepAnswer(step.name, b"", code, reply.message)
 

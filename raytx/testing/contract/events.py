@@ -39,7 +39,7 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
         )
     first = event.read(bodies[0]).model_dump(by_alias=True)
     for variant in _variants(first, schema, schema.get("$defs", {})):
-        # A validator may forbid the combination
+        # A validator may forbid the combination.
         with suppress(DefiniteError):
             body = event.encode(variant)
             if not any(same_content(body, other) for other in bodies):

@@ -79,7 +79,7 @@ class Path(msgspec.Struct):
     # The service, operation and request of each step, by step name.
     asked: dict[str, tuple[str, str, bytes]] = {}
     answers: dict[str, StepAnswer] = {}
-    # The records of its stages, events and wakes, in order
+    # The records of its stages, events and wakes, in order.
     records: list[Staged | Signalled | Woken] = []
     ending: str = ""
     story: list[str] = []
@@ -178,7 +178,7 @@ class FlowCheck:
         return move
 
     def _answer(self, step: FlowStep, path: Path, choices: _Choices) -> StepAnswer:
-        # The function never sees the failure of a locking step
+        # The function never sees the failure of a locking step.
         codes = [""] if step.locking else ["", *refusal_codes(step)]
         code = choices.choose((step.site, step.service, step.operation), codes)
         refusal = StepAnswer(step.name, b"", code, "refused by the test")

@@ -149,15 +149,15 @@ class ContractHarness:
         self.verdicts, self.locks = self._checks.verdicts, service.is_serializable
         self.journal = Journal(service.name, entries)
         self.sent: list[str] = []
-        # Handler calls that did not raise
+        # Handler calls that did not raise.
         self.calls: list[HandlerCall] = []
         self._attempts = 0
-        # Forks reuse the same idempotency keys, so a fake provider has to tell them apart
+        # Forks reuse the same idempotency keys, so a fake provider has to tell them apart.
         self._books = ProviderBooks()
         self._ignored = tuple(setup.ignore_keys)
         self._database = setup.database if service.has_own_tables else None
         self._case = self._database.case if self._database else 0
-        # The contents of the database, and whether a handler has run since they were read
+        # The contents of the database, and whether a handler has run since they were read.
         self._cells: Mapping[str, bytes] = {}
         self._is_stale = False
         self._participant = self._open()

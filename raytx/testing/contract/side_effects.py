@@ -45,7 +45,7 @@ _CLOCKS = frozenset(
 _DATES = frozenset({"now", "utcnow", "today"})
 _RANDOM = frozenset({"random", "getrandbits"})
 _OF_A_PROCESS = frozenset({"id", "hash"})
-# The timestamps of log lines and the timeouts of the database driver do not affect any result
+# The timestamps of log lines and the timeouts of the database driver do not affect any result.
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
 # This module reads the clock to time the handlers of a `SqlService`.
 _SQL_RUNTIME = "raytx.actors.runtime.sql_runner"

@@ -35,11 +35,11 @@ from raytx.orchestrator.wire.records import (
     Staged,
 )
 
-# Longer than any delay that gathers messages into a batch
+# This is longer than any batching delay.
 SILENCE_MS_MAX = 100
-# A call may need one poll for each result that misses it
+# A call may need one extra poll for each result that was not ready in time for it.
 POLLS_PER_MESSAGE_MAX = 2
-# Several retries of a wound, after the restart of any process
+# This allows for several retries of a wound after any process restarts.
 DEADLOCK_MS_MAX = 4_000
 COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
@@ -49,14 +49,15 @@ APPEND = msgspec.msgpack.Decoder(AppendRequest)
 APPENDED = msgspec.msgpack.Decoder(AppendReply)
 INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
-# The aborts that a lock conflict would cause; a timeout follows a silence, which is reported
+# The abort codes that a lock conflict would cause. Timeouts are omitted, because the silence before
+# one is already reported.
 _CONFLICTS = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.FINGERPRINT)
 
 Step = tuple[str, str]
 
 
 class CalmPhase:
-    """Observes every message from the moment when a healthy cluster is at rest.
+    """Observes every message, starting from a moment when a healthy cluster is idle.
 
     `report` gets the description of each needless message or wait. With `locks`, inquiries are
     allowed, since wounds are inquiries. The checks end when the phase is `disturbed`, for example
@@ -70,17 +71,19 @@ class CalmPhase:
         self._now_ms, self._report, self._locks = now_ms, report, locks
         self._sent: Counter[Hashable] = Counter()
         self._keys: set[str] = set()
-        # Requests for a key that was used before: a shard reads the results by committing again
+        # The number of requests that reuse a key. For these, a shard sends the commit again to read
+        # the results.
         self._rereads = 0
-        # Callers without an answer, and decided transactions that have not ended
+        # Callers without an answer, and decided transactions that have not ended.
         self._callers = 0
         self._open: set[str] = set()
-        # Steps that wait for their service or its provider now, and those that ever have
+        # The steps that are now waiting for their service or its provider, and all steps that ever
+        # did.
         self._waiting: set[Step] = set()
         self._slow: set[Step] = set()
         self._locked_out: set[Step] = set()
         self._progress_ms = now_ms()
-        # When the coordinator last asked for a command of each step
+        # When the coordinator last queued a command for each step.
         self._queued_ms: dict[Step, int] = {}
         self._messages = self._polls = 0
         self._checks = {
@@ -109,11 +112,11 @@ class CalmPhase:
             self._queued_ms[command.transaction, command.step] = self._now_ms()
 
     def unanswered(self, records: Iterable[Record]) -> None:
-        """The log could not answer these records yet, so the shard has to send them again."""
+        """Note that the log has not answered these records, so the shard must resend them."""
         self._sent.subtract(map(repr, records))
 
     def sent(self, method: str, body: Any) -> None:
-        """Check a message, named as in traces."""
+        """Check a message, which is identified by its name in traces."""
         if method == "poll":
             self._polls += 1
             if self._polls > POLLS_PER_MESSAGE_MAX * self._messages + 1 and not self._slow:
@@ -148,7 +151,7 @@ class CalmPhase:
             elif isinstance(record, Ended):
                 self._open.discard(record.transaction)
             elif isinstance(record, Staged) and record.wait is not None:
-                # Its callers poll from now on
+                # The transaction's callers poll from now on.
                 self._waiting.add((record.transaction, ""))
                 self._slow.add((record.transaction, ""))
 
@@ -159,7 +162,8 @@ class CalmPhase:
             if queued_ms > SILENCE_MS_MAX:
                 self._needless(f"{command.kind.name} of {step} was queued for {queued_ms} ms")
             if self._slow and step in self._locked_out:
-                # Behind a slow holder, the same attempt is repeated after each timeout
+                # While a slow transaction holds the lock, the same attempt is resent after each
+                # timeout.
                 continue
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is Kind.COMMIT else 0
@@ -173,7 +177,8 @@ class CalmPhase:
             if status in _FAILURES or (status is Status.NO and reply.kind is not Kind.PREPARE):
                 self.disturbed = True
             elif reply.lock is not None:
-                # No excuse by itself: the holder's end or a wound ends this wait, without a timer
+                # A lock wait does not justify a timeout, because it ends when the holder finishes
+                # or is wounded.
                 self._locked_out.add(step)
             elif status in (Status.NOT_YET, Status.WORKING):
                 self._waiting.add(step)
@@ -202,7 +207,7 @@ class Deadlocks:
     """Finds cycles of lock waits that outlast the faults, which a deadline would hide."""
 
     def __init__(self) -> None:
-        # By waiter, its execution and the holder: when that wait was first and last reported
+        # When each lock wait was first and last reported, keyed by waiter, execution and holder.
         self._waits: dict[tuple[str, int, str], tuple[int, int]] = {}
 
     def waits(self, reply: Reply, now_ms: int) -> list[str]:

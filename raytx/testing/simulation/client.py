@@ -38,7 +38,7 @@ SNAPSHOT_TIMEOUT_S = 120.0
 class SimulatedClient(SimulatedProcess):
     """One process with several callers."""
 
-    # Callers that have no answer yet
+    # Callers that have no answer yet.
     waiting = 0
 
     def boot(self) -> None:
@@ -92,7 +92,7 @@ class SimulatedClient(SimulatedProcess):
 
     async def _pause(self, act: Act) -> None:
         await call_until_answered(partial(self.call, "log", "pause", encode(act)), RETRY_S)
-        # A shard that misses this learns it with its next append
+        # A shard that misses this call learns of the pause from its next append.
         await self._call_shards("learn", b"")
 
     async def _call_shards(self, method: str, payload: Any) -> None:
@@ -101,7 +101,7 @@ class SimulatedClient(SimulatedProcess):
                 await self.call(shard_actor(shard), method, payload)
 
     def _start(self, caller: Coroutine[Any, Any, None]) -> None:
-        """Run a caller, for which the cluster waits before it is at rest."""
+        """Run a caller. The cluster is not at rest until the caller has finished."""
 
         def ended(task: asyncio.Task[None]) -> None:
             self.waiting -= 1
@@ -131,10 +131,11 @@ class SimulatedClient(SimulatedProcess):
         try:
             found = await self.connection.snapshot(asked, SNAPSHOT_TIMEOUT_S)
         except IndefiniteError as error:
-            # Faults last a few seconds, so there was time for many undisturbed attempts
+            # Faults last a few seconds, so there was time for many undisturbed attempts.
             cluster.violation(Guarantee.LIVE, f"a snapshot fails after the last fault: {error}")
         except DefiniteError as error:
-            # A query may raise for made-up arguments; anything else is the snapshot's fault
+            # A query may raise because its arguments are generated. Any other error is a bug in the
+            # snapshot.
             if not any(
                 f"query_{one.name}: " in error.message and one.request != NO_ARGUMENTS
                 for one in queries
@@ -185,7 +186,7 @@ class SimulatedClient(SimulatedProcess):
             and cluster.rng.hits("follow", cluster.options.lookup / 2)
         ):
             self._start(self._follow(handle))
-        # On the loop, since a handle swallows the errors of its callbacks
+        # Run the callback on the loop, because a handle swallows the errors of its callbacks.
         handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done, known))
 
     def _logged(self, request: Request) -> str:
@@ -203,14 +204,15 @@ class SimulatedClient(SimulatedProcess):
             )
 
     def _settled(self, make: Callable[[int], Request], handle: Handle, known: str) -> None:
-        """Record the caller's answer; after an indefinite error it retries."""
+        """Record the caller's answer, or retry after an indefinite error."""
         request = make(handle.number)
         try:
             message = _as_message(handle)
         except IndefiniteError as error:
             if error.code == ErrorCode.UNKNOWN:
                 self._check_unknown(known)
-                # It was purged between two polls; the same key would begin another transaction
+                # The transaction was purged between two polls, so a retry with the same key would
+                # begin a new one.
                 self.waiting -= 1
             else:
                 self.loop.call_later(RETRY_S, self._ask, make)

@@ -21,16 +21,16 @@ from raytx.testing.simulation.world import ViolationError
 
 BOOT_MS = 20
 LEAD_UP_EVENTS = 30
-# Errors that abort a flow unless it has waited
+# These errors abort a flow, unless it has already waited.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
 
 class SimulatedCluster(Network):
     """Everything that a schedule can act on."""
 
-    # Actions of callers that are scheduled and have not happened yet
+    # The number of scheduled caller actions that have not happened yet.
     planned = 0
-    # Simulated time in which everything only waited for such an action
+    # The simulated time spent doing nothing but waiting for a scheduled caller action.
     idle_ms = 0
 
     @property
@@ -61,7 +61,7 @@ class SimulatedCluster(Network):
         self.after(after_ms, None, act)
 
     def plan_faults(self, kind: str, count: int, fault: Callable[[], None]) -> None:
-        """Schedule faults at random times; shrinking may leave out each of them."""
+        """Schedule faults at random times. Shrinking may omit any of them."""
         for _ in range(count):
             at_ms = self.rng.between(kind, 0, self.options.phase_ms)
             if self.rng.planned(kind):
@@ -72,7 +72,7 @@ class SimulatedCluster(Network):
             fault()
 
     def skip_to(self, wall_ms: int) -> None:
-        """Let days pass at once: only the wall clock, by which flows sleep, moves forward."""
+        """Skip ahead by advancing only the wall clock, which controls how long flows sleep."""
         if wall_ms > self.wall_ms:
             self.note("clock", f"skips {wall_ms - self.wall_ms} ms")
             self.jumped_ms += wall_ms - self.wall_ms
@@ -86,20 +86,20 @@ class SimulatedCluster(Network):
         return log.contents if log is not None and log.serving else None
 
     def app_errors(self) -> list[str]:
-        """Return the errors that the app's code has had, and those of parked steps and flows."""
+        """Return the errors from the app's code, and those of parked steps and flows."""
         log = self.served_log()
         held = log.held().values() if log else ()
         parked = [describe_error(one) for stored in held for one in stored.parked if one.code]
         return list(dict.fromkeys([*self.mistakes, *parked]))
 
     def explained(self, failure: str) -> str:
-        """Put the app's own errors before a failure, which is usually just their consequence."""
+        """Prefix a failure with the app's own errors, which usually caused it."""
         return "\n".join([*self.app_errors(), failure])
 
     def verdict(self, error: ViolationError) -> tuple[str, str]:
         """Return the broken guarantee and its text, with the app's errors.
 
-        They come first if something did not end, which they are likely to have caused.
+        The app's errors come first if a transaction did not end, since they are the likely cause.
         """
         if error.guarantee == Guarantee.LIVE:
             return error.guarantee, self.explained(error.text)
@@ -109,7 +109,7 @@ class SimulatedCluster(Network):
         """Return the few events that led to the app's errors or to a failure; [] without errors."""
         if not self.app_errors():
             return []
-        # After its error, a transaction that never ends adds only retries and polls to the trace
+        # After its error, a transaction that never ends adds only retries and polls to the trace.
         end = max(self.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
         return self.trace[:end][-LEAD_UP_EVENTS:]
 
@@ -124,14 +124,14 @@ class SimulatedCluster(Network):
         self.run_until(BOOT_MS)
 
     def stop(self) -> None:
-        """Stop all processes, dead ones included; the stores can still be read."""
-        # A killed process may have coroutines that it will never await
+        """Stop all processes, including crashed ones. The stores remain readable."""
+        # A killed process may have coroutines that it will never await.
         with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
             for process in self._all_processes:
                 process.stop()
 
     def dismantle(self) -> None:
-        """Remove all references between the parts, which the garbage collector finds slowly."""
+        """Break the reference cycles between the parts, which are slow to garbage-collect."""
         self.stop()
         for process in self._all_processes:
             if process.actor is not None:

@@ -1,11 +1,11 @@
 """The crash sweep: a crash at every point, at pairs of points, and a fault of every message.
 
-No choice is random. The run without faults is deterministic, so its points and messages can be
-counted, and each trial has a fault at one or two of them. Whatever the outcome of the transaction
-is then, the guarantees must hold.
+Nothing is random. The fault-free run is deterministic, so its crash points and messages can be
+numbered, and each trial injects a fault at one or two of them. The guarantees must hold whatever
+the transaction's outcome is.
 
-A flow takes different paths. The sweep finds them by changing one thing at a time in a run that it
-has seen: the example, a refused step, or an event's body or timing.
+A flow can take different paths. The sweep finds them by changing one thing at a time in an earlier
+run: the example, a refused step, or an event's body or timing.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ from raytx.testing.simulation.world import ViolationError
 KEY = "swept"
 EXAMPLES = 16
 CASES_MAX = 48
-# A flow may wait in a loop for an event that no sample body resembles; it is then cancelled
+# A flow may loop until it gets an event that no sample body matches, so it is cancelled after this
+# many waits.
 WAITS_MAX = 32
-# Long enough to send a prepare, and then to log a cancel
+# Long enough to send a prepare, and then to log a cancel.
 CANCEL_MS = 100
 ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
 
@@ -70,13 +71,14 @@ class Case:
     """The input of a run, and the behaviour of services and senders, apart from faults."""
 
     example: int = 0
-    # Steps that their services refuse
+    # Steps that their services refuse.
     refused: tuple[str, ...] = ()
-    # Events that do not come on time with their first sample body
+    # The events that deviate from the default, which is to arrive on time with the first sample
+    # body.
     deliveries: tuple[EventArrival, ...] = ()
-    # Whether the next example is submitted at the same time, to compete for locks
+    # Whether the next example is submitted at the same time, to compete for locks.
     rival: bool = False
-    # A step during whose prepare the caller cancels
+    # If set, the caller cancels during this step's prepare.
     cancelled: str = ""
 
     def described(self) -> list[str]:
@@ -90,14 +92,14 @@ class Case:
 
 
 class Reached(NamedTuple):
-    """A step, or with no service a wait, that a flow has asked for."""
+    """A step that a flow has asked for, or a wait if there is no service."""
 
-    # Of the step or event; "" for a timer
+    # The name of the step or event, or "" for a timer.
     name: str
     service: str
-    # The operation, or the event's item
+    # The operation, or the event's item.
     detail: str
-    # Where the run stood when the step was logged or the wait began; 0 for a locking step
+    # The run's position when the step was logged or the wait began. It is 0 for a locking step.
     points: int = 0
     messages: int = 0
 
@@ -107,10 +109,10 @@ class Trial:
     """The faults of one run.
 
     Attributes:
-        refusing: a service that refuses to prepare; "" = none.
+        refusing: a service that refuses to prepare, or "" for none.
         crashes: points at which the running process crashes, counted from 1.
         power: whether a crash loses what was not synced.
-        messages: number (from 1) and fault of messages.
+        messages: the number (from 1) of each faulty message, with its fault.
         case: input, refused steps and events.
         restart: a role, or "*" for all, that crashes when the log has stored a flow's n-th stage
             or wake, counted from 1.
@@ -139,7 +141,8 @@ class Trial:
         return ", ".join(faults) or "no faults"
 
     def faults(self) -> list[Fault]:
-        # Latest first: a point at which one crash happens is not counted for those behind it
+        # List the latest crash first, because a point at which one crash fires is not counted for
+        # the crashes listed after it.
         crashes = [Crash("", "", point, "", self.power) for point in reversed(self.crashes)]
         return [*crashes, *(MessageFault(fault, "", "", nth) for nth, fault in self.messages)]
 
@@ -154,7 +157,7 @@ class TrialResult:
         messages: the number of messages sent.
         outcome: status and code that the caller got.
         trace: (simulated ms, what, who), in order.
-        violation: guarantee and text; None where all guarantees held.
+        violation: the broken guarantee and a description, or None if all guarantees held.
         marks: rows of the failure catalogue that occurred.
         reached: the steps and waits of a flow, in order.
         milestones: how many stages and wakes the log has stored.
@@ -211,7 +214,7 @@ class Sweep:
         self.base = self.run(self._undisturbed)
 
     def singles(self) -> Iterator[Trial]:
-        """Yield a crash at every point; between write and sync also one with a loss of power."""
+        """Yield a crash at every point, plus a power loss between each write and its sync."""
         skipped = self._skipped_points
         for number, name in enumerate(self.base.points[skipped:], skipped + 1):
             for power in _powers(name):
@@ -224,7 +227,7 @@ class Sweep:
             yield replace(self._undisturbed, restart=(EVERY_ROLE, number), power=True)
 
     def pairs(self, count_max: int | None = None) -> Iterator[Trial]:
-        """Yield each single crash with a second one at each later point, or an even sample."""
+        """Yield each single crash paired with every later crash point, or an even sample."""
         side = None if count_max is None else isqrt(count_max)
         for first in _spread(list(self.singles()), side):
             points = self.run(first).points
@@ -236,7 +239,7 @@ class Sweep:
             yield from _spread(seconds, side)
 
     def messages(self) -> Iterator[Trial]:
-        """Yield each fault of each message: lost, doubled, overtaken, later than every timeout."""
+        """Yield each fault of each message: lost, duplicated, overtaken or past all timeouts."""
         for number in range(self._skipped_messages + 1, self.base.messages + 1):
             for fault in MESSAGE_FAULTS:
                 yield replace(self._undisturbed, messages=((number, fault),))
@@ -336,7 +339,7 @@ class _Follower:
             cluster.plan(0, lambda: cluster.client.cancel(KEY))
         elif wait.event:
             delivery = self._deliveries.get(number)
-            # After a fault, the flow may take another path than the one that the case is for
+            # After a fault, the flow may take a different path than this case expects.
             if delivery is None or delivery.event != wait.event:
                 delivery = self._on_time(wait.event, wait.item)
             delivery = delivery._replace(item=wait.item)
@@ -370,10 +373,11 @@ def sweep(
 ) -> SweepReport:
     """Sweep a saga or flow: all single crashes, pairs of crashes and message faults.
 
-    This is done with every service agreeing, and with each service refusing. Locking steps also
-    run beside a second transaction. A flow runs with each example that reaches another operation
-    or event, with each step refused, and with each event early, late, never and with each sample
-    body. It is also cancelled at the end of each path, and crashes at each stage and wake.
+    The sweep runs once with every service accepting, and once with each service refusing. Locking
+    steps also run concurrently with a second transaction. A flow runs with each example that
+    reaches a new operation or event, with each step refused, and with each event arriving early,
+    late, never and with each sample body. The flow is also cancelled at the end of each path, and
+    crashed at each stage and wake.
 
     Args:
         workload: the saga or flow to test.
@@ -384,13 +388,13 @@ def sweep(
             of the current case (from 1), and the number of cases.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION: an event needs sample bodies.
+        DefiniteError: E_SAGA_DEFINITION if an event needs sample bodies.
     """
     report = SweepReport()
     services = None if refusing is None else list(refusing)
     find = _flow_sweeps if isinstance(workload.saga, Flow) else _saga_sweeps
     sweeps = list(find(workload, books, services))
-    # A bug that needs no fault is the easiest to understand
+    # Try the fault-free runs first, because a bug that needs no fault is the easiest to understand.
     if not all(_count(report, "undisturbed", one.base) for one in sweeps):
         return report
     if pairs_max is not None and isinstance(workload.saga, Flow):
@@ -430,7 +434,7 @@ def _flow_sweeps(
 ) -> Iterator[Sweep]:
     """Yield the examples that reach something new, then the variations of each new step or wait."""
     waiting: deque[tuple[Case, Reached | None]] = deque((Case(n), None) for n in range(EXAMPLES))
-    # Further steps of one operation come last, so that a long loop does not crowd out a fallback
+    # Vary repeated uses of an operation last, so that a long loop does not crowd out a fallback.
     repeats: deque[tuple[Case, Reached | None]] = deque()
     kinds: set[Hashable] = set()
     varied: set[Hashable] = set()
@@ -467,7 +471,7 @@ def _variations(
     assert isinstance(flow, Flow)
     new = [at for at in reached if at.service and (at.name, at.service) not in varied]
     if compensating := [at for at in new if at.service not in workload.app.serializable]:
-        # Nothing else may roll back a fallback, or the last step
+        # A cancel may be the only way to roll back a fallback or the last step.
         yield replace(case, cancelled=compensating[-1].name), compensating[-1]
     for at in reached:
         name = (at.name, at.service)

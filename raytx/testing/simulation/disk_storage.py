@@ -1,8 +1,8 @@
 """The real databases of log and services under the simulator, each on a simulated disk.
 
-Slower than journals, and more precise: the disk loses any part of what was not synced, tears
-writes, fills up in the middle of a transaction, and fails at any of SQLite's calls; the product
-has to recover from what survives.
+These are slower than journals, but more realistic. The disk loses any part of the unsynced data,
+tears writes, fills up in the middle of a transaction, and fails at any of SQLite's calls. The
+product has to recover from the data that survives.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from raytx.testing.disk.simulated_disk import SimulatedDisk
 from raytx.testing.simulation.storage import InitialState, SqlStores, Stores
 from raytx.testing.simulation.world import Crashed, World
 
-# Few pages, so that a schedule has several checkpoints.
+# Keep the write-ahead log short, so that a schedule has several checkpoints.
 WAL_PAGES = 30
-# A nearly full disk has at most so much room left.
+# A nearly full disk has at most this much space left.
 ROOM_BYTES_MAX = 40_000
 
 
@@ -68,7 +68,7 @@ class DiskStores(SqlStores):
             self.disks[role].process_kill(_path(role))
 
     def fill(self, name: str) -> None:
-        """Leave little room; a process finds that out by writing."""
+        """Nearly fill the disk. A process notices this only when it writes."""
         disk = self.disks[name]
         disk.capacity = disk.used + self._world.rng.between("room", 0, ROOM_BYTES_MAX)
 
@@ -80,7 +80,7 @@ class DiskStores(SqlStores):
         return kind(_path(name), self.disks[name].files)
 
     def _at(self, name: str, _path_of: str, operation: Operation) -> None:
-        """Let the process crash, or the disk fail, before a change of the disk."""
+        """Possibly crash the process or fail the disk, just before the disk is changed."""
         try:
             self._world.point(f"before a {operation}", name)
         except Crashed:

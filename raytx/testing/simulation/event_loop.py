@@ -29,7 +29,7 @@ class Timed(Protocol):
 
 
 class _Handle(asyncio.TimerHandle):
-    """A callback that is due; made for each callback, so it does less than asyncio's."""
+    """A scheduled callback. It is lighter than asyncio's, since every callback needs one."""
 
     __slots__ = ("arguments", "at_s", "callback", "context")
 
@@ -59,12 +59,12 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def __init__(self, process: Timed) -> None:
         self.process = process
         self.tasks: set[asyncio.Task[Any]] = set()
-        # Whether an external call is running, whose library may connect from another thread
+        # Whether an external call is running, whose library may connect from another thread.
         self.blocks_connections = False
         self._ready: deque[_Handle] = deque()
 
     def run(self, callback: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function as this process, then everything that becomes ready by it."""
+        """Call a function as this process, then run all callbacks that become ready."""
         self._run(_Handle(callback, arguments, None))
 
     def _run(self, handle: _Handle) -> None:
@@ -78,7 +78,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def _run_ready(self, handle: _Handle) -> None:
         if events._get_running_loop() is not None:  # noqa: SLF001 - for event loops
-            # Such as the loop of an async test
+            # Hide any other running loop, such as that of an async test.
             with as_running(None):
                 self._run_ready(handle)
             return
@@ -104,12 +104,12 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        """Call a function after those that are ready; only from within `run`."""
+        """Queue a function behind the ready callbacks. Call this only from within `run`."""
         handle = _Handle(callback, args, context)
         self._ready.append(handle)
         return handle
 
-    # There is only one thread
+    # There is only one thread.
     call_soon_threadsafe = call_soon
 
     def call_later(
@@ -120,7 +120,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         handle = _Handle(callback, args, context)
-        # Times are sums of floats, so that a whole number of ms may come out as a little more
+        # Times are sums of floats, so a whole number of ms may come out slightly too large.
         delay_ms = max(ceil(delay * 1_000 - 1e-3), int(delay > 0))
         handle.at_s = self.time() + delay
         self.process.after(delay_ms, partial(self._run, handle))
@@ -150,13 +150,13 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         tasks, self.tasks = self.tasks, set()
         for task in tasks:
             if not task.done():
-                # The app's code may raise anything in a `finally`
+                # The app's code may raise anything in a `finally`.
                 with suppress(Exception):
                     task.get_coro().close()
         self._ready.clear()
 
     def set_exception_handler(self, handler: Any) -> None:
-        """Ignore it: an error of a callback reaches the cluster, which reports a violation."""
+        """Ignore the handler: callback errors reach the cluster, which reports a violation."""
 
     def run_in_executor(
         self, executor: Any, func: Callable[[*Ts], T], *args: *Ts
@@ -181,7 +181,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignore reports about tasks: those of a killed process never end."""
+        """Ignore reports about tasks, because the tasks of a killed process never finish."""
 
     async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> NoReturn:
         raise outside_call((host, port))

@@ -1,8 +1,8 @@
 """The catalogue of failures: each failure, the required result, and how often it occurred.
 
 The rows are in failure_catalogue.toml, from which tests/chaos/README.md is generated. Code refers
-to a failure by name, and reports by its stable number. A failure is counted by code that has
-observed it, never because an option was on.
+to a failure by name, while reports use its stable number. A failure is counted only when code
+observes it, never merely because an option was enabled.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from typing import Final
 
 import msgspec
 
-# The most rows that may have a reason why they need not occur
+# At most this many rows may state a reason why they need not occur.
 REASONS_MAX = 5
 
 
 class Made(Enum):
-    """Where a failure is made to happen."""
+    """The kind of test that provokes a failure."""
 
     # Random schedules.
     SIMULATOR = "simulator"
-    # The crash sweep: every point, every message.
+    # The crash sweep, which covers every crash point and every message.
     SWEEP = "sweep"
-    # A test of the default run.
+    # A test in the default test run.
     TEST = "test"
     # A long run on real processes.
     CHAOS = "chaos"
@@ -53,7 +53,7 @@ def _read_failures() -> dict[str, Failure]:
 
 
 FAILURES: Final = _read_failures()
-# The same by number
+# The same failures, keyed by number.
 ROWS: Final = {failure.number: failure for failure in FAILURES.values()}
 
 

@@ -1,7 +1,8 @@
 """Detects which failures of the catalogue really happen in a simulated cluster, and counts them.
 
-It judges from the state at the moment: what is open, sent, durable and answered. It changes nothing
-and makes no random choice, so that a schedule is the same with and without it.
+It looks only at the current state: which transactions are open, and which messages are sent,
+durable and answered. It changes nothing and makes no random choice, so a schedule is the same with
+and without it.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raytx.orchestrator.wire.records import (
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.workload import Answer
 
-# How many crashes in a row during recovery count as nested
+# This many consecutive crashes during recovery count as a nested crash.
 NESTED = 3
 SLOW_MS = 1_000
 JUMP_MS = 3_600_000
@@ -55,17 +56,17 @@ class FailureCoverage:
         self.marks = Marks()
         self.fire = self.marks.fire
         self._decisions, self._answers, self._log = decisions, answers, log
-        # By shard, crashes in a row during recovery.
+        # The number of consecutive crashes during recovery, by shard.
         self._nested: dict[str, int] = {}
-        # By sender and receiver, the order of the newest message that has arrived.
+        # The sequence number of the newest message that has arrived, by sender and receiver.
         self._newest: dict[tuple[str, str], int] = {}
-        # By (transaction, step), the last durable reply.
+        # The last durable reply, by (transaction, step).
         self._replied: dict[tuple[str, str], tuple[Kind, Status]] = {}
-        # Transactions of which a command has been sent.
+        # The transactions for which a command has been sent.
         self._sent: set[str] = set()
-        # By service, transactions that it has prepared and not finished.
+        # The transactions that each service has prepared but not finished.
         self._held: dict[str, set[str]] = {}
-        # Its index in the log's journal, and the journal's owner then.
+        # The unsynced decision's index in the log's journal, and the journal's owner at that time.
         self._unsynced_decision: tuple[int, int] | None = None
 
     def superseded(self, role: str) -> None:
@@ -231,7 +232,7 @@ class FailureCoverage:
             self.fire("failing_step_after_commit")
 
     def settled(self, commands: Iterable[Command]) -> None:
-        """Note commands that answer a service's question; the service does not acknowledge them."""
+        """Note commands that answer a service's inquiry, which the service does not acknowledge."""
         for command in commands:
             if command.kind is not Kind.PREPARE:
                 self._replied.pop((command.transaction, command.step), None)
@@ -276,7 +277,7 @@ class FailureCoverage:
 
 
 def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> Iterable[str]:
-    """Yield the rows of the catalogue that a shard's crash is for one open transaction."""
+    """Yield the catalogue rows that a shard's crash represents for one open transaction."""
     phases = {progress.phase for progress in txn.steps.values() if not progress.step.after_commit}
     if not begun:
         yield "shard_crash_before_begun"

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from raytx.testing.simulation.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096
-# How many different sample inputs the schedules with contention begin with
+# Schedules with contention start at one of this many sample inputs.
 EXAMPLES = 1_000
 
 
@@ -209,7 +209,7 @@ def draw(rng: SeededRandom) -> Options:
 
 
 def with_contention(options: Options, rng: SeededRandom) -> Options:
-    """Add several transactions at once, as locks and flows need them, and snapshots."""
+    """Add snapshots, and the concurrent transactions that locks and flows need."""
     return replace(
         options,
         shards=rng.pick("contending shards", (1, 1, 2, 3)),
@@ -221,7 +221,7 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
         first_example=rng.between("first example", 0, EXAMPLES),
         mix=rng.pick("mixed", (0.0, 0.5)),
         snapshots=rng.pick("snapshots", (0, 0, 3, 8)),
-        # A quarter of the slots is the quota for flows that have woken
+        # A quarter of the slots is reserved as the quota for woken flows.
         open_max=options.open_max if options.open_max == OPEN_MAX else rng.pick("slots", (1, 4)),
         calm=options.calm and options.calm + 2,
     )
@@ -240,7 +240,7 @@ def with_extras(options: Options, rng: SeededRandom) -> Options:
 
 
 def with_waits(options: Options, rng: SeededRandom) -> Options:
-    """Add events, days that pass, and releases that change a sleeper's code."""
+    """Add events, skips of the clock, and releases that change a sleeping flow's code."""
     return replace(
         options,
         signal=rng.pick("signals", (0.0, 0.6, 1.0, 1.0)),

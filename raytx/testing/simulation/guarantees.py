@@ -19,7 +19,7 @@ class Guarantee(StrEnum):
     KEPT = "K", "callers get the true outcome"
     LIVE = "L", "every transaction ends"
     LEGAL = "M", "steps follow the ledger's table"
-    INTACT = "R", "stored data is right"
+    INTACT = "R", "stored data is correct"
     WOKEN = "W", "flows wake when they should, and no event is lost"
     EXACTLY_ONCE = "X", "each effect happens once"
     NO_BUG = "bug", "no process raises"

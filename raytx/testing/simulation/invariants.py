@@ -23,7 +23,8 @@ from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Answer, flows_of
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
-# Until its decision, a locking step has a lock row instead
+# The states in which a locking step first enters the ledger. Until its decision, it has a lock row
+# instead.
 _FIRST_LOCKING = frozenset({"COMMITTED", "ROLLED_BACK"})
 _NEXT = {
     ("PREPARED", "COMMITTED"),
@@ -32,9 +33,9 @@ _NEXT = {
     ("ASKED", "REFUSED"),
     ("ASKED", "ROLLED_BACK"),
 }
-# The guarantee's letter, and what is wrong.
+# The broken guarantee and a description of the problem.
 Finding = tuple[Guarantee, str]
-# By service, every state of every step in the order of writing.
+# For each service, every state of every step, in the order in which they were written.
 Histories = Mapping[str, list[StepState]]
 
 
@@ -43,7 +44,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
         yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
-        # Only journals show earlier states, and the rows that were purged
+        # Only journals show earlier states, and the rows that were purged.
         services = cluster.app.by_service if cluster.stores.log_journal else ()
         histories = {name: list(cluster.stores.history_of(name)) for name in services}
         yield from _transitions(cluster, histories)
@@ -74,7 +75,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
 
 
 def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Finding]:
-    """Every step follows the ledger's table, and takes each transition once."""
+    """Check that every step follows the ledger's table, and takes each transition only once."""
     for name, history in histories.items():
         now: dict[tuple[str, str], str] = {}
         first = _FIRST_LOCKING if name in cluster.app.serializable else _FIRST
@@ -105,7 +106,7 @@ def _may_be_purged(cluster: SimulatedCluster, row: StepState, state: str) -> boo
 def _atomicity(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """Rows and decisions agree, and no hold or lock remains."""
+    """Check that rows and decisions agree, and that no hold or lock remains."""
     oldest = oldest_id(log.watermark_ms)
     rows: dict[str, list[Found]] = {}
     for name, reader in readers.items():
@@ -139,7 +140,7 @@ def _judge(
 
 
 def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -> Iterator[Finding]:
-    """Old transactions had ended as decided, by the last state of each purged row."""
+    """Check that the last state of each purged row agrees with its transaction's decision."""
     oldest = oldest_id(log.watermark_ms)
     last: dict[str, dict[tuple[str, str], Found]] = {
         txn: {} for txn in cluster.ended if txn < oldest
@@ -159,10 +160,10 @@ def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -
 def _isolation_and_waits(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """Transactions and snapshots are strictly serializable, and no event is lost."""
+    """Check that transactions and snapshots are strictly serializable, and no event is lost."""
     records = cluster.stores.read_records()
     yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, cluster.signals))
-    # A replay needs the whole history, and a database no longer has what was purged
+    # A replay needs the whole history, which a database no longer has after a purge.
     if len(records) == log.meta["last_record"]:
         states = {
             name: cluster.stores.read_state(name) for name in sorted(cluster.app.serializable)
@@ -175,7 +176,7 @@ def _isolation_and_waits(
 
 
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
-    """Codes that only a mistake of the protocol gives to an open transaction."""
+    """Find aborts whose codes can only result from a bug in the protocol."""
     for txn, decided in cluster.decisions.items():
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
             decided.code == ErrorCode.REPLAY and not cluster.options.bad_release
@@ -184,7 +185,7 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
 
 
 def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
-    """All callers with the same key got the same answer, and it is true."""
+    """Check that all callers with the same key got the same, correct answer."""
     first_answers: dict[str, Answer] = {}
     for answer in cluster.answers:
         outcome = answer.outcome
@@ -200,7 +201,7 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
 
 
 def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
-    """A key does not commit if every submit with it got a definite error."""
+    """Check that a key did not commit if every submit with it got a definite error."""
     rejected = Counter(
         answer.key
         for answer in cluster.answers
@@ -219,7 +220,7 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
 def _contents(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """Answers fit requests and stored votes, and recovery repeated the same requests."""
+    """Check answers against requests and stored votes, and that recovery changed no request."""
     oldest = oldest_id(log.watermark_ms)
     committed: set[str] = set()
     for answer in cluster.answers:
@@ -252,7 +253,7 @@ def _results(
     ].prepares
     if entry.flow and entry.decided and entry.decided.flow:
         if answer.outcome.value != entry.decided.flow.value:
-            yield Guarantee.KEPT, f"{answer.key} got another value than its flow has returned"
+            yield Guarantee.KEPT, f"{answer.key} got a different value than its flow returned"
         logged = chain(*(stage.steps for stage in entry.flow.stages), entry.decided.flow.locking)
         steps = [step for step in logged if step.name in (entry.decided.commits or ())]
     for step in steps:

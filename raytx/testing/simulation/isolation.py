@@ -1,4 +1,4 @@
-"""`SERIALIZABLE`: serial replay in the log's order, and the black-box check of list appends."""
+"""Checks `SERIALIZABLE` by serial replay in log order, and by the black-box list-append check."""
 
 from __future__ import annotations
 
@@ -69,14 +69,14 @@ def anomalies(
     names = {saga.name for saga in world.app.sagas if issubclass(saga.input, Operations)}
     begun = [one.record for one in records if isinstance(one.record, Begun)]
     commits = [one for one in begun if world.decisions[one.transaction].decision is Decision.COMMIT]
-    # An input that commits under two keys, or again after its key expired, repeats its values
+    # An input that commits under two keys, or again after its key expired, repeats its values.
     if not names or len({one.input for one in commits}) < len(commits):
         return
     by_input: dict[bytes, list[Submit]] = {}
     for submit in world.submits:
         if submit.saga in names:
             by_input.setdefault(submit.input, []).append(submit)
-    # After a purge, a late or repeated submit begins another transaction with the same key
+    # After a purge, a late or repeated submit begins another transaction with the same key.
     uses = Counter(one.key for one in begun)
     purged = {one.input for one in commits if one.transaction not in kept or uses[one.key] > 1}
     history = [

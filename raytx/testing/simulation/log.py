@@ -39,13 +39,13 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     """One process of the transaction log."""
 
     actor: TransactionLog
-    # The store after the last write transaction, once the process serves
+    # The store's contents after the last write transaction. This is set once the process serves.
     contents: LogContents
-    # The last record of `contents`
+    # The last record of `contents`.
     _position = 0
 
     def boot(self) -> None:
-        # By append, which of its records had a superseded epoch when it first arrived
+        # For each append, the records whose epoch was already superseded when it first arrived.
         self._superseded: dict[SimulatedCall, list[bool]] = {}
         self.actor = TransactionLog(LogSpec("", "", self.cluster.run, self.settings()), self)
 
@@ -54,7 +54,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         cluster.stores.check_room(self.role)
         tables = cluster.stores.open_log()
         cluster.log_epoch = tables.epoch
-        # A jump of the clock counts as time that has passed, so that more expires in a schedule
+        # Treat a clock jump as elapsed time, so that more data expires during a schedule.
         self._store = LogStore(tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms)
         self.wrote()
         return self._store
@@ -63,12 +63,12 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         cluster, tables = self.cluster, self._store.tables
         if cluster.log_epoch == tables.epoch:
             return cluster.stores.log_lookups(tables)
-        # The reply may have decisions of a successor that died before it could report them
+        # The reply may have decisions of a successor that died before it could report them.
         self._note_decisions(cluster.stores.read_log().transactions.values())
         return cluster.stores.log_lookups(None)
 
     def owner(self, partition: int) -> Owner:
-        """Return the owner of a partition; shard -1 where it has none."""
+        """Return the owner of a partition. The shard is -1 if the partition has no owner."""
         return self._store.owner(partition) or _NO_OWNER
 
     def commit_ms(self) -> int:
@@ -110,7 +110,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:
                 self._check_fence(request.call, reply)
-                # A reply that would be too large answers only the first records
+                # A reply that would be too large answers only the first records.
                 records = [item.record for item in append.records]
                 answered = list(zip(records, reply.results, strict=False))
                 for observe in self.cluster.on_stored:
@@ -133,7 +133,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def _purge(self, store: LogStore) -> None:
         """Purge earlier than the actor would: the protocol must not rely on a delay."""
         with suppress(StoreFullError):
-            # The first call makes the watermark durable by which the second one deletes
+            # The first call makes the watermark durable, and the second deletes up to it.
             store.purge(self.wall_ms(), PURGE_LIMIT)
             store.purge(self.wall_ms(), PURGE_LIMIT)
 

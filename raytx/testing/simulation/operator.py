@@ -20,19 +20,19 @@ from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 
 WHO, WHY = "operator", "because"
-# Longer than any message can be delayed.
+# This is longer than the maximum delay of any message.
 LATER_MS = 15_000
 _ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
 
 
 class SimulatedOperator:
-    """The operator actions of one cluster, and what must hold for them."""
+    """The operator actions of one cluster, and the checks on them."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        # Steps that are resolved in the log, until their ledgers agree.
+        # Steps that the log records as resolved but that their ledgers do not confirm yet.
         self._resolved: set[tuple[str, str]] = set()
-        # Stored Parked records; a repeated append contains them again.
+        # The Parked records stored so far, since a retried append contains them again.
         self._stored_parked: set[Parked] = set()
         self._paused: set[tuple[str, str]] = set()
         cluster.on_stored.append(self.stored)

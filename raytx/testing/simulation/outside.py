@@ -31,7 +31,7 @@ class HoldState(StrEnum):
 
 @dataclass(slots=True)
 class Hold:
-    """Something that a provider was to hold, and the step whose handler asked for it."""
+    """A hold that was requested at a provider, and the step whose handler requested it."""
 
     transaction: str
     step: str
@@ -119,10 +119,10 @@ class Outside:
         self.effects: dict[Effect, bytes] = {}
         self.held: dict[Effect, bool] = {}
         self.books: defaultdict[str, ProviderBooks] = defaultdict(ProviderBooks)
-        # Idempotency keys that providers have seen: a request with the same one does nothing again
+        # The idempotency keys that providers have seen. A request that reuses one has no effect.
         self._keys: set[str] = set()
         self._step_keys: dict[Effect, str] = {}
-        # When an unanswered prepare may arrive at the latest, and when the last void was sent
+        # The latest time at which an unanswered prepare can arrive, and the time of the last void.
         self._arrives_ms: dict[Effect, int] = {}
         self._voided_ms: dict[Effect, int] = {}
         self._by_hand: set[Effect] = set()
@@ -143,10 +143,13 @@ class Outside:
             self.held[effect] = False
         elif kind is Kind.COMMIT:
             if effect not in self.held:
-                return f"{service} captured what is not held for {effect.transaction} {effect.step}"
+                return (
+                    f"{service} captured something that is not held for {effect.transaction} "
+                    f"{effect.step}"
+                )
             self.held[effect] = True
         elif kind is Kind.ROLLBACK and self.held.pop(effect, False):
-            return f"{service} undid what was captured for {effect.transaction} {effect.step}"
+            return f"{service} undid a capture for {effect.transaction} {effect.step}"
         return ""
 
     def sent(self, service: str, command: Command, now_ms: int, call_ms_max: int) -> None:
@@ -189,7 +192,7 @@ class Outside:
         )
 
     def left(self, readers: Mapping[str, LedgerReader], watermark_ms: int) -> Iterator[str]:
-        """Yield effects that are left over at rest: they belong to no committed step."""
+        """Yield the effects that remain at rest although they belong to no committed step."""
         oldest = oldest_id(watermark_ms)
         for effect, captured in self.held.items():
             if effect in self._by_hand or effect.transaction < oldest:

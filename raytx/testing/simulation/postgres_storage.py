@@ -1,8 +1,8 @@
 """The real PostgreSQL engine under the simulator, in a scratch schema.
 
-All processes of a schedule share one connection and one transaction, which is rolled back at its
-end; a savepoint takes the place of a commit. So a schedule needs no new tables, connections or
-syncs, and its seed gives one trace.
+All processes of a schedule share one connection and one transaction, which is rolled back at the
+end. A savepoint takes the place of each commit. A schedule therefore needs no new tables,
+connections or syncs, and its seed always gives the same trace.
 """
 
 from __future__ import annotations
@@ -80,12 +80,13 @@ class Schema:
 def scratch_schema(
     app: App, database: DatabaseUrl, tables: Path | None = None
 ) -> Iterator[InitialState]:
-    """Create empty stores in a new schema, whichever one the URL names, and drop it afterwards.
+    """Create empty stores in a new schema, ignoring the URL's own, and drop it afterwards.
 
-    With `tables`, the schema file of an app with a `SqlService`, it is in a scratch database.
+    If `tables` names the schema file of an app with a `SqlService`, the new schema is created in a
+    scratch database.
 
     Raises:
-        DefiniteError: E_CONFIG, E_DATA_DIR: the role or the database is not fit for it.
+        DefiniteError: E_CONFIG or E_DATA_DIR if the role or the database is unsuitable.
         IndefiniteError: E_UNREACHABLE.
     """
     if tables is not None:
@@ -112,7 +113,7 @@ def scratch_schema(
 
 
 class PostgresStores(SqlStores):
-    """The stores of one cluster; `close` raises an `outage` of the real server."""
+    """The stores of one cluster. `close` raises any `outage` that the real server had."""
 
     def __init__(self, schema: Schema, world: World) -> None:
         super().__init__(world)
@@ -138,7 +139,8 @@ class PostgresStores(SqlStores):
             return super().read_service(name)
 
         def audit(_state: object, rows: Iterable[LedgerRow], *, purged: bool) -> ServiceAudit:
-            # The ledger is read first: the audit gets the same connection, with other settings
+            # Read the ledger first, because the audit uses the same connection with different
+            # settings.
             ledger = iter(list(rows))
             check: Callable[..., ServiceAudit] = partial(service.audit, purged=purged)
             return database.read(Timeouts(0, 0), check, ledger)
@@ -168,12 +170,12 @@ class PostgresStores(SqlStores):
 
 
 class _SimulatedTables(PostgresTables):
-    """An owner on the schedule's connection."""
+    """A store's owner that uses the schedule's shared connection."""
 
     def __init__(self, stores: PostgresStores, role: str, run: str) -> None:
         self._stores, self._role = stores, role
         super().__init__(stores.schema.url, stores.schema.catalog[role].kind, run)
-        # Nobody asks for its size
+        # Never measure the store's size, which the simulation does not use.
         self._size_due_s = math.inf
 
     def commit(self) -> None:
@@ -189,10 +191,10 @@ class _SimulatedTables(PostgresTables):
         return self._call(write) if query is self._function.call else super().rows(query, values)
 
     def _plan_again(self, changes: object) -> None:
-        """Keep the plans: the tables stay small."""
+        """Keep the query plans, because the tables stay small."""
 
     def _note(self, error: psycopg.Error) -> None:
-        """Retry nothing: the schedule's transaction has failed."""
+        """Do not retry, because the schedule's transaction has failed."""
         if may_pass(error):
             self._stores.outage = self._stores.outage or error
         raise error
@@ -202,7 +204,7 @@ class _SimulatedTables(PostgresTables):
         return self._connection
 
     def _disconnect(self) -> None:
-        """Leave the connection to the others."""
+        """Keep the connection open, because other processes share it."""
 
 
 class _LogTables(_SimulatedTables, PostgresLogTables):
@@ -218,7 +220,7 @@ class _AppTables(AppTables, _ServiceTables):
         try:
             super().commit()
         except BaseException:
-            # The server would do so when the crashed process loses its connection
+            # A real server would roll back when the crashed process loses its connection.
             self.rollback()
             raise
 
@@ -247,7 +249,7 @@ class _Snapshot(PostgresSql, StoreSnapshot):
         return damaged(self._store.kind, reason)
 
     def close(self) -> None:
-        """Leave the connection to the others."""
+        """Keep the connection open, because other processes share it."""
 
 
 def _create(connection: PostgresConnection, url: DatabaseUrl, app: App) -> InitialState:

@@ -39,10 +39,10 @@ from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.workload import released, with_few_attempts
 from raytx.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
 
-# How long it may take to notice that a call has failed
+# How long it may take to notice that a call has failed.
 BROKEN_MS = 400
 RESTART_MS = (60, 900)
-# Short, since a schedule lasts seconds
+# This is short, because a schedule lasts only seconds.
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
 PROVIDER_FAULTS = ("late", "twice", "never", "lost")
@@ -81,10 +81,10 @@ class NetworkMessage(msgspec.Struct):
 class Network(World):
     """The processes of a cluster, the messages between them, and the queue of all events."""
 
-    # By step name, the code with which a test has the step's service refuse it
+    # The code with which a test makes the service refuse each step, by step name.
     refusals: Mapping[str, str] = {}
     _running: SimulatedProcess | None = None
-    # The point at which the running process is crashing
+    # The point at which the running process is crashing.
     _crashed_when = ""
     _order = 0
 
@@ -92,18 +92,18 @@ class Network(World):
         super().__init__(initial.app, options, rng, initial.decisions)
         self.initial, self.shards = initial, options.shards
         self.service_faults = self._choose_service_faults()
-        # The current process of each role, and a predecessor that is still alive
+        # The current process of each role, and a predecessor that is still alive.
         self.roles: dict[str, SimulatedProcess] = {}
         self.zombies: dict[str, SimulatedProcess] = {}
-        # All processes that are alive, by name
+        # All processes that are alive, by name.
         self.processes: dict[str, SimulatedProcess] = {}
         self.cuts: set[tuple[str, str]] = set()
-        # Called with the records of every append that the log has answered, and their results
+        # These callbacks receive the records and results of every append that the log has answered.
         self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
-        # Refused steps of `refusals`
+        # The steps in `refusals` that have been refused so far.
         self.refused: set[str] = set()
         self.stores = initial.stores(self)
-        # Time, order, process, and an action or a message
+        # Each event has a time, a sequence number, a process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
         self._numbers: dict[str, int] = {}
         self._all_processes: list[SimulatedProcess] = []
@@ -118,7 +118,7 @@ class Network(World):
         return WALL_MS + self.initial.ended_ms + self.now_ms + self.jumped_ms
 
     def start(self, role: str) -> None:
-        """Start a process in a role; one that still runs there goes on as a zombie."""
+        """Start a process in a role. A process that still runs in that role becomes a zombie."""
         number = self._numbers[role] = self._numbers.get(role, 0) + 1
         process = self._make_process(role, number)
         previous = self.roles.get(role)
@@ -156,7 +156,7 @@ class Network(World):
     def run_as(
         self, process: SimulatedProcess | None, action: Callable[..., None], *arguments: Any
     ) -> None:
-        """Run an action as one process, which crashes if the action says so."""
+        """Run an action as one process, and crash the process if the action raises `Crashed`."""
         before, self._running = self._running, process
         try:
             action(*arguments)
@@ -176,7 +176,7 @@ class Network(World):
             raise
         except InvariantViolation as error:
             self.violation(Guarantee.LEGAL, f"{process}: {error}")
-        # The product must not raise anything here, so everything is a bug.
+        # The product must not raise here, so every exception is a bug.
         except Exception as error:  # noqa: BLE001
             where = "".join(traceback.format_exception(error)[-3:])
             self.violation(
@@ -280,7 +280,7 @@ class Network(World):
             self._deliver_after(self._delay_ms(), message)
 
     def _break(self, message: NetworkMessage) -> None:
-        """Fail the call of a message; whether it has run, or will, the caller cannot know."""
+        """Fail a message's call. The caller cannot know whether the call has run or still will."""
         delay_ms = self.rng.between("broken", 1, BROKEN_MS) if self.faulty else BROKEN_MS
         message.call.caller.fail_after(delay_ms, message.call)
 
@@ -340,15 +340,15 @@ class Network(World):
         return self.rng.pick("provider", PROVIDER_FAULTS), self.rng.between("ask", 1, call_ms_max)
 
     def check_applied(self, transaction: str) -> None:
-        """Check that every ledger has a transaction that is reported as applied."""
+        """Check that a transaction reported as applied is present in every ledger."""
         decided = self.decisions[transaction]
         states: dict[str, str] = {}
         for name in self.app.by_service:
             last = {row.step: row.state for row in self.stores.history_of(name, transaction)}
-            # Another execution of a flow may have left a tombstone of that name at another service
+            # Another execution of a flow may have left a tombstone of that name at another service.
             states |= {step: state for step, state in last.items() if state != "ROLLED_BACK"}
         wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
-        # Only a journal still has the rows that were purged
+        # Only a journal still has the rows that were purged.
         if self.stores.log_journal is not None:
             steps = decided.commits or [one.partition("@")[0] for one in decided.outline.split()]
             wrong |= {
@@ -365,7 +365,7 @@ class Network(World):
 
 
 class SimulatedProcess(Process):
-    """Runs until it crashes, and may be stopped for a while; subclasses observe their actors.
+    """A process that runs until it crashes and may be paused. Subclasses observe their actors.
 
     Its `role` is "log", "shard-0", a service's name or "client". `number` counts the processes that
     have had this role, from 1.
@@ -379,14 +379,16 @@ class SimulatedProcess(Process):
         self.name = f"{role}/{number}"
         self.alive = True
         self.frozen = self.serving = False
-        # When it was last continued
+        # The time at which the process was last resumed.
         self.continued_ms = 0
-        # Events that have become due while it was stopped
+        # Events that have become due while it was stopped.
         self.held: list[Callable[[], None]] = []
-        # It has what actors and their services need, and raises NotImplementedError for the rest
+        # The loop implements only what actors and services need, and raises NotImplementedError
+        # otherwise.
         self.loop = SimulatedLoop(self)  # type: ignore[abstract]
         self.monotonic_s = self.loop.time
-        # Unanswered calls that it has made, and that it has received; ordered sets
+        # The unanswered calls that the process has made and has received. The dicts serve as
+        # ordered sets.
         self.calls: dict[SimulatedCall, None] = {}
         self.received: dict[SimulatedCall, None] = {}
         self._ids = itertools.count()
@@ -399,7 +401,7 @@ class SimulatedProcess(Process):
         return self.cluster.now_ms
 
     def boot(self) -> None:
-        """Start the actor, on the loop; may crash."""
+        """Start the actor on the loop. The process may crash during startup."""
         raise NotImplementedError
 
     def stop(self) -> None:
@@ -426,11 +428,11 @@ class SimulatedProcess(Process):
         )
 
     async def call(self, role: str, method: str, payload: Any) -> bytes:
-        """Call the process that has a role, once."""
+        """Call the current process of a role, without retrying."""
         call = SimulatedCall(self, role, method, self.loop.create_future())
         request = NetworkMessage(self, role, _request_name(call, payload), call, payload)
         self.calls[call] = None
-        # Not sent from here: a crash has to reach the loop, and a task would keep it
+        # Send from the loop, because a crash must reach the loop and a task would swallow it.
         self.loop.call_soon(self.cluster.send, request)
         self.fail_after(_CALL_MS_MAX, call)
         try:
@@ -454,7 +456,7 @@ class SimulatedProcess(Process):
             self.loop.run(self._serve, message)
 
     def dying(self, when: str) -> None:
-        """Observe this process's crash at a point; "" = between two events."""
+        """Observe this process's crash at a point, or between two events if the point is ""."""
 
     def arrived(self, request: NetworkMessage) -> None:
         """Observe a request before the actor gets it."""
@@ -489,7 +491,7 @@ class SimulatedProcess(Process):
         return self.cluster.wall_ms
 
     def new_id(self) -> str:
-        """Return the process's name first, so that traces name an incarnation by it."""
+        """Return a new id. The first is the process's name, which identifies it in traces."""
         number = next(self._ids)
         return f"{self.name}#{number}" if number else self.name
 
@@ -541,7 +543,7 @@ class _Port(NamedTuple):
 
 
 class _SimulatedWriter(Writer):
-    """Has no thread: a job takes as long as a commit, and its result comes at once then."""
+    """A writer without a thread. A job takes the time of a commit, then returns its result."""
 
     def __init__(
         self, name: str, failed: Callable[[BaseException], None], process: SimulatedProcess
@@ -557,7 +559,7 @@ class _SimulatedWriter(Writer):
         short: bool = False,
         writes: bool = True,
     ) -> None:
-        """Queue a job; which ones run on the loop depends on real time, so none does."""
+        """Queue a job. None runs inline, because that choice would depend on real time."""
         del short, writes
         super().run(work, done)
 
@@ -582,7 +584,7 @@ class _SimulatedWriter(Writer):
 
 
 class _NoWatchdog(Watchdog):
-    """Nothing is stuck where only simulated time passes."""
+    """A watchdog that does nothing, since no process can get stuck in simulated time."""
 
     def __init__(self) -> None: ...
 

@@ -80,7 +80,7 @@ class SentEvent:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A scenario; every method returns a longer one, and `run` or `expect` runs it."""
+    """A scenario. Each method returns an extended scenario, and `run` or `expect` runs it."""
 
     app: App
     submissions: tuple[Submission, ...] = ()
@@ -90,7 +90,7 @@ class Scenario:
     refusing: tuple[str, ...] = ()
     shards: int = 1
     events: tuple[SentEvent, ...] = ()
-    # Step and code
+    # Each refusal is a step's name and the code to refuse it with.
     refusals: tuple[tuple[str, str], ...] = ()
 
     def submitted(
@@ -171,7 +171,7 @@ class Scenario:
     def crash(
         self, role: str, when: str, *, nth: int = 1, what: str = "", power: bool = False
     ) -> Scenario:
-        """Crash a process at its n-th point of a kind; it is started again.
+        """Crash a process at its n-th crash point of a kind. The process is then restarted.
 
         Args:
             role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
@@ -182,7 +182,7 @@ class Scenario:
             power: whether power fails too, so that unsynced data is lost.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT: there is no such role or kind of point.
+            DefiniteError: E_INVALID_INPUT if there is no such role or kind of point.
         """
         every = (EVERY_ROLE,) if when in (AT_A_STAGE, AT_A_WAKE) else ()
         _check("role", role, (*self._roles(), *every))
@@ -190,7 +190,7 @@ class Scenario:
         return replace(self, crashes=(*self.crashes, Crash(role, when, nth, what, power)))
 
     def message(self, fault: str, method: str, *, to: str = "", nth: int = 1) -> Scenario:
-        """Add a fault of the n-th message of a kind.
+        """Inject a fault into the n-th message of a kind.
 
         Args:
             fault: "lose", "double", "swap" (later ones overtake it) or "late" (later than every
@@ -201,7 +201,7 @@ class Scenario:
             nth: which of the matching messages has the fault, counted from 1.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT: there is no such fault.
+            DefiniteError: E_INVALID_INPUT if there is no such fault.
         """
         _check("fault", fault, MESSAGE_FAULTS)
         added = MessageFault(fault, method, to, nth)
@@ -210,7 +210,7 @@ class Scenario:
     def provider(
         self, service: str, fault: str, *, nth: int = 1, after_ms: int = 1_000
     ) -> Scenario:
-        """Add a fault of the n-th request that `async def` handlers send to their provider.
+        """Inject a fault into the n-th request that `async def` handlers send to their provider.
 
         Args:
             service: the name of the service.
@@ -221,7 +221,7 @@ class Scenario:
                 service's `call_ms_max` after it was sent.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT: there is no such service or fault.
+            DefiniteError: E_INVALID_INPUT if there is no such service or fault.
         """
         _check("service", service, tuple(self.app.by_service))
         _check("fault", fault, PROVIDER_FAULTS)
@@ -232,7 +232,7 @@ class Scenario:
         """Have a service refuse every prepare.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT: there is no such service.
+            DefiniteError: E_INVALID_INPUT if there is no such service.
         """
         _check("service", service, tuple(self.app.by_service))
         return replace(self, refusing=(*self.refusing, service))
@@ -245,12 +245,12 @@ class Scenario:
             code: the code of the refusal.
 
         Raises:
-            ValueError: the code is not one that `Refused` takes.
+            ValueError: the code is not valid for `Refused`.
         """
         return replace(self, refusals=(*self.refusals, (step, Refused(code).code)))
 
     def run(self) -> Ended:
-        """Run it until everything has ended, and check every guarantee.
+        """Run the scenario until everything has ended, and check every guarantee.
 
         Raises:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened. The
@@ -278,7 +278,7 @@ class Scenario:
         return ended
 
     def expect(self, status: str, code: str = "", **states: str) -> Ended:
-        """Run it, and check the outcome of its first transaction.
+        """Run the scenario, and check the outcome of its first transaction.
 
         Args:
             status: "COMMITTED", "ABORTED" or "REJECTED".
@@ -325,7 +325,7 @@ class Ended:
 
     @property
     def signals(self) -> list[str]:
-        """For each event in the order of the answers, "ACCEPTED" or a code such as "E_TOO_LATE"."""
+        """The answer to each event, in order: "ACCEPTED" or a code such as "E_TOO_LATE"."""
         return [str(code) or "ACCEPTED" for _, code in self._cluster.signals]
 
     def expect(self, key: str, status: str, code: str = "", **states: str) -> None:
@@ -349,13 +349,13 @@ class Ended:
         return self._outcome(key).status.name
 
     def state(self, key: str, step: str) -> str:
-        """Return the state of a step in its service's ledger; "" where it has no row."""
+        """Return the state of a step in its service's ledger, or "" if it has no row."""
         return self.steps(key).get(step, "")
 
     def steps(self, key: str = "") -> dict[str, str]:
         """Return the last state of every step that has had a ledger row, by step name."""
         transaction, cluster = self._outcome(key).transaction, self._cluster
-        # After a long wait, the ledgers may have purged the rows already
+        # After a long wait, the ledgers may have purged the rows already.
         rows = (cluster.stores.history_of(name, transaction) for name in cluster.app.by_service)
         return {row.step: row.state for row in chain(*rows)}
 

@@ -1,4 +1,4 @@
-"""One schedule: load and faults for a while; then no more faults, and everything must end well."""
+"""Runs one schedule: a period of load and faults, after which everything must end correctly."""
 
 from __future__ import annotations
 
@@ -51,20 +51,20 @@ from raytx.testing.simulation.workload import (
 )
 from raytx.testing.simulation.world import ViolationError
 
-# Simulated time: a transaction that has not ended by then never will.
+# A transaction that has not ended within this simulated time is considered stuck.
 HEAL_MS = 400_000
 SLICE_MS = 500
-# About how many messages follow each other until a transaction is decided
+# The approximate number of sequential messages needed to decide a transaction.
 HOPS = 12
-# Longer than a server holds a call that its caller has given up
+# This is longer than a server holds a call that its caller has abandoned.
 IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
-# About as long as a transaction takes, so that their messages meet in every order
+# This is roughly the duration of a transaction, so that messages interleave in every order.
 CALM_SPREAD_MS = 25
-# Requests and inputs whose values a snapshot's queries may use
+# The number of recent requests and inputs from which a snapshot's queries take their values.
 RECENT_MAX = 4
-# Real time must not decide how many queries one job answers
+# Real time must not decide how many queries one job answers.
 _USUAL_LIMITS = ((query_server, "TURN_S", inf),)
-# With these, a few transactions reach the code that otherwise only thousands do
+# With these limits, a few transactions reach code paths that would otherwise need thousands.
 _SMALL_LIMITS = (
     (batching, "BATCH_MAX", 2),
     (log_append, "BATCH_MAX", 2),
@@ -93,7 +93,7 @@ class Run:
     """The result of one schedule.
 
     Attributes:
-        seed: the schedule follows from this and the options alone.
+        seed: the seed, which together with the options determines the schedule.
         options: which faults could happen.
         fired: faults that happened.
         committed, aborted: how many callers got these outcomes.
@@ -117,12 +117,13 @@ class Run:
 
     @property
     def digest(self) -> bytes:
-        """A hash of the trace; the same seed and options always give the same."""
+        """A hash of the trace, which is always the same for the same seed and options."""
         # Version 2 of the format has no references, which would differ between equal traces.
         return hashlib.blake2b(marshal.dumps(self.trace, 2), digest_size=8).digest()
 
 
-# One collection after a schedule costs less than many during it, which find most objects alive
+# One garbage collection after a schedule is cheaper than many during it, when most objects are
+# still alive.
 @collector_paused()
 def run_schedule(
     workload: Workload,
@@ -188,7 +189,7 @@ def _run(cluster: SimulatedCluster, workload: Workload) -> None:
 
 
 def heal(cluster: SimulatedCluster) -> None:
-    """End all faults: continue stopped processes, repair connections, start what is down."""
+    """End all faults: resume stopped processes, repair connections and restart missing roles."""
     cluster.faulty = cluster.watched = False
     cluster.cuts.clear()
     for role in cluster.stores.names:
@@ -229,14 +230,14 @@ def at_rest(cluster: SimulatedCluster) -> bool:
 
 
 def _held(cluster: SimulatedCluster) -> list[StoredTransaction]:
-    # Where two processes of the log are alive, the older one may have opened the file last. The
-    # other one learns what it has stored only when it writes.
+    # If two log processes are alive, the older one may have opened the file last. The newer one
+    # then sees the older one's records only when it next writes.
     contents = None if "log" in cluster.zombies else cluster.served_log()
     return list((contents or cluster.stores.read_log()).held().values())
 
 
 def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
-    """A late prepare can leave a lock row after its transaction's end, until an inquiry."""
+    """Return the lock rows. A late prepare can leave one behind until the next inquiry."""
     found = []
     for name in sorted(cluster.app.serializable):
         with closing(cluster.stores.read_service(name)) as reader:
@@ -245,7 +246,7 @@ def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
 
 
 def _wakes_ms(held: Iterable[StoredTransaction]) -> list[int]:
-    """When each transaction is due; 0 for one that does not sleep."""
+    """Return when each transaction is due to wake, or 0 if it is not sleeping."""
     return [(one.flow.wake_ms or 0) if one.flow else 0 for one in held]
 
 
@@ -256,7 +257,7 @@ def _only_sleepers(cluster: SimulatedCluster) -> bool:
 
 
 def _check_asleep(cluster: SimulatedCluster) -> None:
-    """Before their timeouts hide it: the sleepers have no reason to wake, and take no memory."""
+    """Check, before their timeouts fire, that sleepers have no reason to wake and use no memory."""
     shards = [one for one in cluster.roles.values() if isinstance(one, SimulatedShard)]
     in_memory = {txn.id for shard in shards for txn in shard.open}
     for stored in _held(cluster):
@@ -279,7 +280,7 @@ def _skip(cluster: SimulatedCluster) -> None:
 def _unfinished(cluster: SimulatedCluster) -> str:
     log = cluster.served_log()
     if log is None:
-        return "the log does not serve"
+        return "the log is not serving"
     held = [f"{txn} {[one.step for one in entry.parked]}" for txn, entry in log.held().items()]
     waiting = bool(cluster.client and cluster.client.waiting)
     return f"open: {held}; locks: {_locks(cluster)}; callers waiting: {waiting}"
@@ -295,7 +296,7 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
         return
     for zombie in list(cluster.zombies.values()):
         cluster.crash(zombie)
-    # Late messages arrive and pauses end meanwhile, and a short retention period passes
+    # During this idle time, late messages arrive, pauses end and a short retention period passes.
     idle_ms = options.late_ms + IDLE_MS + (2 * LATER_MS if options.acts else 0)
     cluster.run_until(cluster.now_ms + idle_ms)
     if _has_missed_outcomes(cluster):
@@ -307,7 +308,7 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
         partial(cluster.violation, Guarantee.EFFICIENT),
         locks=bool(cluster.app.serializable),
     )
-    # The first key has been used before
+    # Include transaction 0, so that one of the keys has been used before.
     for number in (0, *range(options.transactions, options.transactions + options.calm)):
         at_ms = cluster.rng.between("calm", 0, CALM_SPREAD_MS)
         _plan_key(cluster, workload, number, at_ms)
@@ -317,8 +318,8 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
 def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
     """Whether a shard has produced more outcomes for the client than the client has counted.
 
-    Lost and late messages, zombies and reloads all cause that. The next exchanges then rightly
-    repeat requests or outcomes.
+    Lost or late messages, zombies and reloads can all cause this. The next exchanges then
+    legitimately repeat requests or outcomes.
     """
     client = cluster.client
     for index, caller in enumerate(client.connection._clients):  # noqa: SLF001 - only read
@@ -348,7 +349,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     """Schedule snapshots and more submits, many of them while a commit is being applied."""
     rng, options = cluster.rng, cluster.options
     has_snapshots = bool(options.snapshots and queries_for_snapshots(cluster.app))
-    # The inputs before these belong to the first transactions and the calm phase
+    # The inputs before these belong to the first transactions and the calm phase.
     followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
     seen: set[str] = set()
 
@@ -373,7 +374,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     cluster.on_stored.append(stored)
     busy_ms = options.spread_ms + HOPS * options.delay_ms
     for number in range(options.snapshots if has_snapshots else 0):
-        # A service can go back to a position only after its first snapshot
+        # A service can rewind to an earlier position only after its first snapshot.
         cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
 
 
@@ -404,7 +405,7 @@ def _submit(
 
 
 def _driver_dies(cluster: SimulatedCluster, workload: Workload) -> None:
-    """Kill the process of all callers; a new one asks again under some of the keys."""
+    """Kill the callers' process. Its replacement retries some of the keys."""
     if not cluster.rng.planned("driver dies"):
         return
     cluster.crash(cluster.client)
@@ -447,7 +448,7 @@ def _freeze(cluster: SimulatedCluster) -> None:
 
 
 def _zombie(cluster: SimulatedCluster) -> None:
-    """Start a successor while the old process is alive, stopped for a while or not."""
+    """Start a successor while the old process is still alive, and possibly paused."""
     process = _someone(cluster, "zombie of")
     if process is None or process.role in cluster.zombies:
         return
@@ -468,7 +469,7 @@ def _cut(cluster: SimulatedCluster) -> None:
 
 
 def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
-    """Kill everything at once, except for one role, and start it as another run."""
+    """Kill all roles but one at the same time, and restart the deployment as a new run."""
     cluster.run = f"run-{cluster.now_ms}"
     if cluster.options.reshard:
         cluster.shards = cluster.rng.between("shards", 1, 3)
@@ -501,7 +502,7 @@ def _follow(cluster: SimulatedCluster) -> None:
 
 
 def _release(cluster: SimulatedCluster) -> None:
-    """Deploy a release that breaks the flows, and let a sleeper meet it; `heal` takes it back."""
+    """Deploy a release that breaks the flows and wake a sleeper under it; `heal` reverts it."""
     cluster.bad_release = cluster.options.bad_release
     cluster.note("release", f"flows {cluster.bad_release}")
     _reload(cluster)

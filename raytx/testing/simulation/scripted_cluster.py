@@ -32,9 +32,9 @@ from raytx.testing.simulation.workload import Signal
 
 EVERY_ROLE = "*"
 MESSAGE_FAULTS = ("lose", "double", "swap", "late")
-# Longer than every timeout
+# This is longer than every timeout.
 LATE_MS = 60_000
-# Shorter delays pass in simulated time, with all their timers and polls
+# Shorter delays are not skipped: they pass in simulated time, with all their timers and polls.
 _SKIP_MS_MIN = 120_000
 _MISTAKES = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.BUILDER_FAILED)
 
@@ -102,7 +102,7 @@ class ScriptedCluster(SimulatedCluster):
         self.messages = 0
         self.on_milestone: list[Callable[[str, Milestone], None]] = []
         self._reported: set[tuple[str, type, int]] = set()
-        # Actions by their wall-clock time, in order
+        # The pending actions, sorted by wall-clock time.
         self._alarms: list[tuple[int, Callable[[], None]]] = []
         self._ticks = 0
         self.on_stored.append(self._report_milestones)
@@ -113,7 +113,7 @@ class ScriptedCluster(SimulatedCluster):
         self.watched = True
 
     def finish(self) -> None:
-        """Run until everything has ended, also after late messages, and check every guarantee."""
+        """Run until everything has ended, including late messages, and check every guarantee."""
         settle(self)
         if any(isinstance(one, MessageFault) and one.fault == "late" for one in self.pending):
             self.run_until(self.now_ms + LATE_MS)
@@ -197,13 +197,13 @@ class ScriptedCluster(SimulatedCluster):
                 self.note_mistake(describe_error(record))
 
     def _plan_tick(self) -> None:
-        """Look at the alarms again soon; this replaces the tick that was planned before."""
+        """Schedule the next check of the alarms, replacing any tick planned earlier."""
         self._ticks += 1
         after_ms = min(max(self._alarms[0][0] - self.wall_ms, 0), SLICE_MS)
         self.plan(after_ms, partial(self._tick, self._ticks, after_ms))
 
     def _tick(self, number: int, passed_ms: int) -> None:
-        """Run the alarms that are due; skip no further than to the next alarm or wake."""
+        """Run the alarms that are due, and skip ahead at most to the next alarm or wake."""
         if number != self._ticks:
             return
         due_ms, wake_ms = self._alarms[0][0], self._next_wake_ms()
@@ -229,7 +229,7 @@ class ScriptedCluster(SimulatedCluster):
             if result.status is not AppendStatus.STORED or not isinstance(record, Milestone):
                 continue
             number = record.stage if isinstance(record, Woken) else getattr(record, "number", 0)
-            # A retried append has the same result
+            # A retried append returns the same result, so report each milestone only once.
             if (name := (record.transaction, type(record), number)) not in self._reported:
                 self._reported.add(name)
                 key = self.log.contents.transactions[record.transaction].begun.key

@@ -1,6 +1,7 @@
 """Random choices of a schedule, each a hash of the seed, the kind of choice and its number.
 
-So a choice depends on earlier ones of the same kind only, and adding a new kind changes no other.
+A choice therefore depends only on earlier choices of the same kind, and adding a new kind does not
+change the others.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ _NUMBER_FACTOR = 0x94D049BB133111EB
 class SeededRandom:
     """Random choices that follow from the seed alone.
 
-    `fired` lists the faults that happened. Those in `without` do not happen although the seed has
-    them, which is how a failing schedule is reduced.
+    `fired` lists the faults that happened. Faults in `without` are suppressed even though the seed
+    selects them, which is how a failing schedule is reduced.
     """
 
     def __init__(self, seed: int, without: Collection[Draw] = ()) -> None:
@@ -56,7 +57,7 @@ class SeededRandom:
         return sorted(items, key=lambda _: self.between(kind, 0, _RANGE))
 
     def _drawn(self, kind: str) -> int:
-        """Return 32 random bits; integer arithmetic gives the same on every machine."""
+        """Return 32 random bits, using integer arithmetic so that all machines agree."""
         number = self._count[kind] = self._count.get(kind, 0) + 1
         mixed = self._salt + _salt_of(kind) + number * _NUMBER_FACTOR & _MASK
         mixed = (mixed ^ mixed >> 30) * _KIND_FACTOR & _MASK

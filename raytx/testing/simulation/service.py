@@ -34,16 +34,17 @@ from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedP
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.step_checks import StepChecks
 
-# How long a service waits for the answers to its inquiries about prepared steps
+# How long a service waits for the answers to its inquiries about prepared steps.
 INQUIRE_MS_MAX = 2_000
-# A sender gets a reply within this time of each slow stage: the previous batch, the command's own
-# batch, an external call, and the batch after that
+# A sender gets a reply within this time during each slow stage: the previous batch, the command's
+# own batch, an external call, and the following batch.
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
-# One is needed; a shard that is still recovering answers the others with nothing
+# One inquiry is enough, but a shard that is still recovering gives empty answers, so allow a few
+# more.
 INQUIRIES_ASLEEP_MAX = 4
 _REPORTED = float("inf")
-# Replies that a service may give to a shard that has lost its partition
+# Replies that a service may give to a shard that has lost its partition.
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 
@@ -53,17 +54,18 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def __init__(self, cluster: Network, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
-        # By running external call, the transaction and step that wait for it
+        # The transaction and step that wait for each running external call.
         self._external_calls: dict[asyncio.Task[Any], tuple[str, str]] = {}
         self._senders: dict[str, _Sender] = {}
         self._serving_ms = 0
-        # Flows that a shard has reported as asleep; the service must stop asking about them
+        # Flows that a shard has reported as asleep; the service must stop asking about them.
         self._asleep: set[str] = set()
         self._asked_asleep: Counter[Hashable] = Counter()
-        # Prepared steps that it has not asked about, and when their last message was answered
+        # The prepared steps that the service has not asked about, with the time of their last
+        # reply.
         self._held: dict[tuple[str, str], int] = {}
         self.step_checks: StepChecks
-        # The `async def` handlers that have run for the request that is arriving at the provider
+        # The `async def` handlers that have run for the request that is arriving at the provider.
         self.handled: list[tuple[Kind, Call]] = []
 
     def boot(self) -> None:
@@ -84,7 +86,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return operations
 
     def _with_observed_handlers(self, operation: Operation) -> Operation:
-        """A provider acts on the handler that really runs, with the keys that it really gets."""
+        """Wrap the handlers, so that the provider sees which one really ran and with which keys."""
 
         def observe(kind: Kind, handler: Callable[..., Any], call: Call, *arguments: Any) -> Any:
             self.handled.append((kind, call))
@@ -102,14 +104,14 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return Store(self.cluster.stores.open_service(spec.name))
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
-        """Have none: a simulated process never exits within a handler."""
+        """Use no quarantine, because a simulated process never exits inside a handler."""
 
     def make_call_thread(self, _service: str) -> CallThread:
         return CallsOnSameLoop()
 
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         if method == "owner":
-            # Every inquiry begins with this call
+            # Every inquiry begins with this call.
             self.cluster.coverage.fire("step_in_doubt")
             self._held = {
                 key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
@@ -122,7 +124,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.cluster.coverage.settled(commands)
             self.loop.call_soon(self._check_lets_sleep, INQUIRIES.decode(payload))
             for command in commands:
-                # Not from here: a violation has to reach the loop, and a task would keep it
+                # Check from the loop, because a violation must reach the loop and a task would
+                # swallow it.
                 self.loop.call_soon(self._check_decided, command)
         return answer
 
@@ -136,7 +139,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.cluster.coverage.fire("service_rebuilt")
 
     def _not_isolated(self, text: str) -> None:
-        # Not from here: the runner would take a violation for the handler's error
+        # Report from the loop, because the runner would mistake a violation for a handler's error.
         self.loop.call_soon(self.cluster.violation, Guarantee.SERIALIZABLE, f"{self.role} {text}")
 
     def dying(self, when: str) -> None:
@@ -196,9 +199,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS:
             ended = self.cluster.ended.get(command.transaction)
             if ended is not None and not ended.resolved:
-                # Its commits are applied. The answer to a late inquiry may find it purged
+                # The transaction's commits are applied, and a late inquiry may find that it has
+                # been purged.
                 return True
-            # A restart needs no decision, but must spare the execution that commits
+            # A restart needs no decision, but must spare the execution that commits.
             return decided is None or not commits or not 0 < decided.execution <= command.execution
         if decided is None:
             return command.kind is Kind.ROLLBACK and self._is_abandoned(command)
@@ -224,12 +228,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         before = sender.unanswered.get((*key, command.kind))
         since_ms = now_ms if before is None else before.since_ms
         if not self.serving:
-            # The actor rejects it unless it begins to serve soon
+            # The actor rejects the command unless it starts serving soon.
             since_ms = _REPORTED
         batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
         if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
             self.cluster.violation(
-                Guarantee.LIVE, f"{self.role} did not answer {name} until it came again"
+                Guarantee.LIVE, f"{self.role} did not answer {name} until it was sent again"
             )
         sender.unanswered[*key, command.kind] = _Unanswered(command, since_ms)
         if command.kind in _FINISHERS:
@@ -241,7 +245,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 and command.transaction not in self._asleep
                 and held_ms
                 > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
-                # A late copy of a prepare is answered with the vote of a finished step too
+                # A late copy of a prepare gets a vote even if the step has finished, so check that
+                # it is still open.
                 and self.actor._runner.still_open([key])  # noqa: SLF001
             ):
                 self.cluster.violation(
@@ -250,7 +255,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 )
 
     def _silent_ms(self, since_ms: float) -> float:
-        """Return for how long the process has been able to act since then."""
+        """Return how long the process has been able to act since the given time."""
         if not self.serving:
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
@@ -295,7 +300,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             )
 
     def _replied(self, sender: _Sender, reply: Reply) -> bool:
-        """Return whether a reply answers the newest message; one to an earlier may be old."""
+        """Return whether a reply answers the newest message; other replies may be stale."""
         key = (reply.transaction, reply.step)
         before = sender.unanswered.get((*key, reply.kind))
         if before is None:
@@ -307,7 +312,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if reply.attempt != before.command.attempt:
             return False
         if reply.status is Status.YES:
-            # A rollback that came before the answer may be in its external call already
+            # A rollback that arrived before this reply may already have started its own external
+            # call.
             if key not in self.actor._async_calls:  # noqa: SLF001
                 self._held[key] = self.cluster.now_ms
         elif reply.status is Status.ACK:
@@ -333,7 +339,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.loop.blocks_connections = bool(self._external_calls)
 
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
-        """Check that after a reply to one shard no other shard of a lower epoch gets any."""
+        """Check that once a shard gets a reply, no other shard with a lower epoch gets one."""
         epoch = shard.core.epochs.get(partition)
         if epoch is None:
             return
@@ -348,7 +354,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
 
 class _Unanswered(NamedTuple):
-    """A command without a final reply, and since when its sender has heard nothing of it."""
+    """A command without a final reply, and the time since which its sender has had no news."""
 
     command: Command
     since_ms: float
@@ -363,7 +369,7 @@ class _Sender(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SimulatedOperation(Operation):
-    """An operation that is observed, calls out in simulated time, and may be made to refuse."""
+    """An observed operation that makes external calls in simulated time and can be refused."""
 
     inner: Operation
     service: SimulatedService
@@ -371,7 +377,7 @@ class _SimulatedOperation(Operation):
     async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
-        # An `async def` handler has its effect here, so the refusal must come first
+        # An `async def` handler has its effect here, so the refusal must come first.
         if self.is_async and (refused := self._refusal(command)):
             return refused
         cluster = self.service.cluster
@@ -403,8 +409,8 @@ class _SimulatedOperation(Operation):
 class _Request:
     """A request of an `async def` handler to its provider.
 
-    It has its effect when it arrives, whatever has become of the process that sent it. With faults
-    it arrives late, twice or never, or its answer is lost.
+    The request takes effect when it arrives, even if the process that sent it has died. Faults can
+    make it arrive late, twice or never, or lose its answer.
     """
 
     def __init__(
@@ -418,7 +424,7 @@ class _Request:
         self.answer: asyncio.Future[Any] = service.loop.create_future()
         self._service, self._command = service, command
         self._call = partial(operation.call_external, command, request, result)
-        # As at its first arrival: a duplicate has the same keys
+        # The handler calls from the request's first arrival, since a duplicate has the same keys.
         self._handled: list[tuple[Kind, Call]] = []
         cluster = service.cluster
         cluster.outside.sent(service.role, command, cluster.now_ms, operation.call_ms_max)

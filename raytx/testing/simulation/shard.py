@@ -1,4 +1,4 @@
-"""The process of a shard: the production actor, and checks of what it does."""
+"""The process of a shard: the production actor, with checks on its behaviour."""
 
 # ruff: noqa: SLF001 - observers read the actor's state, and change none of it
 
@@ -37,15 +37,15 @@ class SimulatedShard(SimulatedProcess):
     """One incarnation of a shard."""
 
     actor: Shard
-    # When the coordinator has to be woken next, in simulated time
+    # When the coordinator has to be woken next, in simulated time.
     _due_ms: float = inf
 
     def boot(self) -> None:
         cluster, index = self.cluster, int(self.role.removeprefix("shard-"))
         self.partitions = range(index, PARTITIONS, cluster.shards)
-        # Records whose append is not answered yet
+        # Records whose append is not answered yet.
         self.appending: list[Record] = []
-        # Transactions that were undecided after their deadline when the shard took them
+        # Transactions that were undecided after their deadline when the shard took them.
         self._overdue: set[str] = set()
         self.actor = Shard(
             ShardSpec(index, cluster.shards, "", "", "", cluster.run, self.settings()), self
@@ -136,7 +136,7 @@ class SimulatedShard(SimulatedProcess):
         apply(effects)
 
     def _check_punctual(self) -> None:
-        """Check that the coordinator was woken when it had asked to be; it would catch up later."""
+        """Check that the coordinator was woken on time, since catching up would hide a delay."""
         late_ms = self.now_ms - max(self._due_ms, self.continued_ms)
         if late_ms > 1:
             self.cluster.violation(Guarantee.EFFICIENT, f"a timer of {self} is {late_ms} ms late")

@@ -176,7 +176,7 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
     refuse_own_tables(app.services, NOT_IN_MEMORY)
     if not on_disk:
         return _opened(empty_journals(app))
-    # Needs APSW, which only the extra `test` installs.
+    # Import this lazily, because it needs APSW, which only the `test` extra installs.
     from raytx.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
 
     return _opened(empty_disks(app))
@@ -184,9 +184,10 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
 
 def _opened(initial: InitialState) -> InitialState:
     app = initial.app
-    # Leaves the watermark unset: once set, it would rise too slowly for a schedule's retention
+    # The long retention leaves the watermark unset. Once set, it would rise too slowly for a
+    # schedule's short retention.
     cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
-    # A run of its own, since the processes of every schedule have the same names as these
+    # Use a separate run, because every schedule reuses the names of these processes.
     cluster.run = "opening"
     with closing(cluster.stores) as stores:
         _submit_opening(cluster, app)

@@ -26,11 +26,11 @@ class StepChecks:
     def __init__(self, world: World, runner: BatchRunner, report: Callable[[str], None]) -> None:
         self._world, self._runner, self._report = world, runner, report
         self._watched: _WatchedState | None = None
-        # What each step read when it last voted yes in this process
+        # The reads of each step, as of its last yes vote in this process.
         self._holders: dict[Key, _WatchedState] = {}
 
     def watched(self, state: State) -> State:
-        """Return the state for the handler of a locking step, which notes what it reads."""
+        """Return a state that records the reads of a locking step's handler."""
         self._watched = _WatchedState(state)
         return self._watched
 
@@ -45,7 +45,7 @@ class StepChecks:
         return reply
 
     def _check_reads(self, command: Command, reply: Reply, batch: ServiceBatch) -> None:
-        """No vote, refusal or error may rest on, or change, what another transaction holds."""
+        """Check that no reply depends on, or changes, a key that another transaction holds."""
         state, locks = self._watched, self._runner.locks
         if state is None or locks is None:
             return
@@ -66,7 +66,7 @@ class StepChecks:
                     self._report(f"{answered} after writing {key!r}, which {other} has read")
 
     def _check_stamp(self, command: Command) -> None:
-        """A snapshot from before a decision must be able to undo the batch that applies it."""
+        """Check that a snapshot from before a decision can undo the batch that applies it."""
         undo, position = self._runner.undo, self._world.undecided_at.get(command.transaction)
         if undo is not None and undo.is_valid and position is not None and undo.stamp <= position:
             self._report(
@@ -76,7 +76,7 @@ class StepChecks:
 
 
 class _WatchedState(State):
-    """Notes the keys that a handler reads, except after its own write, and the ranges it lists."""
+    """Records the ranges that a handler lists, and the keys that it reads before writing them."""
 
     def __init__(self, state: State) -> None:
         self.reads: set[str] = set()

@@ -60,7 +60,7 @@ class Stores(ABC):
     `names` are the roles that have a store, and `full` those that must wait for disk space.
     """
 
-    # None where the log is a real database
+    # This is None if the log is a real database.
     log_journal: Journal | None = None
 
     def __init__(self, world: World) -> None:
@@ -78,7 +78,7 @@ class Stores(ABC):
 
     @abstractmethod
     def read_log(self, owner: LogTables | None = None) -> LogContents:
-        """Return the log's transactions, keys and watermark; its owner may have them at hand."""
+        """Return the log's transactions, keys and watermark, which its owner may have cached."""
 
     @abstractmethod
     def read_records(self) -> list[StoredRecord]:
@@ -102,7 +102,7 @@ class Stores(ABC):
     def close(self) -> None: ...
 
     def log_lookups(self, owner: LogTables | None) -> LogLookups:
-        """Return what the log's `load` reads; see `read_log`."""
+        """Return the data that the log's `load` reads; see `read_log`."""
         return self.read_log(owner)
 
     def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it

@@ -34,7 +34,7 @@ class EventSender:
         self._cluster = cluster
         self._flows: dict[str, tuple[Begun, Flow]] = {}
         self._seen: set[tuple[str, int]] = set()
-        # By transaction and stage, waits whose event is sent once they have ended
+        # The waits whose event is sent only after they have ended, by transaction and stage.
         self._late: dict[tuple[str, int], FlowWait] = {}
         cluster.on_stored.append(self._stored)
 
@@ -104,7 +104,7 @@ class EventSender:
 def wrong_events(
     records: Sequence[StoredRecord], answers: Iterable[tuple[Signal, str]]
 ) -> Iterator[str]:
-    """`WOKEN`: check the log, and the codes that the senders of events got ("": accepted)."""
+    """Check `WOKEN` against the log and the codes that event senders got ("" if accepted)."""
     flows: dict[str, _Waits] = {}
     for stored in records:
         record = stored.record
@@ -126,7 +126,8 @@ class _Waits:
         self._decided: Decided | None = None
         self._has_slept = False
         self._bodies: dict[tuple[str, str], bytes] = {}
-        # Events whose last wait has timed out, and those for which any wait has
+        # The events whose latest wait has timed out, and the events for which any wait has timed
+        # out.
         self._closed: set[tuple[str, str]] = set()
         self._timed_out: set[tuple[str, str]] = set()
 
@@ -178,7 +179,10 @@ class _Waits:
         if self._decided:
             return ""
         if record.by_event != (name in self._bodies):
-            return f"was woken {'by' if record.by_event else 'without'} {name}, against the log"
+            return (
+                f"was woken {'by' if record.by_event else 'without'} {name}, which contradicts "
+                "the log"
+            )
         if not record.by_event:
             self._closed.add(name)
             self._timed_out.add(name)

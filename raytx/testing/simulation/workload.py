@@ -49,7 +49,7 @@ class Submit(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The answer to one request of a caller; `cancel` = it was a cancel or a lookup."""
+    """The answer to one request of a caller. `cancel` is true for a cancel or a lookup."""
 
     key: str
     input: bytes
@@ -79,8 +79,8 @@ class Workload:
         saga: the name of the saga under test; its `example` makes the inputs.
 
     Raises:
-        DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION where it has no example, or one that does
-            not fit.
+        DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION if the saga has no example or an invalid
+            one.
     """
 
     def __init__(self, app: App, saga: str) -> None:
@@ -98,7 +98,7 @@ class Workload:
         return found
 
     def draw(self, rng: SeededRandom) -> Options:
-        """Choose the options of one schedule, with those that the app's locks and flows need."""
+        """Choose one schedule's options, including those that the app's locks and flows need."""
         options, has_flows = draw(rng), bool(flows_of(self.app))
         if has_flows or self.app.serializable:
             options = with_contention(options, rng)
@@ -120,7 +120,7 @@ def with_few_attempts(app: App, attempts_max: int) -> App:
 
     def limited(saga: Saga, step: Step) -> Step:
         step = replace(step, prepare_retry=replace(step.prepare_retry, attempts_max=attempts_max))
-        # A parked rollback loses its place in the order, on which the app may rely
+        # A parked rollback would run out of order, and the app may rely on the rollback order.
         if saga.rollback_order is RollbackOrder.REVERSED:
             return step
         return replace(step, finish_retry=replace(step.finish_retry, attempts_max=attempts_max))
@@ -133,7 +133,7 @@ def with_few_attempts(app: App, attempts_max: int) -> App:
 
 @lru_cache(maxsize=64)
 def released(app: App, mistake: str) -> App:
-    """Return the app with the code of its flows "changed" or "missing"; "" = as it is."""
+    """Return the app with its flows' code "changed" or "missing", or unmodified for ""."""
 
     async def changed(_tx: Tx, _data: Any) -> None:
         raise Abort("CHANGED", "another release has taken over")
@@ -179,7 +179,7 @@ def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]
 
 @lru_cache(maxsize=64)
 def sample_bodies(event: Event[Any]) -> list[bytes]:
-    """Return up to two encoded bodies: the model's `examples`, or values made up from its types."""
+    """Return up to two encoded bodies, from the model's `examples` or generated from its types."""
     schema = event.model.model_json_schema()
     samples = schema.get("examples") or [_made_up(schema, schema, first) for first in (True, False)]
     bodies = []

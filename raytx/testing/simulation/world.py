@@ -25,7 +25,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
 
 WALL_MS = 1_700_000_000_000
-# The message of an exception may differ in every attempt
+# Limit the number of recorded errors, because an exception's message may differ on every attempt.
 MISTAKES_MAX = 8
 
 
@@ -48,19 +48,19 @@ class World(ABC):
     """The part of a cluster that stores and checks need; `Network` adds the processes."""
 
     now_ms = jumped_ms = 0
-    # Changes whenever the whole deployment is started
+    # The run's id, which changes whenever the whole deployment is restarted.
     run = "run-1"
-    # Whether random faults may happen
+    # Whether random faults may happen.
     faulty = False
-    # Whether crash points are counted, and processes may crash there
+    # Whether crash points are counted, and processes may crash there.
     watched = False
-    # Whether power fails with a crash, so that unsynced data is lost
+    # Whether power fails with a crash, so that unsynced data is lost.
     power_fails = False
-    # Of the process that opened the log's store last
+    # The epoch of the process that most recently opened the log's store.
     log_epoch = 0
-    # The defect of the release that shards load now: see `Options.bad_release`
+    # The defect in the release that shards currently load; see `Options.bad_release`.
     bad_release = ""
-    # Set during a phase without faults
+    # This is set only during a phase without faults.
     calm: CalmPhase | None = None
 
     def __init__(
@@ -71,27 +71,27 @@ class World(ABC):
             (saga.name, saga.version): saga for saga in app.sagas
         }
         self.decisions = dict(decisions)
-        # By decided transaction, a position of the log that is before its decision
+        # For each decided transaction, a log position from before its decision.
         self.undecided_at: dict[str, int] = {}
-        # Ended transactions as the log last had them, since it may purge them
+        # The last known state of each ended transaction, kept because the log may purge it.
         self.ended: dict[str, StoredTransaction] = {}
         self.submits: list[Submit] = []
-        # The requests that services have received, in the order of their first arrival
+        # The requests that services have received, in the order of their first arrival.
         self.requests: dict[bytes, None] = {}
         self.answers: list[Answer] = []
-        # With the code of the refusal; "" if the event was accepted
+        # Each event that was sent, with its refusal code, or "" if it was accepted.
         self.signals: list[tuple[Signal, str]] = []
         self.snapshots: list[TimedSnapshot] = []
-        # The number of comparisons by the serial replay, by kind
+        # The number of comparisons by the serial replay, by kind.
         self.replayed: Counter[str] = Counter()
-        # By service and partition, the epoch and shard that got the last reply
+        # The epoch and shard that got the last reply, by service and partition.
         self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
-        # Steps that any shard has ever parked, durably or not
+        # Steps that any shard has ever parked, durably or not.
         self.parked: set[tuple[str, str]] = set()
-        # Services that have replied to a command
+        # Services that have replied to a command.
         self.worked: set[str] = set()
         self.trace: list[tuple[int, str, str]] = []
-        # Errors of the app's code, each with the length of the trace when it first occurred
+        # Errors of the app's code, each with the length of the trace when it first occurred.
         self.mistakes: dict[str, int] = {}
         self.deadlocks = Deadlocks()
         self.outside = Outside()
@@ -106,7 +106,7 @@ class World(ABC):
         """Pass a point where the running process may crash, if the cluster is `watched`."""
 
     def decided(self, transaction: str, decided: Decided) -> None:
-        """Record a durable decision; a transaction never has another one."""
+        """Record a durable decision, and check that the transaction has no other."""
         known = self.decisions.setdefault(transaction, decided)
         if known.decision is not decided.decision:
             self.violation(
@@ -132,7 +132,7 @@ class World(ABC):
         self.answers.append(answer)
 
     def note_mistake(self, text: str) -> None:
-        """Keep an error of the app's code for the report of a failure, which it may cause."""
+        """Keep an error from the app's code, to report it with any failure that it causes."""
         if len(self.mistakes) < MISTAKES_MAX:
             self.mistakes.setdefault(text, len(self.trace))
 
