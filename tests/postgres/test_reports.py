@@ -52,7 +52,7 @@ def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_install
             standby.follow(primary, synchronous=False)
             assert "1 asynchronous" in raytx("doctor", "--data", url, "--no-ray", "--json").stdout
             on_standby = f"{url}&target_session_attrs=standby"
-            assert "this server is one" in str(examine_database(on_standby))
+            assert "this server is a standby" in str(examine_database(on_standby))
             assert "audit ok" in raytx("audit", "--data", on_standby).stdout
             primary.hold_replication()
             log.turn()
@@ -122,7 +122,7 @@ def test_each_check_finds_its_problem(postgres_url, facts, expected):
         ("chaos --faults kill,slow-disk", "slow-disk need database files"),
         ("chaos --disk-mb 512", "full-disk need database files"),
         ("load --chaos faults=strace", "strace need database files"),
-        ("chaos --failovers 1", "servers of its own"),
+        ("chaos --failovers 1", "starts its own servers"),
         ("chaos --lag-ms 5", "needs --failovers"),
     ],
 )

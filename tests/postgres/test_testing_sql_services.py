@@ -239,8 +239,8 @@ def test_the_database_of_a_killed_run_is_dropped_but_not_that_of_a_live_one(ware
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        (None, "it cannot be read: No such file"),
-        (b"PGDMP\xff", "it is not UTF-8 text"),
+        (None, "the file cannot be read: No such file"),
+        (b"PGDMP\xff", "the file is not UTF-8 text"),
         (b"-- nothing", "it creates no table"),
         (b"CREATE TABLE a ();\n\nCREATE TABEL b ();", 'line 3: syntax error at or near "TABEL"'),
         (b"\\connect shop\nCREATE TABLE a ();", "psql commands and COPY data are not supported"),

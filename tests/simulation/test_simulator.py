@@ -214,7 +214,7 @@ def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
         (["simulation.trips:PLACES"], "is a int, neither a Saga nor an App"),
         (["simulation.trips:app", "--only", "luck"], "there is no part 'luck'"),
         (["simulation.trips:app", "--pairs", "many"], "neither a number nor all"),
-        (["simulation.trips:app", "--postgres", ""], "--postgres: it is not a URL"),
+        (["simulation.trips:app", "--postgres", ""], "--postgres: this is not a URL"),
         (["simulation.trips:app", "--postgres", "postgresql://a:b@/?host=/none"], "PGPASSWORD"),
         (["simulation.trips:app", "--postgres", "postgresql://?host=/none", "--disk"], "only one"),
     ],

@@ -225,7 +225,7 @@ def test_a_run_that_misses_a_requirement_does_not_count() -> None:
 
 
 def test_a_run_that_fails_says_why() -> None:
-    with pytest.raises(FailedRunError, match="floor ended with exit code 1") as found:
+    with pytest.raises(FailedRunError, match="floor exited with code 1") as found:
         execute(Plan(system=System.FLOOR, orders=1, lines="many"))
     assert "--lines" in str(found.value)
 

@@ -152,7 +152,7 @@ def test_slower_systems_get_fewer_orders_with_as_many_in_flight() -> None:
 
 
 def test_raytx_is_not_one_of_the_others() -> None:
-    with pytest.raises(DefiniteError, match="--only: the others are compared with raytx: drop it"):
+    with pytest.raises(DefiniteError, match="--only: raytx always runs as the baseline: omit it"):
         prepared("systems", only=[System.PLAIN_RAY, System.RAYTX])
 
 

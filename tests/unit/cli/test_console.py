@@ -109,10 +109,10 @@ def test_errors_say_what_to_do(run, tmp_path, monkeypatch):
     assert result.stderr.startswith("error E_CONFIG: --host 192.0.2.7")
     result = run("--private-key", str(tmp_path / "k.pem"))
     assert result.exit_code == 2
-    assert "give its --certificate too" in result.stderr
+    assert "give the matching --certificate" in result.stderr
     result = run("--certificate", str(tmp_path / "c.pem"))
     assert result.exit_code == 2
-    assert "they cannot be used" in result.stderr
+    assert "cannot load these files" in result.stderr
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     result = run()
     assert result.exit_code == 2

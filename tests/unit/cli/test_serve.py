@@ -95,7 +95,7 @@ def test_webhooks_of_all_sagas_and_of_one(run):
         (["--token-file", "/nowhere"], "--token-file: /nowhere cannot be read"),
         (["--token-file", "/dev/null"], "/dev/null is empty"),
         (["--webhook", "https://a", "--webhook", "https://b"], "two URLs for all sagas"),
-        (["--private-key", "x"], "give its --certificate too"),
+        (["--private-key", "x"], "give the matching --certificate"),
     ],
 )
 def test_wrong_options(run, arguments, problem):

@@ -121,9 +121,9 @@ def test_an_input_alone_or_with_more() -> None:
         ),
         (
             {"saga": "stay", "key": "k", "guest": "Ann"},
-            '"guest" cannot be beside "saga": write {"saga"',
+            '"guest" cannot be used together with "saga": write {"saga"',
         ),
-        ({"guest": "Ann", "key": "k"}, '"guest" cannot be beside "key"'),
+        ({"guest": "Ann", "key": "k"}, '"guest" cannot be used together with "key"'),
         ({"saga": "stay", "key": "k"}, 'the member "input" is missing'),
         ({"Guest": "Ann"}, 'stay: unknown member "Guest": write guest'),
         ({"guest": "Ann", "Notes": "late"}, 'stay: unknown member "Notes": write notes'),

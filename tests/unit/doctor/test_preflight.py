@@ -80,7 +80,7 @@ CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
         preflight.permissions,
         {"mode": 0o755, "readable_by_others": ["ray.token"]},
         Health.BAD,
-        "others may read ray.token",
+        "others can read ray.token",
     ),
     (preflight.permissions, {"mode": 0o755}, Health.WARN, "0755"),
     (preflight.file_system, {"file_system": "nfs4"}, Health.BAD, "nfs4"),

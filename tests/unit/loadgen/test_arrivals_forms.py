@@ -194,7 +194,7 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ),
         (
             "at;size\n1.125;3\n2.250;3\n",
-            r"row 2: '1\.125' may be 1\.125 or 1125: choose by --decimal",
+            r"row 2: '1\.125' may be 1\.125 or 1125: pass --decimal",
             {"decimal": POINT},
             1.125,
         ),
@@ -215,7 +215,7 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ("0,5\n60,7\n", "it has no header", None, None),
         (
             "size,arrived,left\n5,2011-03-28,2011-03-29\n5,2011-03-29,2011-03-29\n",
-            "time column is not clear.*--column time=NAME",
+            "time column is ambiguous.*--column time=NAME",
             {"columns": {"time": "Arrived"}},
             86_400,
         ),
@@ -227,13 +227,13 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ),
         (
             "second,requests\n0,5,19\n60,5,20\n",
-            "row 2: it has 3 cells, the header has 2: if there are commas",
+            "row 2: it has 3 cells, but the header has 2: if there are commas",
             None,
             None,
         ),
-        ("t,n\n0,5\n1,2,3\n", "row 3: it has 3 cells, the header has 2", None, None),
+        ("t,n\n0,5\n1,2,3\n", "row 3: it has 3 cells, but the header has 2", None, None),
         ("a,b\nc,d\n", "no column of times", None, None),
-        ('t,hits\n0,"5\n1,5\n2,5\n', "row 2: a quote mark is opened", None, None),
+        ('t,hits\n0,"5\n1,5\n2,5\n', "row 2: it has a quotation mark", None, None),
         ("t,hits\n0,5\n1,NA\n2,5\n", "row 3: 'NA' is not a number of arrivals", None, None),
         ("t,hits\n(s),(n)\n0,5\n1,5\n", r"row 2: '\(s\)' is not a time", None, None),
         ("t,count\n0,\n1,\n", "row 2: '' is not a number of arrivals", None, None),
@@ -412,5 +412,5 @@ def test_columns_can_be_named_where_a_count_follows_the_seconds(tmp_path, separa
     path = save(tmp_path, counted("%Y-%m-%d %H:%M:%S", "stamp,value", separator))
     found = read_arrivals(path, form=TableFormat(columns=columns))
     assert (list(found.counts), found.duration_s) == (COUNTS, 300)
-    with pytest.raises(DefiniteError, match=r"no such column, but 'stamp', 'value'$"):
+    with pytest.raises(DefiniteError, match=r"no such column; the columns are 'stamp', 'value'$"):
         read_arrivals(path, form=TableFormat(columns={"count": "values"}))

@@ -57,7 +57,7 @@ def test_it_tells_what_would_be_placed_and_what_is_left_out(tmp_path):
 @pytest.mark.parametrize(
     ("row", "cause"),
     [
-        ("INV-7;10002;4;2;14001", "2 rows are left out: 2 whose InvoiceNo is not a number"),
+        ("INV-7;10002;4;2;14001", "2 rows were skipped: 2 whose InvoiceNo is not a number"),
         ("700 001;10002;4;2;14001", "2 whose InvoiceNo is not a number"),
         ("C700001;10002;-4;2;14001", "2 of credit notes"),
         ("700001;MUG-RED;4;2;14001", "2 whose StockCode is not five digits"),
@@ -113,7 +113,7 @@ def test_how_many_a_closed_loop_places_in_a_time_is_not_known(tmp_path):
     assert json.loads(tell(tmp_path, "--duration", 0.01, "--lines", 1, "--json").stdout) == {
         "orders": None
     }
-    assert "as many as have an outcome" in tell(tmp_path, "--duration", 0.01).stdout
+    assert "as many as complete" in tell(tmp_path, "--duration", 0.01).stdout
     assert json.loads(tell(tmp_path, "--orders", 7, "--json").stdout)["orders"] == 7
 
 

@@ -23,8 +23,8 @@ def test_the_options_choose_the_kind_of_shop(workload, serializable, flow):
 @pytest.mark.parametrize(
     ("workload", "chosen", "option", "text"),
     [
-        ("bank", None, "flow", "--flow is for the shop"),
-        ("mine:saga", None, "serializable", "--serializable is for the shop"),
+        ("bank", None, "flow", "--flow applies to the shop"),
+        ("mine:saga", None, "serializable", "--serializable applies to the shop"),
         ("retail", "mine:app", "flow", "drop --app"),
         ("append", "mine:app", "serializable", "drop --app"),
     ],

@@ -158,7 +158,7 @@ def test_what_a_search_takes_is_refused_without_one_and_a_warm_up_of_nothing_is_
     assert parse_search(None, 3.0, find=False) == (None, 3.0)
     assert parse_search(None, None, find=True) == (100.0, 1.0)
     assert parse_search(20.0, 0.0, find=True) == (20.0, 0.0)
-    with pytest.raises(DefiniteError, match="--p99-ms is the bound of --find-capacity"):
+    with pytest.raises(DefiniteError, match="--p99-ms applies only to --find-capacity"):
         parse_search(20.0, None, find=False)
 
 

@@ -281,7 +281,7 @@ def test_what_page_and_comparison_cannot_use_is_refused(tmp_path, changed, field
 def test_another_schema_is_refused(tmp_path):
     path = tmp_path / "a.json"
     path.write_text(json.dumps({**summary().to_json(), "schema_version": RESULT_SCHEMA + 1}))
-    with pytest.raises(DefiniteError, match="this version knows"):
+    with pytest.raises(DefiniteError, match="this version supports"):
         LoadResult.read(path)
     # Whatever became of its fields
     path.write_text(json.dumps({"schema_version": RESULT_SCHEMA + 1}))

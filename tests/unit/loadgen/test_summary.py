@@ -169,7 +169,7 @@ def test_latencies_that_are_lower_bounds_are_counted_and_named():
     assert plain["latency_censored"] == 3
     assert plain["notes"] == [
         (
-            "3 measured orders had no outcome: their latency is the time that was waited, "
+            "3 measured orders had no outcome: their latency is the time spent waiting, "
             "so percentiles are lower bounds"
         ),
         "another one",

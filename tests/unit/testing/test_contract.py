@@ -84,13 +84,13 @@ def test_a_correct_service_has_no_finding():
         (
             wrong.RestoresASnapshot,
             {Rule.OWN_SHARE},
-            "after its rollback, the state is not that after take of the other transaction alone",
+            "after its rollback, the state differs from the state after only the other",
         ),
-        (wrong.CommitsAnAbsoluteValue, {Rule.OWN_SHARE}, "of the other transaction alone"),
+        (wrong.CommitsAnAbsoluteValue, {Rule.OWN_SHARE}, "after only the other transaction's"),
         (
             wrong.ForgetsToRelease,
             {Rule.RESTORES},
-            "after the rollback, the state is not that before the prepare",
+            "after the rollback, the state differs from the state before the prepare",
         ),
         (
             wrong.LeaksOnRefusal,

@@ -255,7 +255,7 @@ def test_sample_bodies_take_every_choice() -> None:
 def test_an_event_that_cannot_be_made_up_asks_for_examples(monkeypatch) -> None:
     coded = app_of(parcels.file, Register(), events=[Event("coded", Coded)])
     monkeypatch.setattr(parcels, "coded", coded, raising=False)
-    with pytest.raises(DefiniteError, match=r"cannot make up a valid Coded.*json_schema_extra"):
+    with pytest.raises(DefiniteError, match=r"cannot generate a valid Coded.*json_schema_extra"):
         run_all(CheckPlan(f"{parcels.__name__}:coded", parts=("simulator",)))
 
 

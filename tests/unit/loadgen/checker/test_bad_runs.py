@@ -150,7 +150,7 @@ LOG = {
     ),
     "decided after its end": (
         Invariant.LEGAL,
-        "has ended already",
+        "has already ended",
         lambda run: run.log.append(Decided(run.id_of["k-0"], Decision.COMMIT, 0)),
     ),
     "resolved against its decision": (
@@ -160,19 +160,19 @@ LOG = {
     ),
     "resolved after its end": (
         Invariant.LEGAL,
-        "has ended already",
+        "has already ended",
         lambda run: run.log.append(
             Resolved(run.id_of["k-0"], "reserve", Decision.COMMIT, "ann", "by hand", 0)
         ),
     ),
     "acknowledged after its end": (
         Invariant.LEGAL,
-        "has ended already",
+        "has already ended",
         lambda run: run.log.append(Parked(run.id_of["k-0"], "reserve", "", "", 0)),
     ),
     "ended twice": (
         Invariant.LEGAL,
-        "has ended already",
+        "has already ended",
         lambda run: run.log.append(Ended(run.id_of["k-0"], 0)),
     ),
     "a key bound twice": (
@@ -186,7 +186,7 @@ LOG = {
         "never assigned",
         lambda run: run.begin_again("k-0", 9),
     ),
-    "a partition of another key": (Invariant.FENCED, "its key of", other_partition),
+    "a partition of another key": (Invariant.FENCED, "its key belongs to", other_partition),
     "a service that heard more": (
         Invariant.FENCED,
         "it has seen epoch 9",
@@ -268,22 +268,22 @@ ROWS = {
 STOCK = {
     "out of nothing": (
         Invariant.CONSERVED,
-        "the balance is 6, must be 5",
+        "the balance is 6, but must be 5",
         lambda run: run.add_units(on_hand=1),
     ),
     "sold beyond the decisions": (
         Invariant.CONSERVED,
-        "units sold is 7, must be 6",
+        "units sold is 7, but must be 6",
         lambda run: run.add_units(on_hand=-1, sold=1),
     ),
     "received beyond them": (
         Invariant.CONSERVED,
-        "units received is 11, must be 10",
+        "units received is 11, but must be 10",
         lambda run: run.add_units(on_hand=1, received=1),
     ),
     "returned beyond them": (
         Invariant.CONSERVED,
-        "units returned is 2, must be 1",
+        "units returned is 2, but must be 1",
         lambda run: run.add_units(on_hand=1, returned=1),
     ),
     "a SKU lost": (
@@ -361,22 +361,22 @@ STOCK = {
 MONEY = {
     "out of nothing": (
         Invariant.CONSERVED,
-        "the balance is 99251, must be 99250",
+        "the balance is 99251, but must be 99250",
         lambda run: run.add_money(balance=1),
     ),
     "captured beyond the decisions": (
         Invariant.CONSERVED,
-        "captured is 905, must be 900",
+        "captured is 905, but must be 900",
         lambda run: run.add_money(balance=-5, captured=5),
     ),
     "deposited beyond them": (
         Invariant.CONSERVED,
-        "deposited is 100005, must be 100000",
+        "deposited is 100005, but must be 100000",
         lambda run: run.add_money(balance=5, deposited=5),
     ),
     "refunded beyond them": (
         Invariant.CONSERVED,
-        "refunded is 155, must be 150",
+        "refunded is 155, but must be 150",
         lambda run: run.add_money(balance=5, refunded=5),
     ),
     "in floats": (Invariant.CONSERVED, "is a float", lambda run: run.add_money(balance=0.0)),
@@ -445,7 +445,7 @@ REPLAY = {
     ),
     "available stock": (
         Invariant.REPLAYED,
-        "available in the state is 4, must be 5",
+        "available in the state is 4, but must be 5",
         lambda run: run.add_units(reserved=1),
     ),
 }

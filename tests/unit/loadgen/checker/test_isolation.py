@@ -189,7 +189,7 @@ def unknown_order(reads):
     ("spoil", "message"),
     [
         (free_what_is_held, "the difference shows as available"),
-        (keep_what_is_free, "is kept from everybody"),
+        (keep_what_is_free, "although nothing holds it"),
         (below_zero, "-1 available"),
         (torn_books, "do not add up"),
         (aborted_sold, "a reader saw it settled"),
