@@ -105,7 +105,7 @@ CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
         Health.BAD,
         "not supported",
     ),
-    (preflight.clock, {"clock": (0.0, 0.0)}, Health.BAD, "stands still"),
+    (preflight.clock, {"clock": (0.0, 0.0)}, Health.BAD, "does not advance"),
     (preflight.clock, {"clock": (-3_600_000.0, 200.0)}, Health.WARN, "stepped by -3600000 ms"),
     (preflight.clock, {"newest_ms": 1_000_120_000}, Health.WARN, "120 s in the future"),
     (preflight.open_files, {"open_files": 128}, Health.BAD, "128"),
@@ -114,7 +114,7 @@ CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
     (preflight.memory, {"memory_bytes": 1 << 30}, Health.WARN, "1.0 GiB"),
     (preflight.processors, {"processors": 1}, Health.WARN, "1"),
     (preflight.ports, {"listens": "Permission denied"}, Health.BAD, "Permission denied"),
-    (preflight.ports, {"resolves": "Name or service not known"}, Health.WARN, "no address"),
+    (preflight.ports, {"resolves": "Name or service not known"}, Health.WARN, "does not resolve"),
     (preflight.dashboard, {"listens": "Address already in use"}, Health.WARN, "8265"),
     (preflight.sockets, {"socket_directory": "/tmp/" + "x" * 40}, Health.BAD, "45 characters"),
     (

@@ -221,7 +221,7 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ),
         (
             "t,n,hits,calls\n0,1,2,3\n1,1,2,3\n",
-            "choose 'hits' or 'calls' by --column",
+            "choose 'hits' or 'calls' with --column",
             {"columns": {"count": "calls"}},
             None,
         ),

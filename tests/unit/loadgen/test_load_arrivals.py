@@ -112,10 +112,10 @@ def test_poisson_arrivals_rise_and_end_in_time():
     [
         ("", "two rows"),
         ("time\n1\n", "two rows"),
-        ("time\n1\n1\n", "one time"),
+        ("time\n1\n1\n", "the same time"),
         ("time\n2\n1\n", "row 3: it is earlier"),
         ("time\n1\nx\n", "row 3"),
-        ("t,count\n1,2\n2,-1\n", "-1 arrivals"),
+        ("t,count\n1,2\n2,-1\n", "-1 is not a valid number"),
         ("t,count\n1,2\n2\n", "row 3"),
         ("t,count\n0,1000000000\n1000,1000000000\n", "lower --rate"),
         ("t,count\n0,0\n1,0\n", "no arrivals"),

@@ -209,7 +209,7 @@ def test_uniform_orders_spread_over_everything_and_hot_ones_share_one_sku():
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"workload": "retial"}, "no 'retial'"),
+        ({"workload": "retial"}, "no workload 'retial'"),
         ({"workload": "hot", "trace": Path("x")}, "--trace needs the workload retail"),
         ({"workload": "bank", "watch": True}, "--watch"),
         ({"workload": "a:b", "stock_share": Decimal(1)}, "--stock-share"),
@@ -325,7 +325,7 @@ def test_a_trace_is_shared_out_order_by_order(tmp_path):
     )
     parts = [prepare(plan(trace=path, processes=2).share(index)).workload for index in range(2)]
     assert [part.orders for part in parts] == [3, 2]
-    with pytest.raises(DefiniteError, match="--processes: 6 cannot share the 5 orders"):
+    with pytest.raises(DefiniteError, match="--processes: 6 processes cannot share the 5 orders"):
         prepare(plan(trace=path, processes=6))
     units = [
         work.input["lines"][0]["quantity"] for part in parts for work in works(part, part.orders)

@@ -295,7 +295,9 @@ def test_of_two_sheets_with_orders_one_has_to_be_named(tmp_path, expected):
     with pytest.raises(DefiniteError, match=r"sheet 'Year 1' and sheet 'Year 2'.*--sheet"):
         read_trace(book)
     assert found(book, form=TableFormat(sheet="Year 1")) == expected
-    with pytest.raises(DefiniteError, match="there is no 'Year 3', but 'Year 1', 'Year 2'"):
+    with pytest.raises(
+        DefiniteError, match="there is no sheet 'Year 3'; the sheets are 'Year 1', 'Year 2'"
+    ):
         read_trace(book, form=TableFormat(sheet="Year 3"))
 
 
@@ -361,7 +363,7 @@ def test_what_is_no_table_is_refused_by_its_cause(tmp_path, content, message):
 
 
 def test_there_is_no_such_encoding(tmp_path):
-    with pytest.raises(DefiniteError, match="--encoding: there is no 'latin-99'"):
+    with pytest.raises(DefiniteError, match="--encoding: there is no encoding 'latin-99'"):
         read_trace(save(tmp_path, text()), form=TableFormat(encoding="latin-99"))
 
 

@@ -203,7 +203,7 @@ def test_a_disk_is_full_and_has_room_again():
 
 def test_a_disk_that_was_not_made_for_it_is_not_filled(monkeypatch, tmp_path):
     monkeypatch.setattr("raytx.loadgen.chaos.inject.FULL_BYTES_MAX", 1)
-    with pytest.raises(DefiniteError, match="not filled"), full_disk(tmp_path):
+    with pytest.raises(DefiniteError, match="refusing to fill"), full_disk(tmp_path):
         pass
     assert list(tmp_path.iterdir()) == []
 

@@ -279,7 +279,7 @@ def test_a_run_tells_the_command_that_repeats_it(more, kind):
     ],
 )
 def test_options_that_do_not_go_together_are_refused(more):
-    with pytest.raises(DefiniteError, match=r"exclude|separate runs"):
+    with pytest.raises(DefiniteError, match=r"cannot be combined|separate runs"):
         choose_fault(ChaosOptions(**ASKED | more))
 
 

@@ -145,7 +145,7 @@ LOG = {
     ),
     "begun twice": (
         Invariant.LEGAL,
-        "began already",
+        "already begun",
         lambda run: run.log.stored.append(run.log.stored[0]),
     ),
     "decided after its end": (

@@ -79,8 +79,8 @@ def test_a_good_flow(original, script):
         ("first wait by_timeout by_timeout last", "", "does not sleep"),
         ("first wait last", "", "or the flow sleeps"),
         ("first first wait by_timeout last", "", "not the next one"),
-        ("first wait event event by_event last", "", "stored already"),
-        ("first wait by_timeout last", "event", "COMMITTING already"),
+        ("first wait event event by_event last", "", "already stored"),
+        ("first wait by_timeout last", "event", "already COMMITTING"),
         ("first wait by_timeout", "", "no record of its flow has the step"),
     ],
 )

@@ -26,7 +26,7 @@ def test_gauges_are_the_highest_values():
     ("caps", "message"),
     [
         ({"*.rss_bytes": 9}, ""),
-        ({"shard-*": 7}, "it reached 8, the cap is 7"),
+        ({"shard-*": 7}, "it reached 8, but the cap is 7"),
         ({"files": 1}, "no value of that name"),
         ({}, ""),
         ({"log.rss_bytes": 8, "shard-0.*": 8}, "it reached 9"),
