@@ -31,7 +31,7 @@ COVERED = (
     ),
 )
 FOLDERS = ("actors", "orchestrator")
-SLOW = "hundred_thousand or stormed or no_more_than_a_bound or do_not_need_a_stopped"
+SLOW = "hundred_thousand or do_not_need_a_stopped"
 
 
 def main() -> int:

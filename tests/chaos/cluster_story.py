@@ -13,7 +13,7 @@ from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
 
 
-def test_one_client_lives_through_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -> None:
+def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -> None:
     head, worker, place = site.head, site.worker, place_at(site.url)
     site.plug_in(worker)
     site.write_app(worker, "red")

@@ -34,12 +34,12 @@ def test_the_log_answers_like_its_model(engine, name, seed) -> None:
 
 
 @pytest.mark.parametrize(("name", "seed"), RUNS)
-def test_a_service_reads_what_it_has_committed(engine, name, seed) -> None:
+def test_a_service_reads_its_own_commits(engine, name, seed) -> None:
     assert run_service(engine(name), seed).seen.keys() == {*RowState.__members__, "purged"}
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_the_readers_of_the_log_agree(engine, seed) -> None:
+def test_log_readers_agree_across_engines(engine, seed) -> None:
     found = []
     for one in map(engine, ("postgres", "sqlite")):
         batches = run_log(one, seed, actions=10, purges=False)
@@ -52,7 +52,7 @@ def test_the_readers_of_the_log_agree(engine, seed) -> None:
 # Seed 5 holds two steps of one transaction that were not written in their order
 @pytest.mark.parametrize("seed", range(5, 5 + SEEDS))
 @pytest.mark.parametrize("name", ["memory", "postgres"])
-def test_replies_and_readers_of_a_service_agree(engine, name, seed) -> None:
+def test_service_replies_and_readers_agree_across_engines(engine, name, seed) -> None:
     found = []
     for one in map(engine, (name, "sqlite")):
         batches = run_service(one, seed, actions=8, purges=False)

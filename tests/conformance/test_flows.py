@@ -39,7 +39,7 @@ def test_stages_are_stored_once_in_order_and_before_the_decision(log) -> None:
     assert only(log.take("second").open).flow.stages == [step(txn), step(txn, 1)]
 
 
-def test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it(log) -> None:
+def test_an_event_makes_a_sleeper_due_and_only_a_woken_record_resumes_it(log) -> None:
     (txn,) = log.sleepers(1)
     assert (log.due(), log.says(Woken(txn, 1, NOW))) == ([], ["REFUSED"])
     assert log.says(event(txn, item="other"), event(txn)) == ["STORED", "STORED"]
@@ -137,7 +137,7 @@ def test_the_events_of_a_flow_are_limited(engine) -> None:
     assert log.says(*sent) == ["STORED"] * EVENTS_MAX + ["TOO_LARGE"]
 
 
-def test_a_sleeper_outlives_the_retention_and_is_exempt_from_its_wake_on(log) -> None:
+def test_a_sleeper_outlives_the_retention_and_is_not_purged_after_it_wakes(log) -> None:
     txn, other = log.sleepers(2)
     log.append(decided(gone := log.begin("gone"), COMMIT), Ended(gone, NOW))
     log.purge(LATER)
@@ -162,7 +162,7 @@ def test_a_sleeper_outlives_the_retention_and_is_exempt_from_its_wake_on(log) ->
         reader.close()
 
 
-def test_a_held_watermark_yields_before_the_exempt_list_grows_long(log) -> None:
+def test_a_held_watermark_advances_before_the_exempt_list_grows_long(log) -> None:
     ids = log.sleepers(ENDED_EXEMPT_MAX + 1)
     holding = log.begin("slow", NOW + DAY)
     for txn in ids:
@@ -174,7 +174,7 @@ def test_a_held_watermark_yields_before_the_exempt_list_grows_long(log) -> None:
     assert (risen.watermark_ms, risen.exempt) == (NOW + DAY + 1, [holding])
 
 
-def test_only_the_owner_of_the_log_gives_a_position(log) -> None:
+def test_only_the_current_log_owner_reports_a_position(log) -> None:
     txn = log.begin("open")
     stamp = log.reply(decided(txn, COMMIT), now_ms=NOW).stamp
     position, taken = log.store.position(), log.take()

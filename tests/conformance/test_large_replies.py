@@ -46,14 +46,14 @@ def large_sleepers(log: FlowLog) -> list[str]:
     return ids
 
 
-def test_only_the_due_sleepers_that_fit_are_named(log) -> None:
+def test_a_reply_lists_only_as_many_due_sleepers_as_fit(log) -> None:
     ids = large_sleepers(log)
     log.append(decided(ids[4], ABORT))
     due = log.store.due(DueRequest([7], NOW + WEEKS_MS, 10))
     assert [one.transaction for one in due] == [ids[4], ids[0]]
 
 
-def test_a_sleeper_beyond_the_limit_wakes_alone(log, monkeypatch) -> None:
+def test_a_sleeper_larger_than_the_reply_limit_wakes_alone(log, monkeypatch) -> None:
     ids = large_sleepers(log)
     monkeypatch.setattr(store, "REPLY_BYTES_MAX", 1)
     assert log.due(NOW + WEEKS_MS) == ids[:1]
@@ -86,7 +86,7 @@ async def test_an_append_is_answered_in_parts(log, kind) -> None:
     assert max(sizes) < BYTES_MAX
 
 
-async def test_open_transactions_are_taken_in_parts(log, monkeypatch) -> None:
+async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
     monkeypatch.setattr(store, "TAKE_BYTES_MAX", BYTES_MAX)
     ids, sizes, rivals = large_sleepers(log), [], ["rival"]
     for txn in ids:
@@ -108,7 +108,7 @@ async def test_open_transactions_are_taken_in_parts(log, monkeypatch) -> None:
     assert max(sizes) < BYTES_MAX
 
 
-async def test_a_load_is_answered_in_parts(tmp_path) -> None:
+async def test_a_large_load_request_is_answered_in_parts(tmp_path) -> None:
     place, sizes = place_at(tmp_path), []
     place.create_stores(())
     with closing((log := FlowLog(place.open_log)).store):

@@ -79,9 +79,7 @@ def new_place(data: Path | str):
 
 
 @pytest.mark.parametrize("name", ["sqlite", "postgres"])
-def test_orders_and_a_restart_take_the_same_work_beside_sleepers(
-    name, request, monkeypatch
-) -> None:
+def test_sleepers_add_no_work_to_orders_or_a_restart(name, request, monkeypatch) -> None:
     # These two checks at the start are bounded, and the same in any log that is long enough
     monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.QUICK_CHECK_BYTES_MAX", 0)
     monkeypatch.setattr("raytx.orchestrator.storage.sql_tables.TAIL_RECORDS", 100)
@@ -172,7 +170,7 @@ def test_sleepers_and_lock_rows_survive_copies_and_backups(tmp_path, postgres_ur
 
 
 @pytest.mark.parametrize("name", ["sqlite", "postgres"])
-def test_pages_of_a_service_cost_what_they_return(name, request) -> None:
+def test_the_cost_of_a_page_depends_only_on_its_size(name, request) -> None:
     data = request.getfixturevalue("tmp_path" if name == "sqlite" else "postgres_url")
     ids = [make_id(NOW, 7, 1, number) for number in range(3_000)]
     # Every hundredth row is open

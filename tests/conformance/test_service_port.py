@@ -43,7 +43,7 @@ def test_lock_rows_are_written_replaced_and_deleted(engine, name) -> None:
         assert not any(map(is_whole_lock, damaged))
 
 
-def test_a_scan_returns_keys_in_the_order_of_python(engine, name) -> None:
+def test_a_scan_returns_keys_in_python_sort_order(engine, name) -> None:
     with closing(engine(name).open_service()) as tables:
         commit(tables, values=[(key, key.encode(), 7) for key in [*KEYS, "a gone"]])
         commit(tables, deleted=[("a gone",), ("never",)], values=[("a", b"a", 7)])

@@ -28,7 +28,7 @@ def raytx(*arguments, timeout_s=240):
     )
 
 
-def test_a_deployment_is_struck_healed_and_judged(tmp_path):
+def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
     ended = raytx(
         "chaos",
         "--minutes",
@@ -56,7 +56,7 @@ def test_a_deployment_is_struck_healed_and_judged(tmp_path):
     assert raytx("status", "--data", tmp_path / "data").returncode == 3
 
 
-def test_actors_are_struck_while_a_load_runs(head, tmp_path):
+def test_faults_are_injected_while_a_load_runs(head, tmp_path):
     with running(tmp_path / "data", "raytx.actors.shop:app"):
         ended = raytx(
             "load",
@@ -87,7 +87,7 @@ def test_faults_that_a_load_would_not_survive_are_refused(tmp_path):
     assert not (tmp_path / "data").exists()
 
 
-def test_what_a_failover_loses_is_reported(postgres_installed):
+def test_transactions_lost_in_a_failover_are_reported(postgres_installed):
     ended = raytx(
         "chaos", "--failovers", 1, "--lag-ms", 1_500, "--concurrency", 32, "--shards", 1, "--json"
     )

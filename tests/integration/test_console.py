@@ -115,7 +115,7 @@ def resolve_the_other(page, letters):
 
 
 @pytest.mark.slow
-def test_list_filter_open_retry_and_resolve(head, tmp_path):
+def test_an_operator_can_list_filter_open_retry_and_resolve(head, tmp_path):
     data = tmp_path / "data"
     with ExitStack() as deployment:
         client = deployment.enter_context(running(data, APP))

@@ -110,7 +110,7 @@ def test_a_link_from_another_site_keeps_the_session(site, address, browser):
 
 
 @pytest.mark.slow
-def test_it_works_without_its_script(site, address, browser):
+def test_the_console_works_without_javascript(site, address, browser):
     site.link.attach()
     site.link.answers["resolve"] = {
         "transaction": transaction_id(2),

@@ -43,7 +43,7 @@ def draining_ms(shop: Shop) -> list[int]:
 
 
 @pytest.mark.slow
-def test_what_is_open_ends_and_what_is_new_is_refused(shop: Shop) -> None:
+def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> None:
     handles = [shop.client.submit("place_order", order(), key=f"open-{n}") for n in range(4)]
     await_open(shop, len(handles))
     waiting = threading.Event()
@@ -71,7 +71,7 @@ def test_what_is_open_ends_and_what_is_new_is_refused(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_the_time_is_over_before_all_has_ended(shop: Shop) -> None:
+def test_a_drain_times_out_while_transactions_are_open(shop: Shop) -> None:
     # Nothing is open any more
     shop.audit()
     handle = shop.client.submit("place_order", order(), key="slow")

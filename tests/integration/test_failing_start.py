@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
     ],
 )
 @pytest.mark.slow
-def test_the_error_has_the_line_of_the_app(
+def test_a_start_error_names_the_line_in_the_app(
     head: None, tmp_path: Path, app: str, named: str
 ) -> None:
     with pytest.raises(DefiniteError, match=f"{named}.*only in an actor") as caught:

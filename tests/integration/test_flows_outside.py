@@ -85,7 +85,7 @@ def test_a_snapshot_on_the_command_line(client: Client) -> None:
     assert "'north' is missing" in raytx(client, "query", "south", "balance", "{}", "north").stderr
 
 
-async def test_a_flow_over_http_ends_with_a_webhook(client: Client, receiver: Any) -> None:  # noqa: F811
+async def test_an_http_flow_ends_with_a_webhook(client: Client, receiver: Any) -> None:  # noqa: F811
     api = create_app(client, webhooks={"place": receiver.url}, webhook_secret=SECRET)
     notes = client.deployment.place
     async with (

@@ -64,7 +64,7 @@ def record(folder):
 
 
 @pytest.mark.slow
-def test_the_dashboard_asks_no_metadata_address_and_needs_nothing_in_the_home(record, folder):
+def test_the_dashboard_needs_no_metadata_address_and_no_file_in_the_home_directory(record, folder):
     configuration, *asked = (folder / "calls").read_text().splitlines()
     assert asked == []
     assert Path(configuration).is_relative_to(record.temp_dir)
@@ -88,7 +88,7 @@ def test_all_processes_listen_on_loopback_only(record):
 
 
 @pytest.mark.slow
-def test_a_program_that_knows_nothing_of_raytx_reaches_the_head_at_its_address(record):
+def test_a_plain_ray_program_reaches_the_head_at_its_address(record):
     assert is_loopback(record.address.rpartition(":")[0])
     program = "import ray, sys; ray.init(sys.argv[1]); print(ray.util.get_node_ip_address())"
     plain = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}

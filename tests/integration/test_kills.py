@@ -42,7 +42,7 @@ def successor(shop: Shop, role: str, killed: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_kill_of_a_role_in_mid_flight(shop: Shop, role: str) -> None:
+def test_orders_survive_the_kill_of_any_actor(shop: Shop, role: str) -> None:
     earlier = shop.audit()
     done, reached = [], threading.Event()
 
@@ -64,7 +64,7 @@ def test_kill_of_a_role_in_mid_flight(shop: Shop, role: str) -> None:
     assert totals["units_sold"] - earlier["units_sold"] == 2 * (ORDERS + 20)
 
 
-def test_a_query_waits_for_the_successor(shop: Shop) -> None:
+def test_a_query_waits_for_a_restarted_service(shop: Shop) -> None:
     request = {"account": POOR}
     before = shop.client.query("payment", "balance", request).answer()
     killed = shop.kill("payment")
@@ -72,7 +72,7 @@ def test_a_query_waits_for_the_successor(shop: Shop) -> None:
     assert successor(shop, "payment", killed)["state"] == "serving"
 
 
-def test_everything_killed_at_once_recovers_without_anyone_calling(shop: Shop, occurred) -> None:
+def test_a_deployment_recovers_unprompted_after_all_actors_are_killed(shop: Shop, occurred) -> None:
     earlier = shop.audit()
     handles = [shop.client.submit("place_order", order(f"all-{n}")) for n in range(ORDERS)]
     handles[0].outcome(60)
@@ -83,7 +83,9 @@ def test_everything_killed_at_once_recovers_without_anyone_calling(shop: Shop, o
     occurred("all_services_killed")
 
 
-def test_a_restarted_shard_finishes_what_nobody_waits_for(shop_of: Callable[..., Shop]) -> None:
+def test_a_restarted_shard_finishes_transactions_without_callers(
+    shop_of: Callable[..., Shop],
+) -> None:
     shop = shop_of(Settings(shards=2))
     for number in range(100):
         shop.client.submit("place_order", order(f"n-{number}"))

@@ -48,7 +48,7 @@ def write_trace(path, orders=120):
 
 
 @pytest.mark.slow
-def test_a_trace_with_returns_is_replayed_twice_over_on_one_directory(head, tmp_path):
+def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_path):
     trace, data = tmp_path / "trace.csv", tmp_path / "data"
     write_trace(trace)
     for run in (1, 2):
@@ -132,7 +132,7 @@ def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
     assert plain["audit"]["committed"] == plain["committed"]
 
 
-def test_a_broken_trace_places_nothing(tmp_path):
+def test_a_broken_trace_places_no_orders(tmp_path):
     trace, data = tmp_path / "trace.csv", tmp_path / "data"
     trace.write_text(HEADER + "540000,22423,,two,2011-01-05 09:00:00,12.75,12400,France\n")
     ended = raytx("load", "--trace", trace, "--data", data, "--json")

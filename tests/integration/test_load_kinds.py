@@ -34,7 +34,7 @@ def loaded(*arguments):
 
 
 @pytest.mark.slow
-def test_two_processes_move_money_for_a_while_and_their_result_is_one(head, tmp_path):
+def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     saved, page, history = (
         tmp_path / "result.json",
         tmp_path / "report.html",
@@ -83,7 +83,7 @@ def test_two_processes_move_money_for_a_while_and_their_result_is_one(head, tmp_
 
 
 @pytest.mark.slow
-def test_a_saga_of_ones_own_arrives_as_a_file_says_and_the_next_run_goes_on_with_its_samples(
+def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_continues_its_samples(
     head, tmp_path
 ):
     arrivals = tmp_path / "arrivals.csv"

@@ -14,7 +14,7 @@ from raytx.orchestrator.telemetry.metrics import series, total
 SETTINGS = Settings(metrics_ms=100)
 
 
-def test_every_actor_tells_its_figures(shop: Shop) -> None:
+def test_every_actor_reports_its_metrics(shop: Shop) -> None:
     handles = [shop.client.submit("place_order", order()) for _ in range(20)]
     handles.append(shop.client.submit("place_order", order(sku="none", quantity=1)))
     committed = sum(handle.outcome(30).committed for handle in handles)
@@ -50,7 +50,7 @@ def test_every_actor_tells_its_figures(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_prometheus_is_told_of_which_deployment_they_are(shop: Shop) -> None:
+def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
     end_s, told = time.monotonic() + 60, set()
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:

@@ -68,7 +68,7 @@ def test_an_order_commits_everywhere(shop: Shop) -> None:
         ({"currency": "EUR"}, "CURRENCY_MISMATCH", "authorize"),
     ],
 )
-def test_refusals_abort_everywhere_and_say_why(
+def test_a_refusal_aborts_at_every_service_and_gives_its_reason(
     shop: Shop, changes: dict, code: str, step: str
 ) -> None:
     before = shop.audit()
@@ -131,7 +131,7 @@ def test_backups_during_a_load_pass_the_audit(shop: Shop, tmp_path: Path) -> Non
     assert shop.audit()["committed"] == before + placing.result()
 
 
-def test_services_tell_what_is_committed_without_a_transaction(shop: Shop) -> None:
+def test_queries_return_committed_state_without_a_transaction(shop: Shop) -> None:
     def ask(service: str, query: str, **request: str) -> Any:
         return shop.client.query(service, query, request).answer()
 
@@ -160,7 +160,7 @@ def test_services_tell_what_is_committed_without_a_transaction(shop: Shop) -> No
 
 
 @pytest.mark.slow
-def test_a_query_sees_what_an_open_order_holds(slow_shop: Shop) -> None:
+def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
     slow_shop.audit()
     handle = slow_shop.client.submit("place_order", order())
     request = {"sku": "85123A"}
@@ -171,7 +171,7 @@ def test_a_query_sees_what_an_open_order_holds(slow_shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_deadline_aborts_with_a_timeout_and_releases(slow_shop: Shop) -> None:
+def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(slow_shop: Shop) -> None:
     outcome = slow_shop.client.submit("place_order", order(), deadline_ms=700).outcome(30)
     assert (outcome.status, outcome.code, outcome.service) == (
         OutcomeKind.ABORTED,
@@ -181,7 +181,7 @@ def test_deadline_aborts_with_a_timeout_and_releases(slow_shop: Shop) -> None:
     assert slow_shop.audit()["totals"]["units_reserved"] == 0
 
 
-def test_cancel_that_overtakes_its_submit(shop: Shop, occurred) -> None:
+def test_a_cancel_may_arrive_before_its_submit(shop: Shop, occurred) -> None:
     before = shop.audit()
     cancelled = shop.client.cancel(key="early").outcome(30)
     assert cancelled.code == "E_CANCELLED"
@@ -191,13 +191,13 @@ def test_cancel_that_overtakes_its_submit(shop: Shop, occurred) -> None:
     occurred("cancel_before_submit")
 
 
-def test_cancel_after_the_decision_tells_which(shop: Shop) -> None:
+def test_a_cancel_after_the_decision_reports_that_decision(shop: Shop) -> None:
     outcome = shop.client.submit("place_order", order(), key="done").outcome(30)
     assert shop.client.cancel(key="done").outcome(30).status is OutcomeKind.COMMITTED
     assert shop.client.cancel(transaction=outcome.transaction).outcome(30).committed
 
 
-def test_unknown_transactions_are_definite(shop: Shop) -> None:
+def test_an_unknown_transaction_is_a_definite_error(shop: Shop) -> None:
     for ask in (
         lambda: shop.client.lookup(key="never"),
         lambda: shop.client.cancel(transaction="0" * 32),
@@ -238,7 +238,7 @@ async def test_handles_are_awaitable(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_waiting_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop) -> None:
+def test_a_wait_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop) -> None:
     handle = slow_shop.client.submit("place_order", order())
     with pytest.raises(IndefiniteError) as caught:
         handle.outcome(0.05)
@@ -247,7 +247,7 @@ def test_waiting_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Sho
 
 
 @pytest.mark.slow
-def test_overload_is_refused_with_a_time_to_come_back(slow_shop: Shop, occurred) -> None:
+def test_overload_is_refused_with_a_retry_delay(slow_shop: Shop, occurred) -> None:
     # At rest: nothing is open
     slow_shop.audit()
     handles = [slow_shop.client.submit("place_order", order()) for _ in range(30)]
@@ -290,7 +290,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("change", "names"), BAD, ids=[name for _, name in BAD])
-def test_bad_input_is_refused_at_the_border(change: dict, names: str) -> None:
+def test_bad_input_is_refused_by_the_client(change: dict, names: str) -> None:
     with pytest.raises(DefiniteError) as caught:
         place_order.encode_input(order() | change)
     assert caught.value.code == "E_INVALID_INPUT"
@@ -298,7 +298,7 @@ def test_bad_input_is_refused_at_the_border(change: dict, names: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "x" * 10_240, "\ud800"])
-def test_bad_keys_are_refused_at_the_border(shop: Shop, key: str, occurred) -> None:
+def test_bad_keys_are_refused_by_the_client(shop: Shop, key: str, occurred) -> None:
     before = shop.audit()
     with pytest.raises(DefiniteError) as caught:
         shop.client.submit("place_order", order(), key=key)

@@ -174,9 +174,7 @@ def report_of(program: subprocess.Popen[str]) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_two_programs_share_a_start_and_orders_are_placed_wherever_one_uses_ray(
-    tmp_path: Path,
-) -> None:
+def test_two_programs_share_a_deployment_and_ray_tasks_can_place_orders(tmp_path: Path) -> None:
     where = tmp_path / "program"
     where.mkdir()
     (where / "door.py").write_text(APP)

@@ -80,21 +80,21 @@ def test_the_manual_shows_the_output_of_its_scripts() -> None:
 
 
 @pytest.mark.slow
-def test_the_example_of_the_readme_prints_the_same_twice(tmp_path: Path) -> None:
+def test_the_readme_example_prints_the_same_output_twice(tmp_path: Path) -> None:
     write_examples(tmp_path)
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
 
 
 @pytest.mark.slow
-def test_the_tutorial_and_the_clients_of_its_app(tmp_path: Path) -> None:
+def test_the_tutorial_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
     write_examples(tmp_path)
     booked = "{'booked': True, 'code': ''}"
     assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]
 
 
 @pytest.mark.slow
-def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path) -> None:
+def test_the_tutorial_commands_print_the_output_shown(tmp_path: Path) -> None:
     write_examples(tmp_path)
     page = (ROOT / "docs/tutorial/first-transaction.md").read_text().partition("## Look inside")[2]
     _, *commands = "".join(blocks("console", page)).split("$ raytx ")
@@ -111,7 +111,7 @@ def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_version_2_of_a_sleeping_flow_and_the_operators_script(tmp_path: Path) -> None:
+def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path: Path) -> None:
     write_examples(tmp_path)
     first = EXAMPLES["approvals"]
     second = patched(first, (ROOT / "docs/how-to/upgrade.md").read_text())
@@ -166,7 +166,9 @@ def test_one_trip_of_the_tutorial_commits_under_load(tmp_path: Path) -> None:
     assert (result["committed"], result["aborted_by_code"]) == (1, {"FULL": 499})
 
 
-def test_the_shop_prints_the_same_twice_and_serves_the_outcome(head: None, tmp_path: Path) -> None:
+def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(
+    head: None, tmp_path: Path
+) -> None:
     write_examples(tmp_path)
     with running(tmp_path / "shop-data", "raytx.actors.shop:app"):
         assert run(tmp_path, "order.py") == OUTPUTS["order"]

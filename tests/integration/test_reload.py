@@ -85,7 +85,7 @@ def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     raytx(tmp_path / "data", "down")
 
 
-def test_what_was_deployed_runs_on_until_it_is_reloaded(
+def test_deployed_code_keeps_running_until_it_is_reloaded(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gate, closed = data.with_name("gate"), data.with_name("closed")

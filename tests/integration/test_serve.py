@@ -66,7 +66,7 @@ def running_api(shop: Shop, *options: str) -> Iterator[tuple[httpx2.Client, Call
             assert process.wait(WAIT_S) == 0
 
 
-def test_orders_by_the_command(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_orders_are_placed_through_raytx_serve(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAYTX_WEBHOOK_SECRET", SECRET)
     with receiver() as (url, events), running_api(shop, "--webhook", url) as (http, end):
         key = {"Idempotency-Key": "http-1"}
@@ -100,7 +100,7 @@ def test_orders_by_the_command(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.slow
-def test_orders_by_ray_serve(shop: Shop) -> None:
+def test_orders_are_placed_through_ray_serve(shop: Shop) -> None:
     serve = pytest.importorskip("ray.serve", reason="needs pip install 'ray[serve]'")
     with create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

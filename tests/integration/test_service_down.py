@@ -44,7 +44,7 @@ def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
 
 
 @pytest.mark.slow
-def test_a_service_that_is_stopped_and_goes_on(shop_of: Callable[..., Shop]) -> None:
+def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[..., Shop]) -> None:
     shop = shop_of(SETTINGS)
     assert shop.client.submit("place_order", order()).outcome(WAIT_S).committed
     assert until(shop, lambda report: True)["state"] == "closed"

@@ -31,7 +31,7 @@ without_settings = make_app(
 
 
 @pytest.mark.slow
-def test_the_providers_books_are_ours(shop_of, payment_port: socket.socket) -> None:
+def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.socket) -> None:
     provider = PaymentProvider(every(10, "lost"))
     with serving(provider, payment_port.dup()):
         # Few calls at once and a late deadline: on a busy machine each still ends in its 2 s

@@ -14,7 +14,7 @@ STUCK_MS = 2_000
 
 
 @pytest.mark.slow
-def test_a_stuck_service_and_a_stuck_shard_are_started_again(
+def test_a_stuck_service_and_a_stuck_shard_are_restarted(
     head: None, tmp_path: Path, occurred
 ) -> None:
     data = tmp_path / "data"

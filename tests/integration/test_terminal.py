@@ -15,7 +15,7 @@ from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
 
 
-def test_what_happens_is_seen_at_the_top(shop: Shop) -> None:
+def test_top_shows_current_activity(shop: Shop) -> None:
     before = shop.statuses()
     outcomes = [shop.client.submit("place_order", order()) for _ in range(20)]
     assert all(one.outcome(30).committed for one in outcomes)

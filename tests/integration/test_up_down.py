@@ -135,7 +135,7 @@ def read_proc(process, name):
         return b""
 
 
-def test_up_status_submit_cancel(raytx):
+def test_up_status_submit_and_cancel_work_together(raytx):
     told = raytx.up()
     assert (told["data"], told["app"], told["shards"]) == (
         str(raytx.data),
@@ -175,7 +175,7 @@ def test_up_status_submit_cancel(raytx):
     assert raytx.json("audit")["units_sold"] == 2
 
 
-def test_the_head_is_private_and_deaf_to_its_surroundings(record):
+def test_the_head_is_private_and_ignores_its_environment(record):
     head = Path(record.temp_dir)
     (session,) = head.glob("session_2*")
     assert {
@@ -225,7 +225,7 @@ def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
         assert "fork_server" in " ".join(psutil.Process(pid).parent().cmdline())
 
 
-def test_a_head_that_loses_a_server_is_started_anew(raytx, record, occurred):
+def test_a_head_that_loses_a_server_is_restarted(raytx, record, occurred):
     raylet = next(p for p in record.processes if read_proc(p, "comm").strip() == b"raylet")
     os.kill(raylet.pid, signal.SIGKILL)
     end_s = time.monotonic() + UP_S_MAX
@@ -282,7 +282,7 @@ def told_in(path):
     ]
 
 
-def test_everything_killed_under_load_and_up_again(raytx, record, tmp_path, occurred):
+def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_path, occurred):
     acknowledged = tmp_path / "acknowledged"
     with acknowledging(raytx, acknowledged, 300) as driver:
         for pid in [record.owner.pid, *(process.pid for process in record.processes), driver.pid]:
@@ -314,7 +314,7 @@ def test_everything_killed_under_load_and_up_again(raytx, record, tmp_path, occu
     occurred("everything_killed")
 
 
-def test_down_under_load_keeps_what_was_acknowledged_and_leaves_nothing(
+def test_down_under_load_keeps_acknowledged_orders_and_leaves_no_process(
     raytx, record, tmp_path, occurred
 ):
     acknowledged = tmp_path / "acknowledged"
@@ -343,7 +343,7 @@ def test_down_under_load_keeps_what_was_acknowledged_and_leaves_nothing(
     occurred("stop_under_load")
 
 
-def test_foreground_with_an_app_beside_the_user(raytx, tmp_path, monkeypatch):
+def test_up_in_the_foreground_finds_an_app_in_the_working_directory(raytx, tmp_path, monkeypatch):
     (tmp_path / "myshop.py").write_text("from raytx.actors.shop import app\n")
     monkeypatch.chdir(tmp_path)
     command = raytx.command("up", "--foreground", "--no-dashboard", "--app", "myshop:app", "--json")
@@ -361,7 +361,7 @@ def test_foreground_with_an_app_beside_the_user(raytx, tmp_path, monkeypatch):
     assert raytx.json("audit")["ok"]
 
 
-def test_a_lost_database_is_refused_and_nothing_stays(tmp_path, occurred):
+def test_a_lost_database_is_refused_and_no_process_remains(tmp_path, occurred):
     raytx = Raytx(tmp_path / "data")
     raytx.directory.prepare()
     raytx.directory.create_stores(shop.by_service)

@@ -69,7 +69,7 @@ def cut_turns(stores, proxy, kind, cuts):
 
 
 @pytest.mark.slow
-def test_connections_are_cut_at_random_bytes(stores, proxy, kind):
+def test_a_store_survives_connections_cut_at_random_bytes(stores, proxy, kind):
     # A claim updates its row only where it finds the turn committed
     stores.rows("CREATE TABLE repeats (number bigint)")
     stores.rows(
@@ -84,7 +84,7 @@ def test_connections_are_cut_at_random_bytes(stores, proxy, kind):
     assert stores.losses() == []
 
 
-def test_connections_are_cut_while_days_are_created(stores, proxy, kind):
+def test_a_store_survives_connections_cut_while_daily_tables_are_created(stores, proxy, kind):
     owner, draw, done = stores.open(kind, proxy.place), random.Random(2), []
     sizes = proxy.measure(lambda: done.append(owner.turn()))
     while proxy.cuts < 10:
@@ -94,7 +94,7 @@ def test_connections_are_cut_while_days_are_created(stores, proxy, kind):
     assert len(stores.rows("TABLE days")) == len(done)
 
 
-def test_connections_are_cut_while_a_store_is_opened(stores, proxy, kind):
+def test_a_store_survives_connections_cut_while_it_is_opened(stores, proxy, kind):
     draw, done, refused = random.Random(3), [], 0
     sizes = proxy.measure(lambda: stores.open(kind, proxy.place))
     while proxy.cuts < 15:
@@ -122,11 +122,11 @@ def take_over(stores, kind, turns=1):
     assert stores.losses() == []
 
 
-def test_a_predecessor_writes_nothing(stores, kind):
+def test_a_superseded_owner_cannot_write(stores, kind):
     take_over(stores, kind)
 
 
-def test_a_predecessor_wakes_after_its_number_was_deleted(stores, kind):
+def test_a_superseded_owner_stays_fenced_after_its_claim_was_deleted(stores, kind):
     take_over(stores, kind, turns=1_000)
     assert stores.rows("SELECT min(number) FROM turns") == [(500,)]
 
@@ -139,7 +139,7 @@ def test_an_idle_predecessor_learns_of_its_successor(stores, kind):
         first.tables.confirm()
 
 
-def test_a_store_is_taken_from_an_owner_that_writes(stores, kind):
+def test_a_store_can_be_taken_over_while_its_owner_writes(stores, kind):
     first, done, writes = stores.open(kind), [], threading.Event()
 
     def write():
@@ -157,13 +157,13 @@ def test_a_store_is_taken_from_an_owner_that_writes(stores, kind):
     assert kind.stored(stores) == [*done, last]
 
 
-def test_no_claim_is_caught_by_two_owners(stores, kind):
+def test_the_test_with_two_owners_detects_a_missing_claim(stores, kind):
     stores.rows(NO_CLAIM)
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         take_over(stores, kind)
 
 
-def test_no_claim_is_caught_by_cuts(stores, proxy, kind):
+def test_the_test_with_cut_connections_detects_a_missing_claim(stores, proxy, kind):
     stores.rows(NO_CLAIM)
     with pytest.raises((StoreError, StaleMemoryError), match="duplicate key"):
         cut_turns(stores, proxy, kind, CUTS)

@@ -30,7 +30,9 @@ def copy(source, target, *more):
 
 @pytest.mark.parametrize("name", ["shop_finished", "shop_killed", "bank", "library", "hotel"])
 @pytest.mark.slow
-def test_data_of_earlier_releases_reads_the_same_there_and_back(name, tmp_path, postgres_url):
+def test_data_of_earlier_releases_survives_a_copy_to_postgres_and_back(
+    name, tmp_path, postgres_url
+):
     for source, target in [
         (unpack(name, tmp_path), postgres_url),
         (postgres_url, tmp_path / "back"),
@@ -41,7 +43,7 @@ def test_data_of_earlier_releases_reads_the_same_there_and_back(name, tmp_path, 
         assert lost(expected(name)["found"], contents(target)) == []
 
 
-def test_open_transactions_and_keys_go_on_in_each_copy(tmp_path, postgres_url):
+def test_open_transactions_and_keys_still_work_in_each_copy(tmp_path, postgres_url):
     places, first = [tmp_path / "first", postgres_url, tmp_path / "back"], set()
     for number, data in enumerate(places):
         if number:
@@ -54,7 +56,7 @@ def test_open_transactions_and_keys_go_on_in_each_copy(tmp_path, postgres_url):
     assert len(first) == 1
 
 
-def test_webhooks_go_on_where_they_were(tmp_path, postgres_url):
+def test_webhooks_resume_at_their_position_in_a_copy(tmp_path, postgres_url):
     source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
     note = {"schema": 1, "log": source.manifest().log, "sequence": 7, "waiting": ["a"]}
     source.write_note(WEBHOOKS, note)
@@ -62,7 +64,7 @@ def test_webhooks_go_on_where_they_were(tmp_path, postgres_url):
     assert target.read_note(WEBHOOKS) == note | {"log": target.manifest().log, "history": 0}
 
 
-def test_nothing_is_copied_over_a_deployment_or_from_one_in_use(tmp_path, postgres_url):
+def test_copy_refuses_an_occupied_target_and_a_running_source(tmp_path, postgres_url):
     source = unpack("bank", tmp_path)
     lock = place_at(source).lock()
     assert "E_DATA_DIR_IN_USE" in copy(source, postgres_url)[1]
@@ -107,7 +109,7 @@ def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
 
 
 @pytest.mark.slow
-def test_code_travels_with_the_data_and_the_names_of_actors_do_not(tmp_path, postgres_url):
+def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, postgres_url):
     source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
     with closing(CodeCopier(source.path, "release.lending:app", import_path())) as copier:
         code = copier.wait()

@@ -55,7 +55,7 @@ def another_schema(database: Database) -> str:
     return database.data.replace("&schema=", "&schema=copy_")
 
 
-def test_a_backup_names_what_it_leaves_out(database, tmp_path):
+def test_a_backup_names_the_tables_that_it_omits(database, tmp_path):
     code, text = raytx("backup", tmp_path / "one", "--data", database.data)
     assert code == 0
     assert f"left out: {LEFT_OUT}" in text
@@ -83,7 +83,7 @@ def test_a_backup_returns_to_postgresql_only_with_the_flag(database, tmp_path):
     assert (code, json.loads(text)["left_out"]) == (0, [LEFT_OUT])
 
 
-def test_a_copy_beside_its_tables_needs_no_flag_while_nothing_is_open(database):
+def test_a_copy_within_the_database_needs_no_flag_while_nothing_is_open(database):
     code, text = raytx("copy", database.data, another_schema(database))
     assert code == 0
     assert f"left out: {LEFT_OUT}" in text

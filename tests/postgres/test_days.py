@@ -54,7 +54,7 @@ def log(postgres_url):
     made.store.close()
 
 
-def test_nothing_grows_over_the_days(postgres_url):
+def test_storage_does_not_grow_as_days_pass(postgres_url):
     tables = []
     with closing(Shop(postgres_url)) as shop, borrowed(place_at(postgres_url).url) as sql:
         shop.submit("books", "open_books", BOOKS)
@@ -100,7 +100,7 @@ def test_parked_unsettled_and_late_transactions_outlive_their_day(log):
     assert log.keys() == {"ended"}
 
 
-def test_a_reader_keeps_its_day_and_holds_up_no_turn(log):
+def test_a_reader_keeps_its_daily_table_without_blocking_writes(log):
     log.append(Ended(log.decided("old"), NOW))
     with closing(LogReader(log.path.read_log())) as reader:
         for day in (1, 2):
@@ -128,7 +128,7 @@ def test_a_ledger_keeps_open_and_exempt_rows(postgres_url):
         assert ledger.purged()
 
 
-def test_plans_of_an_empty_day_do_not_read_it_when_it_is_full(log):
+def test_query_plans_made_for_an_empty_day_do_not_scan_it_when_it_is_full(log):
     tables = log.store.tables
 
     def orders(name, count):
@@ -159,7 +159,7 @@ def test_plans_of_an_empty_day_do_not_read_it_when_it_is_full(log):
     assert 0 < read.total() < 200, read
 
 
-def test_a_dump_that_has_begun_fails_rather_than_miss_the_rows_that_stay(log):
+def test_a_running_dump_fails_instead_of_missing_retained_rows(log):
     log.append(Ended(log.decided("old"), NOW), Parked(log.decided("parked"), "pay", "E_X", "", NOW))
     with borrowed(log.path.url) as dump:
         # As pg_dump does: first the snapshot and the list of tables, then the locks

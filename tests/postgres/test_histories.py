@@ -92,7 +92,7 @@ def dump(stores, *tables):
     )
 
 
-def test_owners_wait_for_a_restart_which_loses_nothing(pair, beside):
+def test_owners_wait_for_a_server_restart_and_lose_nothing(pair, beside):
     primary, _, stores = pair
     running = Running(stores)
     primary.stop()
@@ -107,7 +107,7 @@ def test_owners_wait_for_a_restart_which_loses_nothing(pair, beside):
 
 
 @pytest.mark.slow
-def test_a_synchronous_standby_has_every_confirmed_turn(pair, beside):
+def test_a_synchronous_standby_has_every_confirmed_write(pair, beside):
     primary, standby, stores = pair
     standby.follow(primary, synchronous=True)
     running = Running(stores)
@@ -125,7 +125,7 @@ def test_a_synchronous_standby_has_every_confirmed_turn(pair, beside):
     assert stores.losses() == []
 
 
-def test_what_a_lagging_standby_lacks_is_counted(pair, monkeypatch):
+def test_writes_missing_from_a_lagging_standby_are_counted(pair, monkeypatch):
     primary, standby, stores = pair
     events = []
     monkeypatch.setattr(
@@ -145,7 +145,7 @@ def test_what_a_lagging_standby_lacks_is_counted(pair, monkeypatch):
     assert events == [("history_cut", 2, 0), ("history_cut", 3, 3)]
 
 
-def test_what_a_base_backup_lacks_is_counted(pair):
+def test_writes_missing_from_a_base_backup_are_counted(pair):
     primary, backup, stores = pair
     running = Running(stores)
     backup.copy(primary)
@@ -164,7 +164,7 @@ def test_a_dump_is_restored_under_running_owners(stores):
     assert stores.losses() == [(5, 3, True)]
 
 
-def test_a_service_that_lost_nothing_ends_too(stores):
+def test_a_service_that_lost_nothing_also_exits(stores):
     """Its next turn might commit what the log no longer knows as decided."""
     running, restore = Running(stores), dump(stores)
     running.log.turn()
@@ -173,7 +173,7 @@ def test_a_service_that_lost_nothing_ends_too(stores):
     assert stores.losses() == [(1, 1, True)]
 
 
-def test_the_floor_is_above_those_of_lost_histories(stores):
+def test_the_epoch_floor_exceeds_the_epochs_of_lost_histories(stores):
     running, restore = Running(stores), dump(stores)
     for _ in range(3):
         # As after a restart
@@ -197,7 +197,7 @@ def test_a_dump_is_restored_while_nothing_runs(stores):
     assert stores.losses() == [(0, 0, False)]
 
 
-def test_a_predecessor_does_not_vouch_for_its_successors_turns(stores):
+def test_a_predecessor_does_not_confirm_its_successors_writes(stores):
     predecessor = stores.open(Log)
     running, restore = Running(stores), dump(stores)
     running.work()
@@ -208,7 +208,7 @@ def test_a_predecessor_does_not_vouch_for_its_successors_turns(stores):
     assert stores.losses() == [(0, 0, False)]
 
 
-def test_no_floor_is_caught(stores, monkeypatch):
+def test_a_missing_epoch_floor_is_caught(stores, monkeypatch):
     monkeypatch.setattr(histories, "_fence_all", lambda *_: None)
     with pytest.raises(AssertionError, match="obeys the old shards"):
         restore_while_stopped(stores)
@@ -240,7 +240,7 @@ def test_a_table_may_be_rewritten(stores):
 
 
 @pytest.mark.slow
-def test_owners_wait_for_room(pristine, beside):
+def test_owners_wait_for_free_disk_space(pristine, beside):
     with (
         mount(pristine.directory / "disk", 100) as disk,
         PostgresServer(str(disk), empty=True) as server,

@@ -29,7 +29,7 @@ def later_ms(number):
     return 3 * DAY + number * 60_000 + (DAY if number >= 2 else 0)
 
 
-def test_a_ledger_rewrites_a_day_when_half_of_it_can_go_or_once_a_day(place):
+def test_a_ledger_rewrites_a_daily_table_when_half_has_expired_or_once_a_day(place):
     left = []
     with closing(Store(place.open_service("vault", "run"))) as store:
         put(store, [held(number) for number in range(8)])
@@ -40,7 +40,7 @@ def test_a_ledger_rewrites_a_day_when_half_of_it_can_go_or_once_a_day(place):
     assert left == LEFT
 
 
-def test_so_does_the_log(place):
+def test_the_log_rewrites_daily_tables_like_a_ledger(place):
     log, left = PostgresLog(place, retention_ms=1_000), []
     log.take()
     parked = [log.decided(f"key-{number}") for number in range(8)]
@@ -56,7 +56,7 @@ def test_so_does_the_log(place):
 
 
 @pytest.mark.parametrize(("error_ms", "days"), [(-30 * DAY, 3), (30 * DAY, 4)])
-def test_a_corrected_clock_leaves_no_days_but_those_in_its_future(place, error_ms, days):
+def test_after_a_clock_correction_only_future_daily_tables_remain(place, error_ms, days):
     machine = Machine(log := PostgresLog(place), error_ms)
     machine.run(DAY // 2)
     machine.set_right(restart=True)

@@ -94,7 +94,7 @@ def test_app_and_settings_of_a_stopped_deployment_reach_other_machines(place, fa
     assert place.settings() == {"shards": 3}
 
 
-def test_nothing_starts_over_a_deployment_of_another_machine(place, far_lease) -> None:
+def test_a_start_is_refused_while_another_machine_runs_the_deployment(place, far_lease) -> None:
     far_lease()
     assert place.running() == RECORD
     with pytest.raises(DefiniteError, match=r"already \(on far\)"):
@@ -119,13 +119,13 @@ def test_a_deployment_on_a_cluster_runs_without_a_supervisor_until_it_is_stopped
     place.release()
 
 
-def test_a_lease_that_is_old_after_an_outage_is_not_taken_at_once(place, far_lease) -> None:
+def test_a_lease_that_expired_during_an_outage_is_not_taken_at_once(place, far_lease) -> None:
     far_lease()
     change(place, "renewed = now() - interval '10 minutes'")
     assert not Lease(place.url).try_take(read_lease(place.url))
 
 
-def test_a_silent_holder_is_replaced_and_writes_no_more(place, far_lease, monkeypatch) -> None:
+def test_a_silent_lease_holder_is_replaced_and_stops_writing(place, far_lease, monkeypatch) -> None:
     must_stop = threading.Event()
     old, new = far_lease(must_stop.set), Lease(place.url)
     monkeypatch.setattr(leases, "LEASE_S", 0)
@@ -138,7 +138,7 @@ def test_a_silent_holder_is_replaced_and_writes_no_more(place, far_lease, monkey
     new.release(WAIT_S)
 
 
-def test_a_renewal_brings_back_what_a_failover_has_lost(place, far_lease) -> None:
+def test_a_renewal_restores_the_record_that_a_failover_lost(place, far_lease) -> None:
     lease = far_lease()
     change(place, "term = 0, record = '', holder = '', run = 'earlier'")
     assert lease.write(WAIT_S)
@@ -146,20 +146,20 @@ def test_a_renewal_brings_back_what_a_failover_has_lost(place, far_lease) -> Non
     place.open_log(RECORD.run).close()
 
 
-def test_clients_keep_their_record_while_the_database_is_away(tmp_path: Path) -> None:
+def test_clients_keep_their_record_while_the_database_is_unavailable(tmp_path: Path) -> None:
     away = place_at(f"postgresql:///orders?host={tmp_path}")
     with pytest.raises(IndefiniteError):
         away.running()
     assert RecordWatch(away, RECORD, WAIT_S).running() == RECORD
 
 
-def test_a_further_supervisor_must_ask_for_what_runs(place) -> None:
+def test_a_second_supervisor_must_match_the_running_app_and_settings(place) -> None:
     refuse_other_options(place, RECORD, RECORD.app, Settings(shards=3))
     with pytest.raises(DefiniteError, match=r"app, shards: .*raytx down"):
         refuse_other_options(place, RECORD, "other:app", Settings(shards=2))
 
 
-def test_a_further_supervisor_compares_the_settings_of_later_releases_too(place) -> None:
+def test_a_second_supervisor_also_compares_settings_of_later_releases(place) -> None:
     settings = Settings(apply_wait_ms=1_234)
     running = replace(RECORD, **split_settings(settings))
     refuse_other_options(place, running, RECORD.app, settings)
@@ -167,7 +167,9 @@ def test_a_further_supervisor_compares_the_settings_of_later_releases_too(place)
         refuse_other_options(place, running, RECORD.app, Settings())
 
 
-def test_a_working_dir_travels_without_its_hidden_files(place, far_place, tmp_path: Path) -> None:
+def test_a_working_dir_is_uploaded_without_its_hidden_files(
+    place, far_place, tmp_path: Path
+) -> None:
     for name in ("shop.py", "data/prices.csv", ".env", ".git/config"):
         (path := tmp_path / "source" / name).parent.mkdir(exist_ok=True)
         path.write_text(name)
@@ -186,7 +188,7 @@ def test_a_working_dir_that_is_too_large_is_refused(place, tmp_path: Path) -> No
         code_copy.copy_code(place.path, app, str(tmp_path))
 
 
-def test_a_clone_of_the_database_does_not_lead_to_the_deployment_that_runs(postgres) -> None:
+def test_a_cloned_database_does_not_connect_to_the_original_deployment(postgres) -> None:
     postgres.sql("CREATE DATABASE live")
     live, clone = (
         place_at(postgres.url.replace("/postgres?", f"/{name}?")) for name in ("live", "clone")

@@ -45,7 +45,7 @@ def flagged(stores: Stores) -> list[str]:
     ("loses", "is_counted", "expected"),
     [(True, True, ["old"]), (False, False, ["old"]), (False, True, [])],
 )
-def test_only_a_loss_or_a_possible_one_flags_transactions(
+def test_transactions_are_flagged_only_after_a_possible_loss(
     postgres_url, loses, is_counted, expected
 ):
     with Stores(postgres_url) as stores:

@@ -42,7 +42,7 @@ def test_a_password_stays_in_the_environment(given, shown, password):
     assert [one.read_text() for one in place.path.iterdir()] == [f"{shown}\n"]
 
 
-def test_every_secret_parameter_of_libpq_is_a_password():
+def test_every_secret_libpq_parameter_is_treated_as_a_password():
     hidden = [one.keyword.decode() for one in Conninfo.get_defaults() if one.dispchar == b"*"]
     for name in {*hidden, "oauth_client_secret", "scram_client_key", "scram_server_key"}:
         given = f"postgresql://ann@db/{name}?{name}=s3cret%3D&sslmode=require"
@@ -54,7 +54,7 @@ def test_every_secret_parameter_of_libpq_is_a_password():
             place_at(f"host=db {name}=s3cret")
 
 
-def test_another_node_has_the_password_from_its_own_environment():
+def test_another_node_takes_the_password_from_its_own_environment():
     os.environ["RAYTX_DATA"] = "postgresql://ann:s3cret@db/shop"
     assert place_at("postgresql://ann@db/shop").url.secrets() == {"password": "s3cret"}
     assert place_at("postgresql://ann@other/shop").url.secrets() == {}
@@ -111,7 +111,7 @@ def test_a_role_needs_nothing_but_its_schema(postgres_url):
         assert tables.size_bytes > 0
 
 
-def test_a_follower_goes_back_to_where_the_log_was_cut(postgres_url):
+def test_a_follower_rewinds_to_where_the_log_was_truncated(postgres_url):
     place = place_at(postgres_url)
     place.create_stores([])
     log = PostgresLog(place)
@@ -131,7 +131,7 @@ def test_a_follower_goes_back_to_where_the_log_was_cut(postgres_url):
         assert reader.resume(ReadPosition(history, 3)) == (history, 3)
 
 
-def test_tables_of_others_may_come_and_go_in_the_schema(postgres_url):
+def test_unrelated_tables_can_be_created_and_dropped_in_the_schema(postgres_url):
     place = place_at(postgres_url)
     place.create_stores([])
     for epoch, statement in enumerate(["CREATE TABLE theirs ()", "DROP TABLE theirs"], 1):

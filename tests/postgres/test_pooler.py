@@ -75,7 +75,7 @@ def test_transaction_mode_is_refused_and_no_session_changes(pooler, size, in_tur
 
 
 @pytest.mark.parametrize("mode", ["transaction", "statement"])
-def test_every_way_in_refuses_a_shared_session(pooler, postgres_url, tmp_path, mode):
+def test_every_entry_point_refuses_a_shared_session(pooler, postgres_url, tmp_path, mode):
     place_at(postgres_url).create_stores(["stock"])
     with pooler(pool_mode=mode) as url:
         for way_in in (

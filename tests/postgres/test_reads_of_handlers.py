@@ -37,11 +37,11 @@ def write(store, values):
         ([{"id": "a"}], "total", set()),
     ],
 )
-def test_keys_are_guessed_by_the_field_that_one_of_them_has(requests, missed, guessed):
+def test_prefetching_guesses_keys_from_a_request_field(requests, missed, guessed):
     assert set(KeyGuesser([*map(encode_plain, requests), b"", b"\xc1"]).like(missed)) == guessed
 
 
-def test_wrong_guesses_end():
+def test_prefetching_stops_after_wrong_guesses():
     guesser = KeyGuesser([encode_plain({"hotel": "grand"})])
     assert sum(bool(guesser.like(f"grand/{night}")) for night in range(100)) == GUESSES_MAX
 
@@ -78,7 +78,7 @@ def test_a_member_of_a_text_enum_reads_as_it_does_in_sqlite(store):
         assert read(Currency.EUR) == b"\1"
 
 
-def test_a_key_that_is_too_long_to_be_stored_is_not_looked_for(store):
+def test_a_key_that_is_too_long_to_store_is_not_looked_up(store):
     store.expect([encode_plain({"text": "a " * 1_000})])
     store.close()
     assert store.value("note/" + "a " * 1_000) is None

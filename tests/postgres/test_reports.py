@@ -39,7 +39,7 @@ def problems(findings):
 
 
 @pytest.mark.slow
-def test_a_standby_is_examined_and_audited_and_its_loss_is_loud(postgres_installed):
+def test_a_standby_is_checked_and_audited_and_its_loss_is_reported(postgres_installed):
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
         url = url_of_all(primary, standby)
         with Stores(url) as stores:
@@ -84,7 +84,7 @@ def test_a_loss_is_shown_for_a_week(loss, days, severity, text):
     assert advise(Observed(actors=[], losses=[loss], now_ms=8 * DAY_MS)) == []
 
 
-def test_the_doctor_needs_no_rights(postgres, postgres_url):
+def test_the_doctor_needs_no_privileges(postgres, postgres_url):
     postgres.sql("CREATE ROLE visitor LOGIN CONNECTION LIMIT 5")
     found = problems(examine_database(postgres_url.replace("postgres@", "visitor@")))
     assert found == {
@@ -126,13 +126,13 @@ def test_each_check_finds_its_problem(postgres_url, facts, expected):
         ("chaos --lag-ms 5", "needs --failovers"),
     ],
 )
-def test_chaos_refuses_what_it_cannot_do_to_a_database(postgres_url, words, text):
+def test_chaos_refuses_faults_that_it_cannot_inject_into_a_database(postgres_url, words, text):
     ended = raytx(*words.split(), "--data", postgres_url)
     assert ended.exit_code == 2
     assert text in " ".join(ended.output.split())
     assert not place_at(postgres_url).exists()
 
 
-def test_chaos_leaves_faults_of_files_out(postgres_url):
+def test_chaos_omits_file_faults_on_postgres(postgres_url):
     options = ChaosOptions(app="", data=place_at(postgres_url).path)
     assert possible_kinds(options) == USUAL - DISK_KINDS

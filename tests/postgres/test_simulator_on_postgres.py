@@ -39,7 +39,7 @@ def run_on(url: str):
     return CliRunner().invoke(cli, [*COMMAND, "--postgres", url])
 
 
-def test_the_deployment_that_the_url_names_is_left_alone(postgres_url) -> None:
+def test_the_simulator_does_not_touch_the_deployment_at_the_url(postgres_url) -> None:
     place = place_at(postgres_url)
     manifest = place.create_stores([])
     with closing(place.open_log("run")) as owner:
@@ -56,7 +56,9 @@ def test_only_the_command_line_asks_for_a_server(tmp_path) -> None:
     assert "E_UNREACHABLE" in run_on(nowhere).stderr
 
 
-def test_schedules_and_trials_begin_alike_and_find_a_broken_engine(postgres_url) -> None:
+def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine(
+    postgres_url,
+) -> None:
     with scratch_schema(trips, find_url(postgres_url)) as empty:
         simulator = Simulator(Workload(trips, "book_trip"), empty=empty)
         options = Options(zombies=3, disk_error=0.1)
@@ -75,7 +77,7 @@ def test_schedules_and_trials_begin_alike_and_find_a_broken_engine(postgres_url)
         assert simulator.run(1, options).digest == first.digest
 
 
-def test_a_lost_server_is_no_violation(postgres_url, admin) -> None:
+def test_a_lost_server_is_not_reported_as_a_violation(postgres_url, admin) -> None:
     allow(admin)
 
     def cut(tables, keys):

@@ -197,7 +197,7 @@ def catching(statement: str, result: Any = None):
     return plan
 
 
-def test_each_message_has_its_effect_once_also_after_a_restart(database, owner):
+def test_each_message_takes_effect_once_even_after_a_restart(database, owner):
     works = [work(1, Kind.COMMIT), work(2, Kind.ROLLBACK), work(3, Kind.PERFORM, "y")]
     assert owner.run(1, 2, 1) == [YES] * 3
     assert owner.run(*works) == database.open().run(*works) == [ACK] * 3
@@ -281,7 +281,7 @@ def test_handlers_may_defer_constraints_and_nest_savepoints(database, owner):
     assert database.effects() == [1, 2]
 
 
-def test_a_handler_sees_the_roles_session_and_leaves_nothing_of_its_own(database, owner):
+def test_a_handler_gets_the_roles_session_settings_and_leaves_them_unchanged(database, owner):
     everything, seen = "SELECT name, setting FROM pg_settings", []
 
     def change(db):
@@ -342,7 +342,7 @@ def test_a_slow_statement_fails_its_step_only(database):
     assert "statement timeout" in owner.replies[1].message
 
 
-def test_in_a_deadlock_the_step_gives_way(database, owner):
+def test_in_a_deadlock_the_step_is_the_victim(database, owner):
     other, mine = database.other, LOCK.replace("=", "<>")
     other.execute(f"SET deadlock_timeout = '10min'; BEGIN; {LOCK}")
     with ThreadPoolExecutor(1) as pool:
@@ -355,21 +355,21 @@ def test_in_a_deadlock_the_step_gives_way(database, owner):
     assert database.effects() == [1, 2, 3]
 
 
-def test_a_new_day_begins_within_a_batch_and_beside_a_reader(database, owner):
+def test_a_new_day_can_begin_during_a_batch_and_while_a_reader_is_open(database, owner):
     owner.run(1)
     with database.reader():
         assert owner.run(2, work(3, day=1)) + owner.run(work(4, day=1)) == [YES] * 3
     assert database.audit() == ServiceAudit({"steps": 4}, [])
 
 
-def test_ask_comes_before_the_transaction_and_its_rollback_undoes_it(database, owner):
+def test_ask_runs_before_the_database_transaction_and_rollback_undoes_it(database, owner):
     assert owner.run(work(1, operation="z"), work(2, operation="z")) == [None, None]
     answered = work(2, Kind.ROLLBACK, "z", answer="asked"), work(1, operation="z", answer="asked")
     assert owner.run(*answered) == [ACK, YES]
     assert (database.effects("asked"), database.effects("rollback")) == ([1, 2], [2])
 
 
-def test_simulated_failures_leave_nothing(database):
+def test_simulated_failures_leave_no_rows(database):
     statuses = database.open(faults=FaultSettings(decline=0.3, transient=0.3)).run(*range(30))
     assert set(statuses) == {YES, NO, ERROR}
     assert database.effects() == [number for number in range(30) if statuses[number] is YES]
@@ -398,7 +398,7 @@ def test_a_successor_ends_the_transaction_of_a_frozen_predecessor(database, owne
 
 
 @pytest.mark.slow
-def test_a_server_that_crashes_in_a_handler_keeps_tables_and_ledger_alike(postgres_installed):
+def test_a_server_crash_during_a_handler_keeps_tables_and_ledger_consistent(postgres_installed):
     with PostgresServer(fsync="off") as server, Database(server.url) as database:
         owner = database.open()
         owner.run(1)
@@ -410,7 +410,7 @@ def test_a_server_that_crashes_in_a_handler_keeps_tables_and_ledger_alike(postgr
 
 
 @pytest.mark.slow
-def test_connections_are_cut_at_any_byte(database, postgres):
+def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
     # `ends` counts by direction, whether it was aimed at COMMIT, and whether handlers ran again
     done, ends = [], Counter()
 
@@ -437,7 +437,7 @@ def test_connections_are_cut_at_any_byte(database, postgres):
     assert database.audit() == ServiceAudit({"steps": len(done)}, [])
 
 
-def test_a_query_reads_what_is_committed_and_cannot_write(database, owner):
+def test_a_query_reads_committed_data_and_cannot_write(database, owner):
     def count(db):
         return Done(text=db.execute("SELECT count(*)::text FROM effects").fetchone()[0])
 
@@ -456,7 +456,7 @@ def test_a_query_reads_what_is_committed_and_cannot_write(database, owner):
         assert owner.query(count) == str(number)
 
 
-def test_a_query_that_its_time_limit_interrupts_does_not_harm_the_next_batch(owner):
+def test_a_query_timeout_does_not_harm_the_next_batch(owner):
     def endless(db):
         db.pgconn.send_query(b"SELECT pg_sleep(600)")
         raise TookTooLongError
@@ -466,7 +466,7 @@ def test_a_query_that_its_time_limit_interrupts_does_not_harm_the_next_batch(own
     assert owner.run(1) == [YES]
 
 
-def test_the_audit_has_the_ledgers_snapshot_and_finds_a_broken_table(database, owner):
+def test_the_audit_shares_the_ledgers_snapshot_and_finds_a_broken_table(database, owner):
     owner.run(1)
     with database.reader() as reader:
         owner.run(2)
@@ -477,7 +477,7 @@ def test_the_audit_has_the_ledgers_snapshot_and_finds_a_broken_table(database, o
     assert database.audit().violations == ["3 effects"]
 
 
-def test_the_bench_undoes_what_a_deployment_does_and_at_its_end_all(database):
+def test_the_bench_rolls_back_like_a_deployment_and_undoes_everything_on_close(database):
     service = Scripted()
     service.plans |= {2: lambda _: Refused("NO"), 3: ORPHAN, 4: "DELETE FROM effects"}
     with SqlServiceBench(service, database.data) as bench:
@@ -494,7 +494,7 @@ def test_the_bench_undoes_what_a_deployment_does_and_at_its_end_all(database):
     assert database.effects("commit") == []
 
 
-def test_the_test_of_the_page(postgres_url, monkeypatch):
+def test_the_test_in_the_manual_passes(postgres_url, monkeypatch):
     with own_tables(postgres_url, FILES["stock.sql"]) as (data, _):
         monkeypatch.setenv("RAYTX_DATA", data)
         exec(FILES["test_warehouse.py"], names := {})
@@ -510,7 +510,7 @@ def test_a_data_directory_is_refused_before_it_is_created(tmp_path):
 @pytest.mark.parametrize(
     "in_memory", [lambda: ServiceBench(Scripted()), lambda: check_service(Scripted(), {})]
 )
-def test_tests_in_memory_say_what_to_use(in_memory):
+def test_in_memory_tests_name_the_alternative_for_sql_services(in_memory):
     with pytest.raises(DefiniteError, match="SqlServiceBench"):
         in_memory()
 
@@ -541,7 +541,7 @@ def test_a_syntax_error_quotes_no_value(owner, events):
     assert PRIVATE not in owner.replies[0].message + str(events)
 
 
-def test_a_lock_timeout_that_a_handler_survives_ends_the_waiting(database):
+def test_a_lock_timeout_ends_the_wait_even_if_the_handler_catches_it(database):
     owner, waits = database.open(lock_timeout_ms=50), []
 
     def locking(db):

@@ -13,7 +13,7 @@ from unit.actors.test_actor import OneLoop, P, message, purse, rig_of, until  # 
 
 
 @pytest.mark.parametrize("operation", ["lend", "slow"])
-async def test_prepares_that_wait_for_a_turn_do_not_leave(
+async def test_a_superseded_service_does_not_send_its_queued_external_calls(
     # First, so that it is undone after the actor is closed: the real `end` exits
     monkeypatch,
     rig_of,  # noqa: F811 - the fixture
@@ -34,7 +34,7 @@ async def test_prepares_that_wait_for_a_turn_do_not_leave(
     assert purse.asked == 1
 
 
-async def test_those_of_the_owner_do(rig_of, postgres_url):  # noqa: F811 - the fixture
+async def test_the_current_owner_sends_its_queued_external_calls(rig_of, postgres_url):  # noqa: F811 - the fixture
     rig = rig_of(postgres_url, outside_calls_max=1)
     sent = asyncio.create_task(rig.exchange(*(message(P, n, operation="lend") for n in range(3))))
     await until(lambda: purse.asked)

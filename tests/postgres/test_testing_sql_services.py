@@ -253,7 +253,7 @@ def test_a_wrong_schema_file_is_explained(warehouse, content, text) -> None:
     assert text in " ".join(warehouse.run().stderr.split())
 
 
-def test_missing_and_needless_options_are_named(warehouse, admin) -> None:
+def test_missing_and_unnecessary_options_are_named(warehouse, admin) -> None:
     def error(*arguments: str) -> str:
         return " ".join(CliRunner().invoke(cli, ["test", *arguments]).stderr.split())
 
@@ -270,6 +270,6 @@ def test_missing_and_needless_options_are_named(warehouse, admin) -> None:
         admin.execute("DROP ROLE no_createdb")
 
 
-def test_a_simulator_in_memory_names_the_options(warehouse) -> None:
+def test_an_in_memory_simulator_names_the_options_that_it_needs(warehouse) -> None:
     with pytest.raises(DefiniteError, match="--postgres URL --schema FILE"):
         Simulator(Workload(warehouse.app, "sale"))

@@ -102,7 +102,7 @@ def verdict(earlier: World, ledgers: dict[str, World], later: World) -> Verdict:
 
 
 @given(lawful_runs(), st.data())
-def test_snapshots_of_a_lawful_run_are_never_a_violation(
+def test_snapshots_of_a_correct_run_never_show_a_violation(
     run: list[World], data: st.DataObject
 ) -> None:
     cuts = sorted(data.draw(st.lists(st.integers(0, len(run) - 1), min_size=6, max_size=6)))
@@ -129,7 +129,7 @@ def test_a_changed_row_of_an_ended_transaction_is_found(
 
 
 @given(lawful_runs(), st.data())
-def test_a_ledger_read_after_the_log_is_what_the_order_of_opening_prevents(
+def test_reading_a_ledger_after_the_log_would_show_a_false_violation(
     run: list[World], data: st.DataObject
 ) -> None:
     """A log that is read only first may lack the decision of a correct row: it is read again."""

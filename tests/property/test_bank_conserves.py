@@ -30,7 +30,7 @@ requests = st.one_of(
 
 @settings(max_examples=80, deadline=None)
 @given(data=st.data(), steps=st.integers(1, 25))
-def test_the_books_balance_after_every_step_and_nothing_is_left_at_the_end(data, steps):
+def test_the_books_balance_after_every_step_and_no_hold_remains(data, steps):
     bench, open_ = ServiceBench(Accounts("a_bank")), []
     for number in range(steps):
         if open_ and data.draw(st.booleans()):

@@ -56,7 +56,7 @@ def place(shop, number, step, lost):
 @pytest.mark.slow
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(steps)
-def test_whatever_a_shop_does_is_accepted(plan):
+def test_the_checker_accepts_every_correct_run_of_the_shop(plan):
     with tempfile.TemporaryDirectory() as made:
         shop = Shop(Path(made) / "data")
         shop.submit("books", "open_books", BOOKS)

@@ -90,7 +90,9 @@ FORGETS = {"log": "transactions", "service": "ledger"}
 
 @pytest.mark.parametrize("power", [True, False], ids=["power loss", "kill"])
 @pytest.mark.parametrize("kind", list(STORIES))
-def test_old_or_new_never_neither(kind: str, power: bool, occurred: Callable[..., None]) -> None:
+def test_a_crash_during_compaction_leaves_the_old_or_the_new_data(
+    kind: str, power: bool, occurred: Callable[..., None]
+) -> None:
     story, states = STORIES[kind], states_of(STORIES[kind])
     counts = [len(state[FORGETS[kind]]) for state in states]
     assert counts[1] == TRANSACTIONS

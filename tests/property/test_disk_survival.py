@@ -129,7 +129,7 @@ def test_a_store_that_does_not_sync_is_caught(
         lose_power_often()
 
 
-def test_a_successor_that_goes_on_in_the_failed_file_is_caught(
+def test_a_successor_that_reuses_the_failed_file_is_caught(
     case: tuple[Story, list[State]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     story, states = case

@@ -12,7 +12,7 @@ from chaos.flip_bytes import CLASSES, damages, judge, subjects, sweep
 
 
 @pytest.mark.slow
-def test_no_damage_is_silent(occurred) -> None:
+def test_every_flipped_byte_is_harmless_or_reported(occurred) -> None:
     counted, silent = sweep(997, 1)
     assert silent == []
     classes = sum((count for kinds in counted.values() for count in kinds.values()), Counter())
@@ -26,7 +26,7 @@ def test_no_damage_is_silent(occurred) -> None:
 
 
 @pytest.mark.slow
-def test_silence_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreported_damage_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """If nothing compared the checksums, damage would be silent: the sweep must detect that."""
     monkeypatch.setattr(flip_bytes, "found", lambda _subject, _disk: False)
     (subject,) = [found for found in subjects(1) if found.name == "service closed"]
@@ -37,7 +37,7 @@ def test_silence_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("kind", ["log closed", "service closed"])
-def test_what_is_judged_is_what_the_store_holds(kind: str) -> None:
+def test_the_check_examines_the_real_contents_of_the_store(kind: str) -> None:
     (subject,) = [found for found in subjects(1) if found.name == kind]
     assert (
         judge(subject, str(subject.story.path), subject.files[str(subject.story.path)])
@@ -48,7 +48,7 @@ def test_what_is_judged_is_what_the_store_holds(kind: str) -> None:
     assert judge(less, str(subject.story.path), subject.files[str(subject.story.path)]) == "silent"
 
 
-def test_an_error_that_says_nothing_of_damage_is_bad() -> None:
+def test_an_error_that_does_not_mention_damage_fails_the_check() -> None:
     """A store that raises any error where it should refuse the database."""
 
     def stumbles(_disk: object) -> object:
@@ -63,7 +63,7 @@ def test_an_error_that_says_nothing_of_damage_is_bad() -> None:
 @pytest.mark.parametrize(
     "capital", [b"Tabletransactions", b"tableTransactions", b"tAblerecords", b"tablereCords"]
 )
-def test_a_capital_in_a_tables_name_changes_nothing(capital: bytes) -> None:
+def test_a_capital_letter_in_a_table_name_changes_nothing(capital: bytes) -> None:
     """A flipped bit may make a capital letter; SQLite still finds the table."""
     (subject,) = [found for found in subjects(1) if found.name == "log closed"]
     content = subject.files[str(subject.story.path)]
@@ -72,7 +72,7 @@ def test_a_capital_in_a_tables_name_changes_nothing(capital: bytes) -> None:
     assert judge(subject, str(subject.story.path), damaged) == "harmless"
 
 
-def test_an_id_that_is_no_text_any_more_is_refused() -> None:
+def test_an_id_that_is_no_longer_text_is_refused() -> None:
     """One bit of a row's header turns a text into bytes and shifts the next columns by one byte."""
     (subject,) = [found for found in subjects(1) if found.name == "log closed"]
     content = subject.files[str(subject.story.path)]

@@ -155,7 +155,7 @@ def test_the_books_balance_after_every_step(name, data, steps):
 @pytest.mark.parametrize("name", SERVICES)
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), steps=st.integers(1, 20))
-def test_whatever_is_open_can_be_settled_in_any_order(name, data, steps):
+def test_open_steps_can_be_settled_in_any_order(name, data, steps):
     """No commit or rollback depends on another one, and nothing is held at the end."""
     service, requests = SERVICES[name]
     bench = ServiceBench(service)
@@ -171,9 +171,7 @@ def test_whatever_is_open_can_be_settled_in_any_order(name, data, steps):
 @pytest.mark.parametrize("name", ["inventory", "payment"])
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), steps=st.integers(1, 20))
-def test_rolling_everything_open_back_restores_what_the_committed_alone_would_give(
-    name, data, steps
-):
+def test_rolling_back_all_open_steps_leaves_only_the_committed_effects(name, data, steps):
     """An aborted transaction has no effect: the committed requests alone give the same totals."""
     service, requests = SERVICES[name]
     bench = ServiceBench(service)
@@ -241,7 +239,7 @@ def test_purged_rows_never_make_an_audit_fail(name, data, steps):
 
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), field=st.integers(0, 4), change=st.integers(-3, 3).filter(bool))
-def test_any_change_of_one_number_of_a_sku_is_found(data, field, change):
+def test_the_audit_finds_any_changed_number_of_a_sku(data, field, change):
     bench = ServiceBench(INVENTORY)
     drive(bench, data, inventory_requests, 12)
     bench.done("u1", "receive", {"lines": [{"sku": "A", "quantity": 5}]})
@@ -263,7 +261,7 @@ MONEY = [
 
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), field=st.sampled_from(MONEY), change=st.integers(-3, 3).filter(bool))
-def test_any_change_of_one_number_of_an_account_is_found(data, field, change):
+def test_the_audit_finds_any_changed_number_of_an_account(data, field, change):
     bench = ServiceBench(PAYMENT)
     bench.done("s1", "deposit", {"lines": [{"account": "ada", "amount_minor": 9}]})
     drive(bench, data, payment_requests, 12)
@@ -275,7 +273,7 @@ def test_any_change_of_one_number_of_an_account_is_found(data, field, change):
 
 @settings(max_examples=60, deadline=None)
 @given(sends=st.lists(st.tuples(orders, st.sampled_from([None, "+44 20"])), max_size=12))
-def test_each_order_has_each_message_once(sends):
+def test_each_order_gets_each_notification_once(sends):
     bench = ServiceBench(NOTIFICATION)
     for number, (order, phone) in enumerate(sends):
         bench.perform(

@@ -32,7 +32,7 @@ def sweep(tmp_path_factory: pytest.TempPathFactory) -> Sweep:
     ],
     ids=lambda point: f"{point.kind} {point.fault} {point.call} {point.number}",
 )
-def test_a_real_process_loses_nothing(sweep: Sweep, point: Point) -> None:
+def test_a_real_process_killed_at_any_write_loses_nothing(sweep: Sweep, point: Point) -> None:
     before = sum(sweep.faults.values())
     sweep.run(point)
     assert sum(sweep.faults.values()) == before + 1

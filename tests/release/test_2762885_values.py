@@ -37,7 +37,7 @@ def submit(bench: FlowBench, payload: bytes, key: str = "k") -> int:
 
 
 @pytest.mark.parametrize("name", THEN)
-def test_a_prepare_that_is_sent_again_has_its_fingerprint(name: str) -> None:
+def test_a_resent_prepare_matches_its_stored_fingerprint(name: str) -> None:
     value = VALUES[name]
     for payload in (encode_request(value, [codec_of(type(value))]), encode_data(value)):
         assert fingerprint_of("take", payload) == THEN[name]["request_fingerprint"]
@@ -113,5 +113,5 @@ def test_a_flow_replays_the_requests_that_it_logged(
 
 
 @pytest.mark.parametrize("name", THEN)
-def test_the_plain_form_is_that_of_the_release(name: str) -> None:
+def test_plain_forms_equal_those_of_the_release(name: str) -> None:
     assert encode_plain(VALUES[name]) == THEN[name]["request"]

@@ -49,11 +49,11 @@ def test_the_data_holds_open_asked_and_parked_steps(name: str) -> None:
     assert found["audit"]["open"] == len(STOPPED)
 
 
-def test_a_killed_directory_goes_on(head: None, tmp_path: Path) -> None:
+def test_the_directory_of_a_killed_deployment_still_works(head: None, tmp_path: Path) -> None:
     go_on("agency", unpack("agency", tmp_path), "release.agency:app")
 
 
-def test_a_stopped_database_goes_on(head: None, postgres: Any) -> None:
+def test_the_database_of_a_stopped_deployment_still_works(head: None, postgres: Any) -> None:
     go_on("sql_agency", place_at(restore_in_place("sql_agency", postgres)).path, "release.agency:sql_app")
 
 

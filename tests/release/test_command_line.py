@@ -49,7 +49,7 @@ def fits(before: dict[str, Any], after: dict[str, Any]) -> bool:
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_every_command_and_flag_is_there(release: Path) -> None:
+def test_every_released_command_and_flag_exists(release: Path) -> None:
     then = json.loads((release / "commands.json").read_text(encoding="utf-8"))
     assert len(then) > 20
     assert missing(then, commands()) == []
@@ -66,7 +66,7 @@ def test_every_command_and_flag_is_there(release: Path) -> None:
         {"kind": "argument"},
     ],
 )
-def test_a_flag_that_changed_is_missed(change: dict[str, Any]) -> None:
+def test_a_changed_flag_is_detected(change: dict[str, Any]) -> None:
     flag = {
         "kind": "option",
         "typed": ["--set"],
@@ -91,12 +91,12 @@ def test_a_flag_that_changed_is_missed(change: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_every_documented_line_is_understood(line: str) -> None:
+def test_every_documented_command_line_parses(line: str) -> None:
     assert parse(line)
 
 
 @pytest.mark.parametrize("line", ["raytx up --shard 2", "raytx show", "raytx list --limit many"])
-def test_a_wrong_line_is_not(line: str) -> None:
+def test_a_wrong_command_line_does_not_parse(line: str) -> None:
     with pytest.raises(Exception, match=r"No such|Missing|valid"):
         parse(line)
 
@@ -136,12 +136,12 @@ def browser(tmp_path: Path) -> Any:
         "/static/console.css",
     ],
 )
-def test_every_address_of_the_console_is_there(browser: Any, address: str) -> None:
+def test_every_released_console_route_exists(browser: Any, address: str) -> None:
     answer = browser.get(address, follow_redirects=address.startswith("/search"))
     assert answer.status_code == 200, answer.text
 
 
-def test_the_event_form_of_the_console_is_there(tmp_path: Path) -> None:
+def test_the_event_form_of_the_console_exists(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "data")
     write_log(directory, market.flow_records(), services=market.app.by_service)
     site = ConsoleSite(directory, Access(), market.PATH)
@@ -149,11 +149,11 @@ def test_the_event_form_of_the_console_is_there(tmp_path: Path) -> None:
     assert 'name="field.approved"' in site.browser().get(f"/transactions/{market.SLEEPING}/events/approval").text
 
 
-def test_another_address_is_not(browser: Any) -> None:
+def test_an_unknown_console_route_does_not_exist(browser: Any) -> None:
     assert browser.get("/parked-steps").status_code == 404
 
 
-def test_every_form_of_the_console_is_taken(browser: Any) -> None:
+def test_every_released_console_form_is_accepted(browser: Any) -> None:
     token = {"form_token": form_token(browser.get("/acts/new?act=pause&saga=place_order").text)}
     told = browser.post(
         "/acts", data={"act": "pause", "saga": "place_order", "reason": "stocktaking", **token}

@@ -9,7 +9,7 @@ from raytx.orchestrator import Settings
 from release import every_name
 
 
-def test_a_service_is_driven_alone() -> None:
+def test_a_service_can_be_tested_on_its_own() -> None:
     every_name.drive_one_service()
 
 
@@ -17,10 +17,10 @@ def test_errors_and_settings_have_their_names() -> None:
     every_name.name_the_errors()
 
 
-def test_sagas_are_proved() -> None:
+def test_sagas_pass_the_testing_tools() -> None:
     every_name.prove()
 
 
-def test_transactions_are_placed_and_acted_on(head: None, tmp_path: Path) -> None:
+def test_transactions_can_be_submitted_and_operated_on(head: None, tmp_path: Path) -> None:
     with running(tmp_path / "data", "release.every_name:app", Settings(shards=2)):
         every_name.place(tmp_path / "data", "release.every_name:app")

@@ -37,7 +37,7 @@ def test_the_sample_is_read(data: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_sleeper_wakes_with_its_input_as_it_was_sent(head: None, data: Path) -> None:
+def test_the_sleeper_wakes_with_its_original_input(head: None, data: Path) -> None:
     with running(data, "release.ferry:app") as client:
         # Once the sample is 90 days old, the event is too late and the sleeper wakes by its timeout
         with suppress(DefiniteError):

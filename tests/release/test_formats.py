@@ -74,7 +74,7 @@ def lasting(found: dict[str, Any]) -> list[dict[str, Any]]:
         ({"a": 0}, {"a": 0}, 0),
     ],
 )
-def test_what_is_lost_is_seen(before: Any, now: Any, count: int) -> None:
+def test_the_comparison_detects_lost_data(before: Any, now: Any, count: int) -> None:
     assert len(lost(before, now)) == count
 
 
@@ -83,7 +83,7 @@ def test_a_directory_reads_as_its_own_version_read_it(name: str, tmp_path: Path)
     assert lost(expected(name)["found"], contents(unpack(name, tmp_path))) == []
 
 
-def test_the_second_format_holds_a_call_under_way_and_every_type(tmp_path: Path) -> None:
+def test_the_format_2_sample_holds_a_running_call_and_every_type(tmp_path: Path) -> None:
     found: set[int] = set()
     decoder = msgspec.msgpack.Decoder(ext_hook=lambda code, _: found.add(code))
     with closing(sqlite3.connect(unpack("hotel", tmp_path) / "services" / "rooms.sqlite")) as store:
@@ -156,13 +156,13 @@ REPEATED = {
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_a_directory_is_opened_ended_and_used(head: None, name: str, tmp_path: Path) -> None:
+def test_an_old_directory_opens_finishes_its_transactions_and_accepts_new_ones(head: None, name: str, tmp_path: Path) -> None:
     end_and_use(name, unpack(name, tmp_path))
 
 
 @pytest.mark.parametrize("name", DUMPS)
 @pytest.mark.slow
-def test_a_dump_is_read_opened_ended_and_used(head: None, name: str, postgres) -> None:
+def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(head: None, name: str, postgres) -> None:
     data = place_at(restore(name, postgres)).path
     assert lost(expected(name)["found"], contents(data)) == []
     end_and_use(name, data)

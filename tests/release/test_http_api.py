@@ -24,7 +24,7 @@ REQUESTS = [
 
 
 @pytest.mark.parametrize(("method", "address", "status", "call", "arguments"), REQUESTS)
-async def test_every_route_is_there(client: Any, *, method: str, address: str, status: int, call: str, arguments: dict[str, Any]) -> None:  # noqa: F811
+async def test_every_released_route_exists(client: Any, *, method: str, address: str, status: int, call: str, arguments: dict[str, Any]) -> None:  # noqa: F811
     submit = {"json": order(), "headers": {"Idempotency-Key": "order-1", "Prefer": "wait=5"}} if call == "submit" else {}
     answer = await caller(client).request(method, address, **submit)
     assert (answer.status_code, answer.headers["location"]) == (status, f"/v1/transactions/{ID}")
@@ -37,11 +37,11 @@ async def test_every_route_is_there(client: Any, *, method: str, address: str, s
 @pytest.mark.parametrize(
     ("address", "status"),
     [("/", 200), ("/docs", 200), ("/openapi.json", 200), ("/static/console.css", 200), ("/v1/transaction", 404)])
-async def test_every_page_is_there_and_no_other(client: Any, address: str, status: int) -> None:  # noqa: F811
+async def test_exactly_the_released_pages_exist(client: Any, address: str, status: int) -> None:  # noqa: F811
     assert (await caller(client).get(address, follow_redirects=True)).status_code == status
 
 
-async def test_a_problem_has_its_members(client: Any) -> None:  # noqa: F811
+async def test_an_error_response_has_its_released_fields(client: Any) -> None:  # noqa: F811
     answer = await caller(client).post(ORDERS, json=order(customer=7), headers={"Idempotency-Key": "order-1"})
     problem = answer.json()
     assert (answer.status_code, answer.headers["content-type"]) == (422, "application/problem+json")

@@ -25,14 +25,14 @@ def broken_names(then: dict[str, Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("release", DOCUMENTED)
-def test_every_name_is_there(release: str) -> None:
+def test_every_released_name_exists(release: str) -> None:
     then = json.loads(stored(release).read_text(encoding="utf-8"))
     assert {path.split(":")[0] for path in then} >= set(DOCUMENTED[release])
     assert broken_names(then) == []
 
 
 @pytest.mark.parametrize("path", ["raytx:Sage", "raytx.sagas:Saga"])
-def test_a_name_that_is_gone_is_missed(path: str) -> None:
+def test_a_removed_name_is_detected(path: str) -> None:
     assert broken_names({path: {}}) == [f"{path} is gone"]
 
 
@@ -53,11 +53,11 @@ async def _coroutine(saga, data=None, *, key=""): ...
         (_coroutine, ["f: its async has changed"]),
     ],
 )
-def test_a_changed_signature_is_missed(now: Any, expected: list[str]) -> None:
+def test_a_changed_signature_is_detected(now: Any, expected: list[str]) -> None:
     assert broken(describe(lambda saga, data=None, *, key="": 0), describe(now), "f") == expected
 
 
-def test_a_changed_class_is_missed() -> None:
+def test_a_changed_class_is_detected() -> None:
     @dataclass
     class BeforeError(KeyError):
         code: str = ""

@@ -174,7 +174,7 @@ BY_TEST: Final = (
     _bug(
         "a flow catches the refusal of a locking step",
         "failure_aborts",
-        "test_a_flow_cannot_go_on_without_one_of_its_locking_steps",
+        "test_a_flow_cannot_continue_without_one_of_its_locking_steps",
         Edit(
             f"{_CORE}.prepares:Prepares._fail_step",
             "or progress.step.service in self._serializable",
@@ -186,7 +186,7 @@ BY_TEST: Final = (
     _bug(
         "a stage after the locks may differ from the log",
         "rerun_checked",
-        "test_after_a_crash_a_stage_behind_the_locks_must_come_out_the_same",
+        "test_after_a_crash_a_stage_that_follows_locking_steps_must_replay_identically",
         Edit(f"{_RUN}._stage", _STAGE_DIFFERS, f"not self._locking and {_STAGE_DIFFERS}"),
     ),
     _bug(
@@ -215,7 +215,7 @@ BY_TEST: Final = (
     _bug(
         "a late wake ends a later wait",
         "woken_names_round",
-        "test_an_event_makes_a_sleeper_due_and_only_its_woken_resumes_it",
+        "test_an_event_makes_a_sleeper_due_and_only_a_woken_record_resumes_it",
         Edit(f"{_APPEND}:AppendBatch._wake", "record.stage != transaction.stages - 1 or", ""),
         Edit(
             f"{_APPEND}:AppendBatch._wake",
@@ -256,7 +256,7 @@ BY_TEST: Final = (
     _bug(
         "a sleeper stays open in the log",
         "sleepers_let_go",
-        "test_a_sleeper_outlives_the_retention_and_is_exempt_from_its_wake_on",
+        "test_a_sleeper_outlives_the_retention_and_is_not_purged_after_it_wakes",
         Edit(f"{_APPEND}:AppendBatch._finish_flows", "del self._open[txn]", "pass"),
     ),
     _bug(

@@ -42,7 +42,7 @@ def test_a_seeded_bug_is_caught(bug: Bug) -> None:
         ("purchase", 4039),
     ],
 )
-def test_a_schedule_that_once_gave_a_false_alarm_gives_none(workload: str, seed: int) -> None:
+def test_schedules_that_once_raised_a_false_alarm_pass(workload: str, seed: int) -> None:
     assert simulator(workload).run(seed).violation is None
 
 
@@ -52,7 +52,7 @@ def test_outcomes_that_a_client_missed_before_a_calm_phase_raise_no_alarm() -> N
         assert simulator("order").run(seed, options).violation is None
 
 
-def test_there_are_enough_and_each_is_named_once() -> None:
+def test_there_are_enough_seeded_bugs_and_their_names_are_unique() -> None:
     assert len(BUGS) >= 40
     assert len({bug.name for bug in BUGS}) == len(BUGS)
     assert set(KNOWN) == {bug.name for bug in BUGS if bug.workload in SCHEDULES}
@@ -65,7 +65,7 @@ def test_every_bug_fits_the_product() -> None:
             pass
 
 
-def test_an_edit_is_taken_back() -> None:
+def test_an_edit_is_reverted_afterwards() -> None:
     command = Command("0" * 32, "pay", Kind.PREPARE, 1, 1, "pay")
     edit = Edit(
         "raytx.actors.runtime.ledger:decide",
@@ -104,7 +104,7 @@ def test_an_edit_that_does_not_fit_is_an_error() -> None:
             pass
 
 
-def test_an_edit_with_a_name_that_is_not_there_is_an_error() -> None:
+def test_an_edit_that_uses_an_undefined_name_is_an_error() -> None:
     for new in ("Nothing()", "[Nothing for _ in ()]"):
         edit = Edit(
             "raytx.actors.runtime.ledger:decide",
@@ -120,6 +120,6 @@ def test_a_cell_that_changes_nothing_is_an_error() -> None:
         pass
 
 
-def test_an_unchanged_product_is_not_caught() -> None:
+def test_the_unchanged_product_passes_the_hunt() -> None:
     assert hunt(Bug("none", "", ()), range(20)).by == ""
     blackout().expect("COMMITTED")

@@ -235,7 +235,7 @@ def run_alone(program: str, final: dict[str, list[int]]) -> list[list[int]]:
 
 
 @pytest.mark.parametrize("name", ANOMALIES)
-def test_it_never_occurs_on_serializable_services(name: str, monkeypatch) -> None:
+def test_the_anomaly_never_occurs_on_serializable_services(name: str, monkeypatch) -> None:
     programs, occurs = ANOMALIES[name]
     waiters, wait = [], LockTable.wait
     monkeypatch.setattr(LockTable, "wait", lambda self, one: waiters.append(one) or wait(self, one))
@@ -247,12 +247,12 @@ def test_it_never_occurs_on_serializable_services(name: str, monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("name", ANOMALIES)
-def test_the_same_detector_sees_it_on_compensating_services(name: str) -> None:
+def test_the_same_detector_finds_the_anomaly_on_compensating_services(name: str) -> None:
     programs, occurs = ANOMALIES[name]
     assert any(map(occurs, histories(COMPENSATING, programs)))
 
 
-def test_the_compensating_service_is_a_correct_one() -> None:
+def test_the_compensating_service_keeps_the_contract() -> None:
     requests = [Access(action=one, key="x", value=n) for n, one in enumerate(("write", "write"))]
     report = check_service(Compensating("north"), {"access": requests}, cases=10)
     assert report.ok, report

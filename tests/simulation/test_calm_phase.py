@@ -98,7 +98,7 @@ def test_a_needless_message_or_wait_is_reported(history: list, text: str) -> Non
         [submit(1), COMMIT, submit(2), COMMIT],
     ],
 )
-def test_a_retry_or_wait_with_a_reason_is_not(history: list) -> None:
+def test_a_justified_retry_or_wait_is_not_reported(history: list) -> None:
     assert reported(history) == ""
 
 
@@ -113,7 +113,7 @@ def test_a_record_that_the_log_left_unanswered_may_be_sent_once_more() -> None:
     assert "was sent twice" in texts[0]
 
 
-def test_only_a_cycle_of_waits_that_lasts_is_a_deadlock() -> None:
+def test_only_a_lasting_cycle_of_waits_is_a_deadlock() -> None:
     deadlocks = Deadlocks()
 
     def waits(waiter: str, holder: str, now_ms: int, execution: int = 1) -> set[str]:
@@ -159,7 +159,7 @@ def test_a_late_timer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_one_attempt_turns_a_passing_error_into_an_abort() -> None:
+def test_with_one_attempt_a_transient_error_aborts() -> None:
     simulator = Simulator(Workload(shop, "place_order"))
     patient, impatient = (
         simulator.run(1, Options(transactions=4, transient=0.5, attempts_max=most))

@@ -134,7 +134,9 @@ def outcomes_of_every_order(name: str, refusing: str) -> Iterator[str]:
         pytest.param("both", "a", "ABORTED", 100, marks=pytest.mark.slow),
     ],
 )
-def test_every_order_of_delivery(name: str, refusing: str, status: str, at_least: int) -> None:
+def test_every_delivery_order_gives_a_correct_outcome(
+    name: str, refusing: str, status: str, at_least: int
+) -> None:
     outcomes = list(outcomes_of_every_order(name, refusing))
     assert set(outcomes) == {status}
     assert len(outcomes) >= at_least

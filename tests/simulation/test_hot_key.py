@@ -236,7 +236,7 @@ def unfair(hot: list[PlacedOrder]) -> list[str]:
     return found
 
 
-def test_many_orders_want_one_sku(occurred) -> None:
+def test_many_orders_compete_for_one_sku(occurred) -> None:
     shop = trade()
     assert complaints(shop) == []
     hot = [t for t in shop.orders.values() if t.hot]
@@ -281,7 +281,7 @@ def last_first(works: list[Work]) -> list[Work]:
         (None, last_first, "later orders were served"),
     ],
 )
-def test_complaints_are_found_in_a_wrong_shop(
+def test_the_check_detects_a_broken_shop(
     inventory: Inventory | None, order: Order, complaint: str
 ) -> None:
     assert any(complaint in found for found in complaints(trade(inventory, order)))

@@ -37,7 +37,7 @@ def run_clean(simulator: Simulator, seeds: range) -> None:
     assert explored.committed > 0
 
 
-def test_a_few_schedules_reach_everything_and_break_nothing(monkeypatch) -> None:
+def test_a_few_schedules_cover_every_situation_without_a_violation(monkeypatch) -> None:
     reached, findings = Counter[str](), schedule.findings
 
     def observed(cluster):
@@ -64,11 +64,11 @@ def test_a_few_schedules_reach_everything_and_break_nothing(monkeypatch) -> None
         ("raytx.actors.shop.flow:app", "place_order"),
     ],
 )
-def test_random_schedules(path: str, saga: str) -> None:
+def test_random_schedules_keep_every_guarantee(path: str, saga: str) -> None:
     run_clean(Simulator(Workload(load_app(path), saga)), range(10))
 
 
-def test_random_schedules_over_the_real_stores() -> None:
+def test_random_schedules_keep_every_guarantee_on_the_real_stores() -> None:
     run_clean(Simulator(Workload(app, "trade"), on_disk=True), range(3))
 
 
@@ -155,7 +155,7 @@ class Coded(BaseModel):
     code: str = Field(pattern=r"^\d{3}$")
 
 
-def test_sample_events_are_made_up_from_the_model_or_taken_from_its_examples() -> None:
+def test_sample_events_are_generated_from_the_model_or_taken_from_its_examples() -> None:
     review, coded = Event("review", Review), Event("coded", Coded)
     first, second = map(review.read, sample_bodies(review))
     assert (first.approved, first.stars, first.tone, first.by.name) == (True, 3, "kind", "aaa")

@@ -24,7 +24,7 @@ def explored(seeds: int = SEEDS):
     return simulator, explore(simulator, range(seeds))
 
 
-def test_nothing_is_left_at_a_provider() -> None:
+def test_no_hold_remains_at_a_provider() -> None:
     simulator, found = explored()
     if found.violation is not None:
         run = simulator.shrink(found.violation)
@@ -56,7 +56,7 @@ def _without_call(self, work, row, batch):
         (BatchRunner, "_finish_outside", _without_call),
     ],
 )
-def test_a_mistake_leaves_something_at_a_provider(owner: type, name: str, wrong: object) -> None:
+def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wrong: object) -> None:
     with patch.object(owner, name, wrong):
         _, found = explored()
     assert found.violation is not None
@@ -65,7 +65,7 @@ def test_a_mistake_leaves_something_at_a_provider(owner: type, name: str, wrong:
     assert text.startswith(("the provider of cards has", "cards sent its last void"))
 
 
-def test_every_crash_and_lost_message_leaves_nothing() -> None:
+def test_no_crash_or_lost_message_leaves_a_hold() -> None:
     workload = Workload(app, "buy")
     report = sweep(workload, Simulator(workload).books, pairs_max=0, refusing=[])
     assert report.violation is None, report.violation

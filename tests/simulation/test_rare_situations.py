@@ -53,7 +53,7 @@ def only_transaction(cluster: SimulatedCluster) -> str:
     return found
 
 
-def test_processes_that_were_stopped_for_long_continue_beside_their_successors(
+def test_processes_that_resume_after_a_long_pause_cannot_harm_their_successors(
     occurred: Occurred,
 ) -> None:
     cluster = running()
@@ -82,7 +82,7 @@ def test_processes_that_were_stopped_for_long_continue_beside_their_successors(
     assert not any(process.alive for process in stopped if process.role in ("log", "shard-0"))
 
 
-def test_power_fails_after_a_decision_was_written_and_found_but_not_synced_by_its_writer(
+def test_an_unsynced_decision_survives_a_power_loss_after_the_log_is_reopened(
     occurred: Occurred,
 ) -> None:
     ended = (
@@ -96,7 +96,7 @@ def test_power_fails_after_a_decision_was_written_and_found_but_not_synced_by_it
     occurred("power_loss_after_reopening")
 
 
-def test_the_wrong_shard_has_its_caller_ask_again(occurred: Occurred) -> None:
+def test_the_wrong_shard_tells_its_caller_to_retry(occurred: Occurred) -> None:
     cluster = running(shards=2)
     key = next(f"k{n}" for n in range(9) if partition_of_key(f"k{n}") % 2)
     # As a caller sees it that has not heard of the second shard
@@ -112,7 +112,7 @@ def test_the_wrong_shard_has_its_caller_ask_again(occurred: Occurred) -> None:
     occurred("wrong_shard")
 
 
-def test_taking_partitions_again_returns_nothing_that_the_shard_has_begun(
+def test_retaking_partitions_does_not_reload_the_shards_own_transactions(
     occurred: Occurred,
 ) -> None:
     cluster = running()
@@ -154,7 +154,7 @@ def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) 
     occurred("inquiry_above_epoch", "zombie_shard")
 
 
-def test_many_trips_want_the_same_seats(occurred: Occurred) -> None:
+def test_many_trips_compete_for_the_same_seats(occurred: Occurred) -> None:
     scenario = given(app, shards=2)
     for number in range(30):
         scenario = scenario.submitted(
@@ -168,7 +168,7 @@ def test_many_trips_want_the_same_seats(occurred: Occurred) -> None:
     occurred("hot_key")
 
 
-def test_without_faults_no_row_of_the_catalogue_is_counted() -> None:
+def test_no_failure_is_counted_without_faults() -> None:
     cluster = given(app).submitted("book_trip", TRIP).expect("COMMITTED")._cluster
     assert marked(cluster) == set()
 
@@ -190,7 +190,7 @@ def test_without_faults_no_row_of_the_catalogue_is_counted() -> None:
         ("flights", "after the sync", "", {"service_crash_before_reply", "service_rebuilt"}),
     ],
 )
-def test_a_crash_counts_for_its_rows_of_the_catalogue(
+def test_a_crash_is_counted_as_the_matching_failures(
     role: str, when: str, what: str, rows: set[str]
 ) -> None:
     cluster = (
@@ -227,7 +227,7 @@ def test_a_crash_counts_for_its_rows_of_the_catalogue(
         ("double", "commands", {"repeated_prepare"}),
     ],
 )
-def test_a_message_fault_counts_for_its_rows_of_the_catalogue(
+def test_a_message_fault_is_counted_as_the_matching_failures(
     fault: str, method: str, rows: set[str]
 ) -> None:
     cluster = (

@@ -63,7 +63,7 @@ def test_a_cancel_aborts() -> None:
 
 
 @pytest.mark.parametrize("fault", ["lose", "double", "swap", "late"])
-def test_a_fault_of_a_reply(fault: str) -> None:
+def test_a_scenario_with_a_lost_or_faulty_reply(fault: str) -> None:
     given(app).submitted("book_trip", TRIP).message(fault, "replies", nth=2).expect("COMMITTED")
 
 
@@ -87,6 +87,6 @@ def test_an_unexpected_outcome_is_reported_with_the_trace() -> None:
         given(app).submitted("book_trip", TRIP).expect("ABORTED")
 
 
-def test_a_role_that_does_not_exist() -> None:
+def test_an_unknown_role_is_an_error() -> None:
     with pytest.raises(DefiniteError, match="role: there is no 'ships'; choose from log, flights"):
         given(app).submitted("book_trip", TRIP).crash("ships", "before the write")

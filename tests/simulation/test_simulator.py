@@ -39,7 +39,7 @@ SEEDS = 100
 
 
 @pytest.mark.parametrize(("app", "saga"), SAGAS)
-def test_random_schedules(app: App, saga: str) -> None:
+def test_random_schedules_keep_every_guarantee(app: App, saga: str) -> None:
     simulator = Simulator(Workload(app, saga))
     explored = explore(simulator, range(SEEDS))
     if explored.violation is not None:
@@ -50,7 +50,7 @@ def test_random_schedules(app: App, saga: str) -> None:
     assert len(explored.traces) == SEEDS
 
 
-def test_schedules_of_a_saga_with_one_step_count() -> None:
+def test_a_saga_with_one_step_gets_valid_schedules() -> None:
     whole = trips.saga("book_trip")
     short = Saga(name="short", input=whole.input, example=whole.example, steps=whole.steps[:1])
     app = App(trips.services, [short])
@@ -60,7 +60,9 @@ def test_schedules_of_a_saga_with_one_step_count() -> None:
 @pytest.mark.parametrize(
     ("app", "saga", "first"), [(shop, "place_order", 0), (trips, "book_trip", 100)]
 )
-def test_random_schedules_over_the_real_stores(app: App, saga: str, first: int) -> None:
+def test_random_schedules_keep_every_guarantee_on_the_real_stores(
+    app: App, saga: str, first: int
+) -> None:
     simulator = Simulator(Workload(app, saga), on_disk=True)
     explored = explore(simulator, range(first, first + 15))
     if explored.violation is not None:
@@ -74,7 +76,7 @@ def test_random_schedules_over_the_real_stores(app: App, saga: str, first: int) 
     ("app", "saga"),
     [*SAGAS[:2], *(pytest.param(*one, marks=pytest.mark.slow) for one in SAGAS[2:])],
 )
-def test_every_single_crash_and_message_and_some_pairs(app: App, saga: str) -> None:
+def test_the_sweep_passes_every_single_fault_and_some_pairs(app: App, saga: str) -> None:
     workload = Workload(app, saga)
     # `raytx test` has every service refuse, one after the other
     refusing = [workload.saga.prepares[-1].service]
@@ -87,7 +89,7 @@ def test_every_single_crash_and_message_and_some_pairs(app: App, saga: str) -> N
     assert report.outcomes["COMMITTED"] > 0
 
 
-def test_a_log_that_opens_its_file_after_its_successor_does_not_prevent_rest() -> None:
+def test_the_deployment_settles_if_an_old_log_opens_its_file_after_its_successor() -> None:
     """The log waited for room; its successor learns what it stored only when it writes."""
     workload = Workload(shop, "place_order")
     cluster = SimulatedCluster(Simulator(workload).books, Options(), SeededRandom(0))
@@ -161,7 +163,7 @@ def test_a_ledger_without_tombstones_is_detected_and_the_schedule_reduced() -> N
     assert simulator.run(small.seed, options).violation is None
 
 
-def test_the_sweep_finds_a_commit_that_is_not_acknowledged_twice() -> None:
+def test_the_sweep_finds_a_repeated_commit_that_is_not_acknowledged() -> None:
     workload = Workload(trips, "book_trip")
     books = Simulator(workload).books
     with patch.dict(ledger.TABLE, {(ledger.RowState.COMMITTED, Kind.COMMIT): Action.VIOLATION}):
@@ -171,7 +173,7 @@ def test_the_sweep_finds_a_commit_that_is_not_acknowledged_twice() -> None:
     assert "nothing was changed" in report.violation.violation[1]
 
 
-def test_the_command_prints_what_was_run() -> None:
+def test_the_command_prints_a_summary_of_its_runs() -> None:
     result = CliRunner().invoke(
         cli,
         ["test", "simulation.trips:book_trip", "--only", "simulator", "--seeds", "20", "--json"],
@@ -219,7 +221,7 @@ def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
         (["simulation.trips:app", "--postgres", "postgresql://?host=/none", "--disk"], "only one"),
     ],
 )
-def test_wrong_use_is_reported(arguments: list[str], told: str) -> None:
+def test_usage_errors_are_reported(arguments: list[str], told: str) -> None:
     result = CliRunner().invoke(cli, ["test", *arguments])
     assert result.exit_code == 2
     assert told in result.stderr

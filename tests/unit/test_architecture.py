@@ -375,7 +375,7 @@ def test_the_core_is_pure(found: Findings) -> None:
     assert found.impurities == []
 
 
-def test_only_the_cluster_makes_actors(found: Findings) -> None:
+def test_only_the_deployment_module_creates_actors(found: Findings) -> None:
     assert found.ray_edges == []
 
 
@@ -423,7 +423,7 @@ def test_a_wrong_import_is_caught(path: str, text: str) -> None:
         "import actorsmith",
     ],
 )
-def test_a_right_import_is_not(text: str) -> None:
+def test_an_allowed_import_is_accepted(text: str) -> None:
     assert wrong_imports(sample("actors/runtime/actor.py", text)) == []
 
 
@@ -458,7 +458,7 @@ def test_an_impurity_is_caught(text: str) -> None:
         "x = now(1)",
     ],
 )
-def test_purity_is_not_an_impurity(text: str) -> None:
+def test_pure_code_is_accepted(text: str) -> None:
     assert impurities(sample("orchestrator/retry.py", text)) == []
 
 
@@ -475,13 +475,13 @@ def test_an_actor_made_elsewhere_is_caught(text: str) -> None:
     assert ray_edges(sample("actors/runtime/actor.py", text))
 
 
-def test_a_call_of_an_actor_is_none_of_these() -> None:
+def test_calling_an_actor_does_not_count_as_creating_one() -> None:
     assert (
         ray_edges(sample("orchestrator/rpc/transport.py", "x = handle.exchange.remote(b'')")) == []
     )
 
 
-def test_sizes_are_counted() -> None:
+def test_function_sizes_are_counted() -> None:
     body = "    x = 1\n" * FUNCTION_LINES_MAX
     sizes = function_sizes(sample("loadgen/clients/closed_loop.py", f"def f():\n{body}"))
     assert sizes == [("loadgen/clients/closed_loop.py:1 f", FUNCTION_LINES_MAX)]
@@ -496,11 +496,11 @@ def test_sizes_are_counted() -> None:
         "orchestrator/manager.py",
     ],
 )
-def test_a_nameless_module_is_caught(path: str) -> None:
+def test_a_module_with_a_meaningless_name_is_caught(path: str) -> None:
     assert nameless_modules(sample(path, ""))
 
 
-def test_which_modules_must_be_pure() -> None:
+def test_the_core_and_the_ledger_must_be_pure() -> None:
     assert is_pure(PurePosixPath("orchestrator/core/coordinator.py"))
     assert is_pure(PurePosixPath("actors/runtime/ledger.py"))
     assert not is_pure(PurePosixPath("orchestrator/client/client.py"))

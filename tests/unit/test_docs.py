@@ -40,7 +40,7 @@ def generator() -> ModuleType:
     return module
 
 
-def test_the_tables_are_what_the_generator_writes(generator: ModuleType) -> None:
+def test_the_generated_tables_are_up_to_date(generator: ModuleType) -> None:
     for path in generator.TABLES:
         page = path.read_text()
         assert generator.with_tables(path, page) == page, (
@@ -54,7 +54,7 @@ def test_every_error_code_and_refusal_is_in_the_catalogue() -> None:
     assert set(REFUSALS) == set(RefusalCode)
 
 
-def test_entries_say_something() -> None:
+def test_catalogue_entries_are_not_empty() -> None:
     for code, entry in CATALOGUE.items():
         assert entry.meaning, code
         assert entry.remedy, code
@@ -72,7 +72,7 @@ def test_the_pages_name_only_codes_that_exist() -> None:
         assert set(CODE.findall(path.read_text())) - known == set(), path.name
 
 
-def test_the_page_on_tests_names_every_fault_those_on_actors_first() -> None:
+def test_the_tests_page_lists_every_fault_with_actor_faults_first() -> None:
     section = (
         (ROOT / "tests/README.md")
         .read_text()
@@ -85,14 +85,14 @@ def test_the_page_on_tests_names_every_fault_those_on_actors_first() -> None:
     assert set(named[: len(ON_ACTORS)]) == ON_ACTORS
 
 
-def test_the_tables_hold_every_cell(generator: ModuleType) -> None:
+def test_the_documented_tables_have_every_cell(generator: ModuleType) -> None:
     assert set(TABLE) == {(state, kind) for state in (None, *RowState) for kind in Kind}
     ledger, transaction = generator.ledger_table(), generator.transaction_table()
     assert len(ledger.splitlines()) == 2 + 1 + len(RowState) + 1
     assert all(following.name in transaction for following in TRANSITIONS.values())
 
 
-def test_a_page_that_differs_is_noticed(generator: ModuleType) -> None:
+def test_an_outdated_page_is_detected(generator: ModuleType) -> None:
     page = generator.PROTOCOL.read_text()
     changed = page.replace("COMMITTING", "CONFIRMING")
     assert generator.with_tables(generator.PROTOCOL, changed) != changed
@@ -123,11 +123,11 @@ def links(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_every_link_leads_somewhere(path: Path) -> None:
+def test_every_link_has_a_target(path: Path) -> None:
     assert links(path) == []
 
 
-def test_a_link_to_nowhere_is_found(tmp_path: Path) -> None:
+def test_a_broken_link_is_found(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("# A title\n[a](#a-title) [b](#another) [c](page.md) [d](none.md)")
     assert links(page) == ["#another", "none.md"]

@@ -41,7 +41,7 @@ def test_an_error_can_be_copied(error):
     assert vars(copy.copy(error)) == vars(copy.deepcopy(error)) == vars(error)
 
 
-def test_notes_travel_along():
+def test_exception_notes_survive_copying():
     error = DefiniteError(ErrorCode.CONFIG, "text")
     error.add_note("while reading the file")
     assert pickle.loads(pickle.dumps(error)).__notes__ == ["while reading the file"]

@@ -47,7 +47,7 @@ def closed(schema: Any) -> Any:
     return more | {name: closed(value) for name, value in schema.items()}
 
 
-def test_the_yaml_fits_the_schemas_also_with_a_redis() -> None:
+def test_the_yaml_fits_the_schemas_with_and_without_redis() -> None:
     check(TEXT)
     check(TEXT.replace("# gcsFault", "gcsFault"))
 

@@ -208,7 +208,7 @@ async def until(condition):
             await asyncio.sleep(0.005)
 
 
-async def test_a_transaction_and_the_status(rig_of):
+async def test_a_transaction_runs_and_appears_in_the_status(rig_of):
     rig = rig_of()
     vote = await rig.one(message(P))
     assert (vote.status, vote.result) == (Status.YES, encode_plain({"left": 90}))
@@ -236,7 +236,7 @@ async def test_many_callers_get_their_own_replies(rig_of):
     assert [batch[0].transaction for batch in replies] == [txn(number) for number in numbers]
 
 
-async def test_nothing_is_served_before_the_log_knows_the_database(rig_of):
+async def test_nothing_is_served_before_the_database_is_registered_at_the_log(rig_of):
     rig = rig_of()
     rig.owner.silent = 3
     exchange = asyncio.create_task(rig.one(message(P)))
@@ -258,7 +258,7 @@ async def test_a_store_the_log_refuses_stays_refused(rig_of):
     assert len(rig.owner.registered) == 1
 
 
-async def test_a_missing_database_is_never_made(rig_of, tmp_path):
+async def test_a_missing_database_is_never_recreated(rig_of, tmp_path):
     rig = rig_of()
     await rig.one(message(P))
     await rig.host.close()
@@ -274,7 +274,7 @@ async def test_a_missing_database_is_never_made(rig_of, tmp_path):
     await again.close()
 
 
-async def test_a_damaged_manifest_refuses(rig_of, tmp_path):
+async def test_a_damaged_manifest_is_refused(rig_of, tmp_path):
     (tmp_path / "created.json").write_text('{"schema": 1}')
     rig = rig_of()
     reply = await rig.one(message(P))
@@ -282,7 +282,7 @@ async def test_a_damaged_manifest_refuses(rig_of, tmp_path):
     assert "created.json" in reply.message
 
 
-async def test_a_failing_disk_is_waited_for(rig_of, monkeypatch):
+async def test_the_actor_waits_for_a_failing_disk_to_recover(rig_of, monkeypatch):
     failures = [StoreFullError("database or disk is full")]
 
     def opening(*args, **more):
@@ -296,7 +296,7 @@ async def test_a_failing_disk_is_waited_for(rig_of, monkeypatch):
     assert not failures
 
 
-async def test_damage_found_while_serving_refuses(rig_of, tmp_path):
+async def test_damage_found_while_serving_stops_the_service(rig_of, tmp_path):
     rig = rig_of()
     await rig.one(message(R))
     with sqlite3.connect(DataDirectory(tmp_path).service_path("purse")) as connection:
@@ -309,7 +309,7 @@ async def test_damage_found_while_serving_refuses(rig_of, tmp_path):
     pending.cancel()
 
 
-async def test_an_error_while_answering_ends_the_process(rig_of, monkeypatch):
+async def test_an_error_while_answering_exits_the_process(rig_of, monkeypatch):
     rig = rig_of()
     await rig.one(message(P, 1))
     ended = asyncio.get_running_loop().create_future()
@@ -324,7 +324,7 @@ async def test_an_error_while_answering_ends_the_process(rig_of, monkeypatch):
     pending.cancel()
 
 
-async def test_an_error_after_an_asynchronous_part_ends_the_process(rig_of, monkeypatch):
+async def test_an_error_after_an_external_call_exits_the_process(rig_of, monkeypatch):
     rig = rig_of()
     await rig.one(message(P, 1))
     ended = asyncio.get_running_loop().create_future()
@@ -340,7 +340,7 @@ async def test_an_error_after_an_asynchronous_part_ends_the_process(rig_of, monk
     pending.cancel()
 
 
-async def test_in_doubt_asks_until_told(rig_of):
+async def test_a_service_asks_about_a_step_in_doubt_until_it_gets_a_decision(rig_of):
     rig = rig_of(in_doubt_after_ms=100)
     await rig.exchange(message(P, 1), message(P, 2), message(P, 3))
     await rig.one(message(C, 3))
@@ -353,7 +353,7 @@ async def test_in_doubt_asks_until_told(rig_of):
     assert rows == ["COMMITTED", "ROLLED_BACK"]
 
 
-async def test_in_doubt_after_a_restart_too(rig_of):
+async def test_a_service_asks_about_steps_in_doubt_after_a_restart(rig_of):
     rig = rig_of()
     await rig.one(message(P))
     await rig.host.close()
@@ -365,7 +365,7 @@ async def test_in_doubt_after_a_restart_too(rig_of):
     assert (await again.status())["restarts"] == 1
 
 
-async def test_a_repeat_joins_the_asynchronous_part(rig_of):
+async def test_a_retry_joins_the_running_external_call(rig_of):
     rig = rig_of()
     await rig.one(message(R, 9))
     first = asyncio.create_task(rig.exchange(message(P, operation="slow"), sender="s0"))
@@ -379,7 +379,7 @@ async def test_a_repeat_joins_the_asynchronous_part(rig_of):
     assert purse.asked == 1
 
 
-async def test_a_rollback_waits_for_it_and_undoes_what_it_came_to(rig_of, occurred):
+async def test_rollback_waits_for_the_external_call_and_undoes_it(rig_of, occurred):
     rig = rig_of()
     waiting = asyncio.create_task(rig.exchange(message(P, operation="slow"), sender="s0"))
     await until(lambda: purse.asked == 1)
@@ -394,7 +394,7 @@ async def test_a_rollback_waits_for_it_and_undoes_what_it_came_to(rig_of, occurr
 
 
 @pytest.mark.parametrize("amount", [13, 14])
-async def test_a_failed_asynchronous_part_is_transient(rig_of, amount):
+async def test_a_failed_external_call_is_a_transient_error(rig_of, amount):
     rig = rig_of()
     purse.gate.set()
     reply = await asyncio.wait_for(rig.one(message(P, amount=amount, operation="slow")), 5)
@@ -405,9 +405,7 @@ async def test_a_failed_asynchronous_part_is_transient(rig_of, amount):
     assert row.state == "ASKED"
 
 
-async def test_a_repeat_in_the_batch_that_runs_when_the_answer_comes_calls_nothing(
-    rig_of, monkeypatch
-):
+async def test_a_retry_that_races_with_the_answer_makes_no_second_call(rig_of, monkeypatch):
     """Otherwise that call may do something outside, while the row says that it was refused."""
     rig, ran, release = rig_of(), threading.Event(), threading.Event()
 
@@ -431,7 +429,7 @@ async def test_a_repeat_in_the_batch_that_runs_when_the_answer_comes_calls_nothi
     assert purse.asked == 1
 
 
-async def test_a_repeat_in_the_batch_of_the_refusal_makes_no_call(rig_of, monkeypatch):
+async def test_a_retry_in_the_same_batch_as_the_refusal_makes_no_call(rig_of, monkeypatch):
     rig, ran, release = rig_of(), threading.Event(), threading.Event()
 
     def slow(runner, store, works, *more):
@@ -457,7 +455,7 @@ async def test_a_repeat_in_the_batch_of_the_refusal_makes_no_call(rig_of, monkey
     assert purse.asked == 1
 
 
-async def test_others_do_not_wait_for_a_slow_one(rig_of, occurred):
+async def test_other_steps_do_not_wait_for_a_slow_external_call(rig_of, occurred):
     rig = rig_of()
     slow = asyncio.create_task(rig.exchange(message(P, 1, operation="slow")))
     await until(lambda: purse.asked == 1)
@@ -469,7 +467,7 @@ async def test_others_do_not_wait_for_a_slow_one(rig_of, occurred):
     occurred("stuck_process")
 
 
-async def test_a_payload_that_is_no_batch_is_refused(rig_of, occurred):
+async def test_a_payload_that_is_not_a_batch_is_refused(rig_of, occurred):
     rig = rig_of()
     for payload in (b"\xc1", b"", encode(CommandBatch(99, "s", "a", []))):
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
@@ -494,7 +492,7 @@ async def test_an_old_prepare_is_never_run(rig_of, occurred):
     occurred("message_after_purge")
 
 
-async def test_the_sequence_is_reported_again_once_it_changed(rig_of, monkeypatch):
+async def test_the_sequence_is_registered_again_after_it_changes(rig_of, monkeypatch):
     monkeypatch.setattr(host_module, "REGISTER_S", 0.02)
     rig = rig_of()
     await rig.one(message(P))
@@ -504,9 +502,7 @@ async def test_the_sequence_is_reported_again_once_it_changed(rig_of, monkeypatc
     assert after == before + 1
 
 
-async def test_few_messages_are_run_on_the_loop_where_turns_are_quick_and_answered(
-    rig_of, monkeypatch
-) -> None:
+async def test_small_batches_run_on_the_event_loop_if_writes_are_fast(rig_of, monkeypatch) -> None:
     monkeypatch.setattr(writer_module, "QUICK_S", 10.0)
     rig = rig_of()
     where = []
@@ -526,7 +522,7 @@ async def test_few_messages_are_run_on_the_loop_where_turns_are_quick_and_answer
     assert all(where[writer_module.QUICK_JOBS :])
 
 
-async def test_a_call_that_takes_long_is_reported_as_work_and_not_as_doubt(rig_of):
+async def test_a_slow_call_is_reported_as_working_and_not_as_in_doubt(rig_of):
     rig = rig_of(in_doubt_after_ms=100)
     payload = encode(CommandBatch(1, "shard-0", "a", [message(P, operation="slow")]))
     (reply,) = msgspec.msgpack.decode(await rig.host.exchange(payload), type=ReplyBatch).replies

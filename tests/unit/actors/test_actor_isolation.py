@@ -158,7 +158,7 @@ def hold(number: int, name: str, step: str = "s"):
     return prepare(number, name, step=step, execution=0)
 
 
-async def test_a_wound_is_repeated_until_the_holder_gives_way(start, events) -> None:
+async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, events) -> None:
     rig = await start(Vault())
     assert (await rig.send(prepare(2, "put a 2"), prepare(1, "get a")))[1] == (1, "waits", "a", 2)
     await until(lambda: len(rig.routine) >= 2)
@@ -244,7 +244,7 @@ async def test_a_view_applies_only_the_lock_rows_of_the_decided_execution(start)
     assert await rig.read(1, "scan") == [{"a": 2, "undecided": 1}]
 
 
-async def test_a_service_that_is_ahead_goes_back(start) -> None:
+async def test_a_service_ahead_of_the_snapshot_undoes_its_later_commits(start) -> None:
     rig = await start(Stack(), in_doubt_after_ms=100)
     await rig.read(0)
     await rig.send(hold(1, "a"), hold(2, "b"), stamp=1)
@@ -324,7 +324,7 @@ async def test_a_view_that_cannot_be_built_says_why(start, monkeypatch) -> None:
     assert await rig.read(0) == ErrorCode.OVERLOADED
 
 
-async def test_a_view_that_takes_too_long_is_not_blamed_on_the_query(start, monkeypatch) -> None:
+async def test_a_slow_view_is_not_blamed_on_the_query(start, monkeypatch) -> None:
     class Endless(Stack):
         def rollback_run(self, state, request: Script, result: Seen) -> None:
             while True:
@@ -340,7 +340,7 @@ async def test_a_view_that_takes_too_long_is_not_blamed_on_the_query(start, monk
 
 @pytest.mark.parametrize("error", [StoreError, SupersededError])
 @pytest.mark.parametrize("position", [None, Position(0, "", [])])
-async def test_a_read_that_the_store_fails_is_not_blamed_on_the_app(start, error, position) -> None:
+async def test_a_failed_store_read_is_not_blamed_on_the_app(start, error, position) -> None:
     def fail(_key):
         raise error("the connection is lost")
 
@@ -352,7 +352,7 @@ async def test_a_read_that_the_store_fails_is_not_blamed_on_the_app(start, error
     assert "the connection is lost" in reply.message
 
 
-async def test_the_hold_of_a_sleeper_is_forgotten_without_a_warning(start, events) -> None:
+async def test_a_sleepers_hold_is_no_longer_tracked_and_causes_no_warning(start, events) -> None:
     rig = await start(Stack(), in_doubt_after_ms=100)
     rig.sleeping.add(txn(1))
     await rig.send(hold(1, "a"))

@@ -203,15 +203,13 @@ async def test_the_row_is_durable_before_the_call_and_each_request_has_a_key(
     assert office.cards.captured == {f"{txn(1)}-pay"}
 
 
-async def test_attempts_count_from_1_also_where_the_service_asked_for_the_decision(
-    office: Office,
-) -> None:
+async def test_attempts_count_from_1_even_after_an_inquiry(office: Office) -> None:
     await office.ask(Kind.PREPARE)
     await office.ask(Kind.COMMIT, 0)
     assert office.cards.calls[-1] == ("commit", "-commit", 1)
 
 
-async def test_what_is_prepared_is_undone_with_its_result(office: Office) -> None:
+async def test_a_prepared_step_is_rolled_back_with_its_result(office: Office) -> None:
     await office.ask(Kind.PREPARE)
     assert (await office.ask(Kind.ROLLBACK)).status is Status.ACK
     assert office.row() is RowState.ROLLED_BACK
@@ -244,7 +242,7 @@ async def test_an_unknown_effect_is_undone_twice(office: Office, ended: str) -> 
     assert office.cards.open == set()
 
 
-async def test_a_prepare_that_comes_again_during_the_rollback_calls_nothing(office: Office) -> None:
+async def test_a_repeated_prepare_during_the_rollback_makes_no_call(office: Office) -> None:
     office.cards.next = [ConnectionResetError("lost")]
     await office.ask(Kind.PREPARE)
     office.send(Kind.ROLLBACK)
@@ -254,9 +252,7 @@ async def test_a_prepare_that_comes_again_during_the_rollback_calls_nothing(offi
     assert [part for part, *_ in office.cards.calls].count("prepare") == 1
 
 
-async def test_a_prepare_that_comes_after_a_failed_rollback_is_undone_twice_too(
-    office: Office,
-) -> None:
+async def test_a_prepare_after_a_failed_rollback_is_also_undone_twice(office: Office) -> None:
     """A delayed copy of it calls again, however long ago the first rollback was."""
     office.cards.next = [ConnectionResetError("lost"), ConnectionResetError("down")]
     await office.ask(Kind.PREPARE)
@@ -271,7 +267,7 @@ async def test_a_prepare_that_comes_after_a_failed_rollback_is_undone_twice_too(
     assert office.cards.calls[-2:] == [("rollback unknown", "-rollback", 2)] * 2
 
 
-async def test_what_may_be_held_outside_is_not_forgotten_by_handlers_that_cannot_undo_it(
+async def test_a_possible_external_hold_is_kept_if_the_handlers_cannot_undo_it(
     office: Office,
 ) -> None:
     office.cards.next = [ConnectionResetError("lost")]
@@ -285,7 +281,9 @@ async def test_what_may_be_held_outside_is_not_forgotten_by_handlers_that_cannot
     assert (await office.ask(Kind.ROLLBACK, resolved=True)).status is Status.ACK
 
 
-async def test_a_refusal_is_final_only_if_nothing_else_can_have_been_done(office: Office) -> None:
+async def test_a_refusal_is_final_only_if_no_other_call_can_have_had_an_effect(
+    office: Office,
+) -> None:
     office.cards.next = [Refused("DECLINED")]
     assert (await office.ask(Kind.PREPARE)).code == "DECLINED"
     assert office.row() is RowState.REFUSED
@@ -299,7 +297,7 @@ async def test_a_refusal_is_final_only_if_nothing_else_can_have_been_done(office
 
 
 @pytest.mark.parametrize("answer", [NotYet("3-D Secure", 9_000), "text"])
-async def test_what_is_no_result_leaves_the_row_open(office: Office, answer: object) -> None:
+async def test_an_invalid_result_leaves_the_row_open(office: Office, answer: object) -> None:
     office.cards.next = [answer]
     reply = await office.ask(Kind.PREPARE)
     assert reply.status is (Status.NOT_YET if isinstance(answer, NotYet) else Status.ERROR)
@@ -339,14 +337,14 @@ async def test_nothing_is_kept_of_a_step_that_was_resolved_after_a_failed_rollba
     assert not office.calls._settled_s
 
 
-async def test_a_call_that_takes_too_long_fails_and_says_so(office: Office) -> None:
+async def test_a_call_that_takes_too_long_fails_with_a_clear_error(office: Office) -> None:
     office.cards.gate = asyncio.Event()
     reply = await office.ask(Kind.PREPARE)
     assert reply.status is Status.ERROR
     assert reply.message == "prepare_charge had not returned after 0.08 s"
 
 
-async def test_prepares_that_hang_leave_turns_for_commits_and_rollbacks(office: Office) -> None:
+async def test_hanging_prepares_leave_call_slots_for_commits_and_rollbacks(office: Office) -> None:
     await office.ask(Kind.PREPARE)
     office.cards.gate = asyncio.Event()
     for number in range(2, 9):
@@ -396,7 +394,7 @@ async def test_while_the_probes_fail_new_transactions_are_refused(office: Office
     assert (await office.ask(Kind.PREPARE, number=13)).status is Status.YES
 
 
-async def test_a_request_that_cannot_be_read_is_no_answer_of_the_provider(
+async def test_an_unreadable_request_does_not_count_as_an_answer_from_the_provider(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(1, 4):
@@ -416,7 +414,7 @@ async def test_a_request_that_cannot_be_read_is_no_answer_of_the_provider(
     assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
 
 
-async def test_errors_of_single_requests_do_not_shut_the_provider(office: Office) -> None:
+async def test_errors_of_single_requests_do_not_open_the_breaker(office: Office) -> None:
     for number in range(1, 20):
         office.cards.next = [ValueError("a bug")]
         assert (await office.ask(Kind.PREPARE, number=number)).code == "E_SERVICE_ERROR"
@@ -455,11 +453,13 @@ class OddError(Exception):
         (KeyError("id"), False),
     ],
 )
-def test_only_an_unreachable_or_broken_provider_counts(error: Exception, *, counts: bool) -> None:
+def test_only_an_unreachable_or_broken_provider_opens_the_breaker(
+    error: Exception, *, counts: bool
+) -> None:
     assert is_unreachable(error) is counts
 
 
-async def test_a_library_that_blocks_stops_only_the_calls() -> None:
+async def test_a_blocking_library_stops_only_the_external_calls() -> None:
     thread, free = CallThread("calls-test"), threading.Event()
 
     async def blocks() -> str:
@@ -506,7 +506,7 @@ async def test_a_task_of_a_call_that_exits_leaves_the_thread_running() -> None:
     thread.close()
 
 
-async def test_a_call_that_was_given_up_while_the_thread_was_blocked_never_starts() -> None:
+async def test_a_call_abandoned_while_the_thread_was_blocked_never_starts() -> None:
     """Its transaction may have been rolled back since."""
     thread, started = CallThread("calls-test"), []
     blocking, free = threading.Event(), threading.Event()
@@ -529,7 +529,7 @@ async def test_a_call_that_was_given_up_while_the_thread_was_blocked_never_start
     thread.close()
 
 
-def test_the_bench_runs_them() -> None:
+def test_the_bench_runs_async_handlers() -> None:
     bench = ServiceBench(Cards())
     assert bench.prepare("t1", "charge", {"amount": 5}) == Authorization(code="A5")
     bench.service.next = [Refused("EXPIRED")]

@@ -132,7 +132,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
 
 
 @pytest.mark.parametrize("what", ["disk", "damage"])
-def test_a_failure_of_the_store_fails_the_batch_and_leaves_nothing(rig: Rig, what: str) -> None:
+def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: Rig, what: str) -> None:
     with pytest.raises(type(RAISED[what])):
         rig.run(work(P, number=2), work(P, what))
     assert (rig.done, rig.row(1), rig.row(2)) == (None, None, None)
@@ -155,7 +155,7 @@ def test_a_handler_that_raises_fails_alone_and_writes_nothing(
     assert (good.status, rig.done, rig.row(1)) == (Status.YES, ["pen"], None)
 
 
-def test_a_perform_that_cannot_be_read_is_refused_without_a_row(rig: Rig) -> None:
+def test_an_unreadable_perform_is_refused_without_a_row(rig: Rig) -> None:
     command = Command(txn(1), "s", F, 1, 1, "send", encode_plain({"what": 7}))
     (reply,) = rig.run(Work(command, "peer"))
     assert (reply.status, reply.code, rig.row(), rig.done) == (
@@ -167,7 +167,7 @@ def test_a_perform_that_cannot_be_read_is_refused_without_a_row(rig: Rig) -> Non
     assert "what" in reply.message
 
 
-def test_a_performs_answers_other_than_done_leave_no_row(rig: Rig) -> None:
+def test_a_perform_leaves_a_row_only_when_it_is_done(rig: Rig) -> None:
     refused, later = rig.one(F, "no"), rig.one(F, "later")
     assert (refused.status, refused.code, refused.message) == (Status.NO, "NO", "not today")
     assert (later.status, later.message) == (Status.NOT_YET, "later")
@@ -183,7 +183,7 @@ def test_a_performs_answers_other_than_done_leave_no_row(rig: Rig) -> None:
     assert rig.done == ["pen"]
 
 
-def test_a_prepares_answers(rig: Rig) -> None:
+def test_each_answer_of_a_prepare_gives_its_reply(rig: Rig) -> None:
     later, refused = rig.one(P, "later"), rig.one(P, "no")
     assert (later.status, later.message) == (Status.NOT_YET, "later")
     assert (refused.status, refused.code, refused.message, rig.row().state) == (
@@ -200,7 +200,7 @@ def test_a_prepares_answers(rig: Rig) -> None:
 @pytest.mark.parametrize(
     ("kind", "operation", "status"), [(P, "book", Status.YES), (F, "call", Status.ACK)]
 )
-def test_the_asynchronous_part_is_asked_first(
+def test_the_external_call_runs_before_the_handler(
     rig: Rig, kind: Kind, operation: str, status: Status
 ) -> None:
     assert rig.one(kind, operation=operation) is None
@@ -214,7 +214,7 @@ def test_the_asynchronous_part_is_asked_first(
     assert rig.one(kind, operation=operation).status is status
 
 
-def test_an_operation_that_is_gone_is_a_no_before_and_an_error_after(rig: Rig) -> None:
+def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: Rig) -> None:
     assert rig.one(P).status is Status.YES
     rig.runner = BatchRunner("desk", {}, rig.store)
     refused = rig.one(P, number=2)
@@ -237,7 +237,9 @@ def test_an_operation_that_is_gone_is_a_no_before_and_an_error_after(rig: Rig) -
 
 
 @pytest.mark.parametrize(("kind", "operation"), [(P, "send"), (F, "hold")])
-def test_an_operation_of_the_other_sort_is_none(rig: Rig, kind: Kind, operation: str) -> None:
+def test_an_operation_of_the_wrong_kind_counts_as_unknown(
+    rig: Rig, kind: Kind, operation: str
+) -> None:
     reply = rig.one(kind, operation=operation)
     assert reply.status is (Status.NO if kind is P else Status.ERROR)
     assert f"no operation {operation!r} to {kind.name.lower()}" in reply.message
@@ -260,7 +262,7 @@ def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: Rig) -> None
     assert (rig.row(1).prepared_ms, rig.row(1).finished_ms) == (NOW_MS, NOW_MS)
 
 
-def test_one_batch_holds_a_step_from_prepare_to_end(rig: Rig) -> None:
+def test_one_batch_can_prepare_and_finish_a_step(rig: Rig) -> None:
     replies = rig.run(work(P), work(C), work(C), work(P))
     assert [r.status for r in replies] == [Status.YES, Status.ACK, Status.ACK, Status.YES]
     assert rig.row().state is RowState.COMMITTED
@@ -268,7 +270,7 @@ def test_one_batch_holds_a_step_from_prepare_to_end(rig: Rig) -> None:
     assert (rollback.status, late.status, late.code) == (Status.ACK, Status.NO, "E_LATE_PREPARE")
 
 
-def test_the_highest_epoch_of_a_batch_counts_for_all_of_it(rig: Rig) -> None:
+def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: Rig) -> None:
     both = rig.run(work(P, number=1, epoch=1), work(P, number=2, epoch=2))
     replies = {reply.transaction: (reply.status, reply.code) for reply in both}
     assert replies == {txn(1): (Status.FENCED, "E_FENCED"), txn(2): (Status.YES, "")}
@@ -276,7 +278,7 @@ def test_the_highest_epoch_of_a_batch_counts_for_all_of_it(rig: Rig) -> None:
     assert rig.one(P, number=3, epoch=1).status is Status.FENCED
 
 
-def test_what_is_no_id_is_a_violation_and_raises_no_epoch(rig: Rig) -> None:
+def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: Rig) -> None:
     command = Command("not an id", "s", P, 1, 9, "hold", b"")
     (reply,) = rig.run(Work(command, "peer"))
     assert (reply.status, reply.code, rig.store.epochs()) == (
@@ -287,7 +289,7 @@ def test_what_is_no_id_is_a_violation_and_raises_no_epoch(rig: Rig) -> None:
     assert "not the id" in reply.message
 
 
-def test_an_epoch_alone_is_made_durable(rig: Rig) -> None:
+def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.epochs() == {7: 4}
     sequence = rig.store.tables.database.sequence
@@ -305,7 +307,7 @@ def test_a_raised_epoch_that_was_not_stored_is_raised_again(rig: Rig) -> None:
     assert rig.store.epochs() == {7: 3}
 
 
-def test_how_far_a_batch_is_can_be_asked_while_it_runs(rig: Rig) -> None:
+def test_a_running_batch_reports_its_progress(rig: Rig) -> None:
     seen: list[int] = []
 
     class Watched(Desk):
@@ -321,7 +323,7 @@ def test_how_far_a_batch_is_can_be_asked_while_it_runs(rig: Rig) -> None:
     assert (seen[3:], rig.runner.handled) == ([0], 1)
 
 
-def test_without_room_nothing_begins_and_everything_ends(rig: Rig) -> None:
+def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: Rig) -> None:
     rig.run(work(P, number=1), work(P, number=2))
     replies = rig.run(
         work(P, number=3),
@@ -343,7 +345,7 @@ def test_without_room_nothing_begins_and_everything_ends(rig: Rig) -> None:
     assert (rig.row(3), rig.row(4), rig.row(5).state) == (None, None, RowState.ROLLED_BACK)
 
 
-def test_a_result_of_another_type_is_a_mistake_of_the_service(rig: Rig) -> None:
+def test_a_result_of_the_wrong_type_is_a_service_error(rig: Rig) -> None:
     class Wrong(Desk):
         def _do(self, state: State, request: Order) -> Done | Refused | NotYet:
             return Order(what="x")  # type: ignore[return-value]
@@ -358,7 +360,7 @@ def test_a_result_of_another_type_is_a_mistake_of_the_service(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("request_", [b"\xc1", b"\xa1\xff"])
-def test_a_request_that_is_not_msgpack_is_a_durable_no(rig: Rig, request_: bytes) -> None:
+def test_a_request_that_is_not_msgpack_is_refused_durably(rig: Rig, request_: bytes) -> None:
     (reply,) = rig.run(Work(Command(txn(1), "s", P, 1, 1, "hold", request_), "peer"))
     assert (reply.status, reply.code, rig.row().state) == (
         Status.NO,
@@ -368,7 +370,7 @@ def test_a_request_that_is_not_msgpack_is_a_durable_no(rig: Rig, request_: bytes
     assert "not msgpack" in reply.message
 
 
-def test_a_request_in_memory_is_used_for_its_own_row_only(rig: Rig) -> None:
+def test_a_cached_request_is_used_only_for_its_own_row(rig: Rig) -> None:
     """The row was written again since: its own request is decoded."""
     rig.one(P)
     row = rig.row()

@@ -71,7 +71,7 @@ def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
 
 
 @pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK])
-def test_the_wait_for_a_turn_is_no_part_of_the_time_of_a_call(kind: Kind) -> None:
+def test_time_in_the_queue_does_not_count_towards_the_call_timeout(kind: Kind) -> None:
     began_s = drain(kind, None if kind is Kind.PREPARE else encode_plain({}))
     assert sum(map(len, began_s)) == STEPS
 

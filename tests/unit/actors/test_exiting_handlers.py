@@ -126,7 +126,7 @@ def test_a_handler_that_exits_fails_alone(tmp_path: Path, exits: str, at: str, k
 
 
 @pytest.mark.parametrize("exits", EXITS)
-async def test_a_call_to_the_outside_that_exits_is_one_that_failed(exits: str) -> None:
+async def test_an_external_call_that_exits_counts_as_failed(exits: str) -> None:
     told: asyncio.Future[list[Handled]] = asyncio.get_running_loop().create_future()
     asking = AsyncCalls(
         "tools",

@@ -50,7 +50,7 @@ def reply(number=1, status=Status.YES):
     return Reply(make_id(1, 1, 1, number), "s", Kind.PREPARE, 1, status)
 
 
-def test_off_changes_nothing():
+def test_disabled_faults_change_nothing():
     service = faulty()
     wrapped = service.bound["x"]
     assert not wrapped.asks
@@ -60,14 +60,14 @@ def test_off_changes_nothing():
     assert service.filter_replies([reply()]) == [reply()]
 
 
-def test_decline_is_a_no_of_prepare_only():
+def test_the_decline_fault_refuses_only_prepares():
     wrapped = faulty(decline=1.0).bound["x"]
     assert wrapped.start(command(), {}, Anything(), None).code == "SIMULATED_DECLINE"
     assert not isinstance(wrapped.start(command(kind=Kind.PERFORM), {}, Anything(), None), Refused)
     wrapped.finish(command(kind=Kind.COMMIT), {}, Anything(), Anything())
 
 
-def test_transient_strikes_every_message():
+def test_the_transient_fault_affects_every_kind_of_message():
     wrapped = faulty(transient=1.0).bound["x"]
     with pytest.raises(IndefiniteError, match="E_SERVICE_ERROR"):
         wrapped.start(command(), {}, Anything(), None)
@@ -75,12 +75,12 @@ def test_transient_strikes_every_message():
         wrapped.finish(command(kind=Kind.ROLLBACK), {}, Anything(), Anything())
 
 
-def test_hang_and_lost_replies():
+def test_the_hang_and_lost_reply_faults_drop_messages():
     assert faulty(hang=1.0).filter_commands([command(), command(2)]) == []
     assert faulty(lose_reply=1.0).filter_replies([reply(), reply(2, Status.NO)]) == []
 
 
-def test_crashes():
+def test_the_crash_fault_kills_the_process():
     with pytest.raises(Died):
         faulty(crash_before=1.0).bound["x"].start(command(), {}, Anything(), None)
     with pytest.raises(Died):
@@ -92,7 +92,7 @@ def test_crashes():
     assert faulty(crash_after=1.0).filter_replies([reply(status=Status.NO)])
 
 
-async def test_latency_makes_an_asynchronous_part():
+async def test_the_latency_fault_adds_an_external_call():
     async def ask(request: Anything) -> int:
         return request.n + 1
 
@@ -103,7 +103,7 @@ async def test_latency_makes_an_asynchronous_part():
     assert await asking.call_external(command(), Anything(n=4)) == 5
 
 
-def test_draws_follow_from_the_seed_and_the_attempt():
+def test_random_faults_depend_on_the_seed_and_the_attempt():
     draws = Draws(FaultSettings(seed=7, decline=0.3, transient=0.3), 1)
     commands = [command(number, attempt=attempt) for number in range(500) for attempt in (1, 2)]
     first = [draws.hits("decline", c) for c in commands]
@@ -118,7 +118,7 @@ def test_draws_follow_from_the_seed_and_the_attempt():
     assert 250 <= sum(first) <= 350
 
 
-def test_a_restarted_service_does_not_die_of_the_same_attempt_for_ever():
+def test_a_restarted_service_does_not_crash_on_the_same_attempt_forever():
     settings = FaultSettings(crash_before=0.5)
     fates = [Draws(settings, opening).hits("crash_before", command()) for opening in range(20)]
     assert len(set(fates)) == 2

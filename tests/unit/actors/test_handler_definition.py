@@ -167,7 +167,7 @@ class Mixin:
     async def commit_sit(self, state: State, request: Seat, result: Seat) -> None: ...
 
 
-def test_inherited_members_are_looked_at_too():
+def test_inherited_members_are_also_checked():
     assert "commit_sit is `async def`" in refusal(lambda: type("Hall", (Mixin, Part), {})).message
     assert type("Hall", (Part,), {"rollback_sit": logged(Part.rollback_sit)})().operations() == {
         "sit": True
@@ -191,7 +191,7 @@ def test_inherited_members_are_looked_at_too():
         },
     ],
 )
-def test_what_can_work_is_taken(members):
+def test_valid_handler_definitions_are_accepted(members):
     assert made(**members)().operations()["sit"]
 
 
@@ -220,7 +220,7 @@ OldSeat = namedtuple("OldSeat", "row")  # noqa: PYI024
     "kind",
     [DataSeat, CheckedSeat, DictSeat, TupleSeat, OldSeat, dict, list, int, Any, Seat | None, None],
 )
-def test_a_request_and_an_input_are_pydantic_models(kind):
+def test_requests_and_inputs_must_be_pydantic_models(kind):
     def prepare_sit(self, state, request): ...
 
     prepare_sit.__annotations__ = {"request": kind, "return": Seat}
@@ -288,13 +288,13 @@ class ReturnsEarly(Part):
 
 
 @pytest.mark.parametrize("kind", [Lazy, AfterMixin, BelowLazy, WithoutCall, ReturnsEarly])
-def test_a_service_whose_init_does_not_reach_that_of_service_is_refused(kind):
+def test_a_service_that_does_not_call_super_init_is_refused(kind):
     error = refusal(lambda: App(services=[kind()], sagas=[]))
     assert error.code == ErrorCode.SERVICE_DEFINITION
     assert f"{kind.__name__}: __init__ must call super().__init__()" in error.message
 
 
-def test_the_refusal_of_a_dataclass_names_what_works_there():
+def test_the_refusal_of_a_dataclass_names_the_alternatives():
     error = refusal(lambda: App(services=[WithFields()], sagas=[]))
     assert "WithFields: __post_init__ must call super().__init__()" in error.message
 
@@ -320,7 +320,7 @@ def test_the_refusal_of_a_dataclass_names_what_works_there():
         (lambda: App(services=[Part()], sagas=[Saga]), "write Saga(...)"),
     ],
 )
-def test_an_app_of_something_else_is_refused(make, remedy):
+def test_an_app_with_members_of_the_wrong_type_is_refused(make, remedy):
     error = refusal(make)
     assert error.code in (ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION)
     assert remedy in error.message
@@ -369,7 +369,7 @@ class Builder:
         (lambda: saga(example=lambda: {"row": 1}), "example must be a function of a number alone"),
     ],
 )
-def test_a_saga_that_cannot_be_driven_is_refused(make, remedy):
+def test_a_saga_that_could_not_run_is_refused(make, remedy):
     error = refusal(make)
     assert error.code == ErrorCode.SAGA_DEFINITION
     assert remedy in error.message
@@ -385,7 +385,7 @@ def test_a_saga_that_cannot_be_driven_is_refused(make, remedy):
         lambda context, row=1: {"row": row},
     ],
 )
-def test_any_function_of_the_context_builds_requests(request_):
+def test_any_callable_can_be_a_request_builder(request_):
     assert step(request=request_).request is request_
 
 

@@ -101,7 +101,7 @@ def test_retry_after_has_seconds_or_a_date_on_the_servers_clock(text: str, wait_
     assert HttpAnswer(503, {"Retry-After": text, "Date": NOW}, b"").retry_after_ms == wait_ms
 
 
-def test_without_the_servers_clock_ours_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_date_header_the_local_clock_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_connections.time, "time", lambda: 784_111_770)
     assert HttpAnswer(429, {"Retry-After": NOW}, b"").retry_after_ms == 7_000
 
@@ -116,7 +116,7 @@ def test_without_the_servers_clock_ours_counts(monkeypatch: pytest.MonkeyPatch) 
     ],
     ids=["two members", "a gigabyte", "cut off", "not compressed"],
 )
-async def test_gzip_is_inflated_up_to_the_bound(content: bytes, length: int) -> None:
+async def test_gzip_is_decompressed_only_up_to_the_limit(content: bytes, length: int) -> None:
     async with served(answer(200, content, "content-encoding: GZIP")) as server:
         assert len((await send(server.url)).content) == length
 
@@ -153,7 +153,7 @@ def test_listed_hosts_bypass_the_proxy(host, is_direct, monkeypatch: pytest.Monk
     assert http_connections._bypasses_proxy(host) is is_direct
 
 
-def test_a_wrong_proxy_is_named_and_not_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_proxy_setting_is_named_without_its_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAYTX_PROXY", "ann:hunter2@proxy:3128")
     with pytest.raises(DefiniteError, match="E_CONFIG: RAYTX_PROXY must be http://") as raised:
         configured_proxy()

@@ -108,7 +108,7 @@ async def test_messages_are_json_and_the_same_at_every_attempt() -> None:
     assert server.connections == 1
 
 
-async def test_plain_json_where_there_are_no_models() -> None:
+async def test_operations_without_models_use_plain_json() -> None:
     async with served(yes({"id": 5}), yes()) as server:
         service = HttpService("letters", server.url, after_commit=["send"])
         assert await ask(service, Kind.PERFORM, JsonObject({"to": ["ann"]})) == JsonObject(
@@ -122,7 +122,7 @@ async def test_plain_json_where_there_are_no_models() -> None:
     }
 
 
-async def test_no_and_not_yet() -> None:
+async def test_refusals_and_not_yet_answers_are_recognized() -> None:
     async with served(no("TOO_MANY", "at most 5"), LATER, answer(202)) as server:
         service = award(server.url)
         assert await ask(service, Kind.PREPARE) == Refused("TOO_MANY", "at most 5")
@@ -138,7 +138,7 @@ async def test_no_and_not_yet() -> None:
             await ask(service, Kind.ROLLBACK)
 
 
-async def test_what_json_cannot_express_is_refused_and_never_sent() -> None:
+async def test_a_value_that_json_cannot_express_is_refused_and_never_sent() -> None:
     async with served(yes()) as server:
         refused = await ask(award(server.url), Kind.PREPARE, JsonObject({"rate": float("nan")}))
     assert refused.code == "E_INVALID_INPUT"
@@ -190,7 +190,7 @@ async def test_a_wrong_answer_leaves_the_effect_unknown(
     assert len(server.requests) == 1
 
 
-async def test_connections_are_used_again_by_the_thread_of_calls() -> None:
+async def test_the_call_thread_reuses_connections() -> None:
     thread = CallThread("calls")
     async with served(yes()) as server:
         service = award(server.url)
@@ -200,7 +200,7 @@ async def test_connections_are_used_again_by_the_thread_of_calls() -> None:
     assert server.connections == 1
 
 
-async def test_an_answer_is_read_up_to_a_bound() -> None:
+async def test_an_answer_is_read_only_up_to_the_limit() -> None:
     sent = b"HTTP/1.1 200 OK\r\ncontent-length: 100000000\r\n\r\n" + bytes(2 * RESULT_BYTES_MAX)
     async with served(sent, yes()) as server:
         service = award(server.url)
@@ -209,7 +209,7 @@ async def test_an_answer_is_read_up_to_a_bound() -> None:
         assert await ask(service, Kind.PREPARE) == NOTHING
 
 
-async def test_no_answer_and_no_server() -> None:
+async def test_a_silent_or_missing_server_gives_an_error() -> None:
     async with served(b"") as server:
         with pytest.raises(IndefiniteError, match="no answer in time") as raised:
             await ask(award(server.url, call_ms_max=50), Kind.PREPARE)
@@ -232,7 +232,7 @@ async def test_a_certificate_has_to_be_trusted(monkeypatch: pytest.MonkeyPatch) 
         assert await ask(award(server.url), Kind.PREPARE) == NOTHING
 
 
-async def test_nothing_comes_from_the_environment_and_nothing_is_kept(
+async def test_the_client_ignores_the_environment_and_keeps_no_cookies(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / ".netrc").write_text("machine 127.0.0.1 login ann password hunter2\n")
@@ -248,7 +248,9 @@ async def test_nothing_comes_from_the_environment_and_nothing_is_kept(
     assert not any({"authorization", "cookie"} & one.headers.keys() for one in server.requests)
 
 
-async def test_a_secret_signs_and_is_never_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_are_signed_and_the_secret_is_never_shown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with served(yes()) as server:
         monkeypatch.setenv("RAYTX_LOYALTY_SECRET", SECRET)
         for service in (award(server.url), award(server.url, secret=SECRET)):
@@ -290,7 +292,7 @@ def test_a_wrong_argument_is_refused_when_the_service_is_made(
     assert "hunter2" not in str(raised.value)
 
 
-def test_a_secret_that_is_none_is_refused_and_not_shown() -> None:
+def test_an_invalid_secret_is_refused_and_not_shown() -> None:
     with pytest.raises(
         DefiniteError, match="E_CONFIG: HttpService 'loyalty': the secret"
     ) as raised:
@@ -298,7 +300,7 @@ def test_a_secret_that_is_none_is_refused_and_not_shown() -> None:
     assert "hunter2" not in str(raised.value)
 
 
-def test_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_dependency_names_the_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_service, "find_spec", lambda _: None)
     with pytest.raises(DefiniteError, match=re.escape("pip install 'raytx[http]'")):
         award(URL)
@@ -387,7 +389,7 @@ class Charge(BaseModel):
     nonce: bytes
 
 
-async def test_requests_and_results_leave_in_the_json_form_of_their_model() -> None:
+async def test_requests_and_results_are_sent_in_the_json_form_of_their_model() -> None:
     charge = Charge(amount="12.50", hold_for=timedelta(minutes=5), nonce=b"\xff")
     async with served(yes()) as server:
         service = HttpService("loyalty", server.url, operations={"award": (Charge, Charge)})

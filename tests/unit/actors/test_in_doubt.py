@@ -7,14 +7,14 @@ from raytx.actors.runtime.in_doubt import InDoubtTracker
 KEY = ("t1", "reserve")
 
 
-def test_a_row_is_due_once_it_was_unheard_of_for_long():
+def test_a_step_is_due_after_a_long_time_without_messages():
     doubts = InDoubtTracker(5_000)
     doubts.refresh(KEY, 0)
     assert doubts.due(4_999, 10) == []
     assert doubts.due(5_000, 10) == [KEY]
 
 
-def test_hearing_of_it_again_starts_the_time_anew():
+def test_a_new_message_restarts_the_timer_of_a_step():
     doubts = InDoubtTracker(5_000)
     doubts.refresh(KEY, 0)
     doubts.refresh(KEY, 3_000)
@@ -22,7 +22,7 @@ def test_hearing_of_it_again_starts_the_time_anew():
     assert doubts.due(8_000, 10) == [KEY]
 
 
-def test_asked_again_for_ever_with_a_growing_delay():
+def test_inquiries_repeat_forever_with_a_growing_delay():
     doubts = InDoubtTracker(1_000)
     doubts.refresh(KEY, 0)
     asked = [now for now in range(0, 600_000, 100) if doubts.due(now, 10)]
@@ -44,7 +44,7 @@ def test_settled_rows_are_forgotten():
     assert doubts.due(10**9, 10) == []
 
 
-def test_a_restart_spreads_the_questions():
+def test_a_restart_spreads_the_inquiries_over_time():
     doubts = InDoubtTracker(5_000)
     doubts.add_recovered([(f"t{n}", "s") for n in range(200)], 0)
     assert doubts.due(5_000, 1_000) == []
@@ -54,7 +54,7 @@ def test_a_restart_spreads_the_questions():
     assert len({*early, *late}) == 200
 
 
-def test_no_more_than_asked_for():
+def test_due_returns_at_most_the_requested_number():
     doubts = InDoubtTracker(1)
     for number in range(10):
         doubts.refresh((f"t{number}", "s"), 0)

@@ -65,7 +65,7 @@ def row_in(state, *, request=b"r"):
 
 @pytest.mark.parametrize("state", list(CELLS))
 @pytest.mark.parametrize("kind", [P, C, R, F])
-def test_every_cell(state, kind):
+def test_every_cell_of_the_table_gives_its_action(state, kind):
     row = None if state is None else row_in(state)
     assert decide(row, command(kind), watermark_ms=0, exempt=()) is CELLS[state][kind]
 
@@ -78,7 +78,7 @@ def test_the_table_is_complete():
 @pytest.mark.parametrize(
     ("kind", "action"), [(P, Action.EXPIRED), (C, Action.ACK), (R, Action.ACK), (F, Action.ACK)]
 )
-def test_absent_and_older_than_the_watermark(kind, action):
+def test_a_missing_row_older_than_the_watermark_has_expired(kind, action):
     assert decide(None, command(kind), watermark_ms=BEGAN_MS + 1, exempt=()) is action
     assert decide(None, command(kind), watermark_ms=BEGAN_MS, exempt=()) is CELLS[None][kind]
 
@@ -98,7 +98,7 @@ def test_a_row_that_exists_never_expires(kind):
 
 
 @pytest.mark.parametrize("state", [RowState.PREPARED, RowState.REFUSED, RowState.COMMITTED])
-def test_a_repeat_with_another_request_is_a_no(state):
+def test_a_retry_with_a_different_request_is_refused(state):
     action = decide(row_in(state), command(P, request=b"other"), watermark_ms=0, exempt=())
     reply = reply_for(action, row_in(state), command(P, request=b"other"))
     assert (action, reply.status, reply.code) == (Action.OTHER_REQUEST, Status.NO, "E_FINGERPRINT")
@@ -125,20 +125,20 @@ def test_the_operation_is_part_of_the_fingerprint():
         (Action.VIOLATION, C, None, Status.VIOLATION, "E_VIOLATION", b""),
     ],
 )
-def test_answers_that_follow_from_the_row(action, kind, state, status, code, result):  # noqa: PLR0917 - a table
+def test_replies_are_derived_from_the_stored_row(action, kind, state, status, code, result):  # noqa: PLR0917 - a table
     row = None if state is None else row_in(state)
     reply = reply_for(action, row, command(kind, attempt=4))
     assert (reply.status, reply.code, reply.result) == (status, code, result)
     assert (reply.transaction, reply.step, reply.kind, reply.attempt) == (TXN, "reserve", kind, 4)
 
 
-def test_a_stored_no_keeps_its_code_and_message():
+def test_a_stored_refusal_keeps_its_code_and_message():
     row = refused(command(P), "OUT_OF_STOCK", "2 short", 10)
     reply = reply_for(Action.STORED_VOTE, row, command(P, attempt=2))
     assert (reply.status, reply.code, reply.message) == (Status.NO, "OUT_OF_STOCK", "2 short")
 
 
-def test_rows_along_their_way():
+def test_rows_move_through_their_states():
     first = prepared(command(P, attempt=3), b"v", 10)
     assert (first.state, first.prepared_ms, first.finished_ms, first.attempts) == (
         RowState.PREPARED,
@@ -161,7 +161,7 @@ def test_rows_along_their_way():
     )
 
 
-def test_fence_raises_and_refuses():
+def test_the_fence_records_higher_epochs_and_refuses_lower_ones():
     fence = Fence({7: 3})
     fence.see(7, 2)
     assert not fence.admits(7, 2)
@@ -174,7 +174,7 @@ def test_fence_raises_and_refuses():
     assert fence.take_raised() == {}
 
 
-def test_finishing_goes_first_but_a_step_keeps_its_order(occurred):
+def test_commits_and_rollbacks_go_first_but_each_step_keeps_its_order(occurred):
     other = make_id(BEGAN_MS, 7, 1, 2)
     arrived = [
         command(P),

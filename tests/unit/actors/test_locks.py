@@ -82,7 +82,9 @@ def check(table: LockTable, wounded: set[str]) -> None:
 
 
 @pytest.mark.parametrize("first_seed", range(0, 200, 50))
-def test_it_agrees_with_a_naive_table_and_always_makes_progress(first_seed, monkeypatch) -> None:
+def test_the_lock_table_agrees_with_a_naive_one_and_always_makes_progress(
+    first_seed, monkeypatch
+) -> None:
     monkeypatch.setattr(locks, "SETBACKS_MIN", 1)
     for seed in range(first_seed, first_seed + 50):
         rng, table, wounded = random.Random(seed), LockTable(), set()
@@ -113,7 +115,7 @@ def test_it_agrees_with_a_naive_table_and_always_makes_progress(first_seed, monk
             wake(table)
 
 
-def test_a_waiter_holds_up_only_those_who_want_the_key_that_blocks_it() -> None:
+def test_a_waiter_delays_only_steps_that_need_the_key_it_waits_for() -> None:
     table = LockTable()
     assert ask(table, "1", {"lamp": EXCLUSIVE})
     assert not ask(table, "2", {"lamp": EXCLUSIVE, "desk": EXCLUSIVE})

@@ -68,7 +68,7 @@ def test_no_row_is_read_twice(finish, restart_at):
     assert service.tables.rows_read <= max(restart_at, 1)
 
 
-def test_a_finished_step_is_not_taken_for_a_new_one():
+def test_a_finished_step_is_not_mistaken_for_a_new_one():
     service = Running(Journal("tally"))
     service.send(Kind.PREPARE, range(3))
     service.send(Kind.ROLLBACK, range(5))

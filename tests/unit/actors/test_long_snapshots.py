@@ -52,7 +52,7 @@ async def test_later_parts_see_the_same_state_after_the_undo_log_has_moved_on(ri
     assert await ask(rig, 1, sequence=3) == [[{"a": 3, "c": 2}]]
 
 
-async def test_the_view_of_a_client_that_is_gone_is_dropped(rig: Rig, monkeypatch) -> None:
+async def test_the_view_of_a_disconnected_client_is_dropped(rig: Rig, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "VIEW_KEPT_S", 0)
     await ask(rig, 4)
     await write(rig, 2, "put a 2")
@@ -67,7 +67,7 @@ async def test_a_kept_view_expires_when_batches_no_longer_update_it(rig: Rig) ->
     assert await ask(rig, 2) == [ErrorCode.EXPIRED] * 2
 
 
-async def test_a_part_ends_when_its_time_is_over(rig: Rig, monkeypatch) -> None:
+async def test_a_snapshot_part_ends_at_its_time_limit(rig: Rig, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "TURN_S", 0)
     monkeypatch.setattr(query_server, "PART_S_MAX", 0)
     assert await ask(rig, 2) == [BEFORE, ErrorCode.NOT_READY]

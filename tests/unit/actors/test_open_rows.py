@@ -13,7 +13,7 @@ KEYS = [(f"{number:02}", step) for number in range(20) for step in "ab"]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_count_equals_that_of_the_ledger(seed: int) -> None:
+def test_the_count_of_open_rows_matches_the_ledger(seed: int) -> None:
     draw, rows = Random(seed), OpenRows()
 
     def some(count: int) -> dict:

@@ -137,7 +137,9 @@ def soon() -> tuple[bytes, Callable[[], None]]:
     return encode_plain({"at": at}), passes
 
 
-async def test_a_call_can_be_repeated_and_undone_when_its_time_has_gone_by(office: Office) -> None:
+async def test_a_call_can_be_retried_and_undone_after_its_request_has_expired(
+    office: Office,
+) -> None:
     """The service was down when the transaction aborted; the request was valid at its prepare."""
     request, passes = soon()
     office.send(Kind.PREPARE, request)
@@ -149,7 +151,9 @@ async def test_a_call_can_be_repeated_and_undone_when_its_time_has_gone_by(offic
     assert (office.row(), office.runner._store.value("booked")) == (RowState.ROLLED_BACK, b"\x00")
 
 
-async def test_an_answer_counts_that_came_after_the_time_it_was_asked_for(office: Office) -> None:
+async def test_an_answer_that_arrives_after_the_requests_expiry_still_counts(
+    office: Office,
+) -> None:
     request, passes = soon()
     office.send(Kind.PREPARE, request)
     passes()

@@ -123,7 +123,7 @@ def work(
         ("broken", Status.ERROR, RowState.ASKED, {}),
     ],
 )
-def test_a_rollback_asks_again_with_the_same_request_and_undoes_the_answer(
+def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_answer(
     desk: Desk,
     answer: str,
     status: Status,
@@ -161,7 +161,7 @@ def test_a_resolved_rollback_calls_nothing_even_if_its_operation_is_gone(desk: D
     assert (desk.row().state, desk.state()) == (RowState.ROLLED_BACK, {})
 
 
-def test_what_never_called_leaves_a_tombstone_as_ever(desk: Desk) -> None:
+def test_a_rollback_before_any_call_leaves_a_tombstone(desk: Desk) -> None:
     assert desk.run(work(Kind.ROLLBACK))[0].reply.status is Status.ACK
     assert desk.run(work(Kind.PREPARE))[0].reply.code == "E_LATE_PREPARE"
     assert desk.run(work(Kind.PREPARE, number=2, operation="weigh"))[0].reply.status is Status.YES
@@ -175,7 +175,7 @@ def test_an_answer_that_comes_after_the_rollback_holds_nothing(desk: Desk) -> No
     assert desk.state() == {"booked": ["a"], "cancelled": ["yes"]}
 
 
-def test_the_repeat_of_a_call_may_not_change_its_request(desk: Desk) -> None:
+def test_a_retried_call_cannot_change_its_request(desk: Desk) -> None:
     desk.run(work(Kind.PREPARE))
     assert desk.run(work(Kind.PREPARE, "b"))[0].reply.code == "E_FINGERPRINT"
     assert desk.row().state is RowState.ASKED
@@ -183,7 +183,7 @@ def test_the_repeat_of_a_call_may_not_change_its_request(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.ROLLBACK])
-def test_a_handler_that_is_gone_does_not_forget_the_call(desk: Desk, kind: Kind) -> None:
+def test_removing_a_handler_does_not_discard_its_open_call(desk: Desk, kind: Kind) -> None:
     desk.run(work(Kind.PREPARE))
     desk.runner = BatchRunner("carrier", {}, desk.store)
     assert desk.run(work(kind))[0].reply.status is Status.ERROR
@@ -201,7 +201,7 @@ def test_a_result_that_is_too_long_is_undone_with_its_refusal(desk: Desk) -> Non
     assert desk.state() == {"booked": ["a"], "cancelled": ["x" * 9]}
 
 
-def test_retention_and_a_full_disk_leave_the_row(desk: Desk) -> None:
+def test_the_row_of_a_call_survives_retention_and_a_full_disk(desk: Desk) -> None:
     desk.run(work(Kind.PREPARE))
     assert desk.run(work(Kind.PREPARE, number=2), admitting=False)[0].reply.code == "E_DISK_FULL"
     # Nothing left: no call may

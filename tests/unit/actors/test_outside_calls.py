@@ -38,7 +38,7 @@ def rollback(peer: str = "shard-0") -> Work:
 
 @pytest.mark.parametrize("first", [prepare(), rollback()])
 @pytest.mark.parametrize("again", [prepare(2), rollback(), rollback(peer="")])
-def test_a_repeat_joins_and_starts_a_second_call_only_beside_one_that_hangs(
+def test_a_retry_joins_a_running_call_and_duplicates_only_a_hanging_one(
     first: Work, again: Work
 ) -> None:
     calls = OutsideCalls()
@@ -79,14 +79,14 @@ def test_a_rollback_goes_first_and_then_the_newest_attempt() -> None:
     ]
 
 
-def test_another_request_does_not_get_the_answer() -> None:
+def test_a_different_request_does_not_share_the_answer() -> None:
     calls = OutsideCalls()
     calls.join(prepare(), 0)
     calls.join(prepare(2, b"twenty"), 0)
     assert [work.answer for work in calls.answered(KEY, "yes")] == [UNASKED, "yes"]
 
 
-def test_everybody_who_waits_is_told_once_that_it_is_under_way() -> None:
+def test_each_waiting_sender_is_notified_once_that_the_call_is_running() -> None:
     calls = OutsideCalls()
     calls.join(prepare(), 0)
     # Nobody to tell
@@ -188,7 +188,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("case", ENDS)
-def test_each_call_ends_after_60_s(case: str) -> None:
+def test_each_call_times_out_after_60_s(case: str) -> None:
     bank, messages, ended_s, result = ENDS[case]
     loop = VirtualTimeLoop()
     results = loop.finish(results_of(bank, messages))

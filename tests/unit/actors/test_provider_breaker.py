@@ -47,7 +47,7 @@ def test_steps_that_keep_failing_do_not_keep_the_breaker_open_after_an_incident(
 
 
 @ERRORS
-def test_steps_that_fail_beside_good_ones_do_not_open_it(error):
+def test_failures_among_successes_do_not_open_the_breaker(error):
     traffic = Traffic()
     for second in range(1, 60):
         traffic.fail(STUCK[: 2 * second], error)
@@ -55,7 +55,7 @@ def test_steps_that_fail_beside_good_ones_do_not_open_it(error):
 
 
 @ERRORS
-def test_another_outage_opens_it_again(error):
+def test_a_second_outage_reopens_the_breaker(error):
     traffic = Traffic()
     traffic.fail(STUCK, error)
     assert traffic.admitted(5) == 5
@@ -74,7 +74,7 @@ def outage(seconds):
     return traffic
 
 
-def test_the_retries_of_the_steps_that_opened_it_do_not_show_that_the_provider_is_down():
+def test_retries_of_the_steps_that_opened_the_breaker_do_not_count_as_failed_probes():
     traffic = outage(0)
     for _ in range(60):
         traffic.fail(STUCK, ServerError())

@@ -64,5 +64,5 @@ def test_a_replayed_500_neither_opens_nor_closes_the_breaker(make) -> None:
         (urllib3.exceptions.ProtocolError("connection aborted"), True),
     ],
 )
-def test_an_error_of_one_request_does_not_count(error: Exception, counts: bool) -> None:
+def test_an_error_specific_to_one_request_does_not_count(error: Exception, counts: bool) -> None:
     assert is_unreachable(error) is counts

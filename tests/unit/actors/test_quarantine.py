@@ -77,7 +77,7 @@ def quarantine_a_commit(lives, operation="print"):
         ("order", R, "kill"),
     ],
 )
-def test_only_the_culprit_of_a_batch_is_refused(lives, operation, kind, how):
+def test_only_the_step_that_crashed_the_batch_is_refused(lives, operation, kind, how):
     jobs = [{}, {"at": kind.name.lower(), "how": how}, {}]
     prepares = [message(P, number, operation, **job) for number, job in enumerate(jobs)]
     assert lives.one(*prepares) == ["YES"] * 3
@@ -95,7 +95,7 @@ def test_a_handler_that_hangs_is_refused(lives):
     assert lives.one(message(C, 1), message(C, 2)) == [REFUSED, "ACK"]
 
 
-def test_a_prepare_is_refused_and_can_be_rolled_back(lives):
+def test_a_crashing_prepare_is_refused_and_can_be_rolled_back(lives):
     # The first process marks nothing
     assert lives.until_answered(message(P, 1, at="prepare"), message(P, 2)) == (
         CRASHES_MAX + 1,
@@ -105,12 +105,12 @@ def test_a_prepare_is_refused_and_can_be_rolled_back(lives):
     assert lives.one(message(P, 1, at="prepare")) == ["NO E_LATE_PREPARE"]
 
 
-def test_a_perform_is_refused(lives):
+def test_a_crashing_perform_is_refused(lives):
     performs = [message(Kind.PERFORM, 1, "tell", at="perform"), message(Kind.PERFORM, 2, "tell")]
     assert lives.until_answered(*performs) == (CRASHES_MAX + 1, [REFUSED, "ACK"])
 
 
-def test_a_query_is_refused_for_that_request_until_the_next_run(lives):
+def test_a_crashing_query_is_refused_for_that_request_until_the_next_run(lives):
     queries = [{}, {"at": "query"}]
     assert lives.until_answered(queries=queries) == (CRASHES_MAX + 1, ["", "E_QUARANTINED"])
     assert lives.one(queries=queries, run="second", is_fixed=True) == ["", ""]
@@ -132,7 +132,7 @@ def test_a_crash_in_a_snapshot_counts_against_the_step_and_not_the_query(lives):
     assert lives.one(message(C, 1), queries=[{}], committing=[]) == ["ACK", ""]
 
 
-def test_a_snapshot_that_succeeds_resets_the_count_of_its_crashes(lives):
+def test_a_successful_snapshot_resets_its_crash_count(lives):
     assert lives.one(message(P, 1, at="rollback")) == ["YES"]
     for _ in range(CRASHES_MAX):
         assert lives.one(queries=[{}], committing=[]) is None
@@ -146,7 +146,7 @@ def test_a_query_that_crashes_in_a_snapshot_is_not_blamed_on_a_step(lives):
     assert lives.one(message(R, 1)) == ["ACK"]
 
 
-def test_a_retry_costs_one_crash_or_ends_the_step(lives):
+def test_after_a_retry_the_step_finishes_or_crashes_once_more(lives):
     quarantine_a_commit(lives)
     retry = replace(message(C, 1), attempt=7, retried=True)
     assert lives.until_answered(retry) == (1, [REFUSED])
@@ -154,7 +154,7 @@ def test_a_retry_costs_one_crash_or_ends_the_step(lives):
     assert lives.one(replace(retry, attempt=9), is_fixed=True) == ["ACK"]
 
 
-def test_a_deploy_costs_one_crash_or_ends_the_step(lives):
+def test_after_a_deploy_the_step_finishes_or_crashes_once_more(lives):
     quarantine_a_commit(lives)
     assert lives.until_answered(message(C, 1), run="second") == (1, [REFUSED])
     assert lives.one(message(C, 1), run="third", is_fixed=True) == ["ACK"]
@@ -166,18 +166,18 @@ def test_a_resolved_step_does_not_run_its_handler(lives, operation, reply):
     assert lives.one(replace(message(C, 1), resolved=True)) == [reply]
 
 
-def test_kills_while_a_call_waits_count_against_nobody(lives):
+def test_kills_during_a_waiting_call_are_not_blamed_on_any_step(lives):
     assert lives.one(message(P, 1, "order", at="commit", how="killed while waiting")) == ["YES"]
     assert lives.until_answered(message(C, 1)) is None
 
 
-def test_simulated_crashes_count_against_nobody(lives):
+def test_simulated_crashes_are_not_blamed_on_any_step(lives):
     faults = {"faults": {"labels": {"crash_before": 1}}}
     assert lives.until_answered(message(P, 1), settings=faults) is None
     assert lives.one(message(P, 1)) == ["YES"]
 
 
-def test_on_postgres(program, postgres_url):
+def test_quarantine_works_on_postgres(program, postgres_url):
     place_at(postgres_url).create_stores(["labels"])
     lives = Lives(program, postgres_url)
     quarantine_a_commit(lives)
@@ -247,6 +247,6 @@ def test_a_damaged_file_has_no_marks(tmp_path, content):
     assert CrashMarks(tmp_path / "marks", "first").found == []
 
 
-def test_a_service_that_cannot_write_marks_serves_without(successors):
+def test_a_service_that_cannot_write_marks_still_serves(successors):
     successors.path.mkdir()
     assert successors.open() is None

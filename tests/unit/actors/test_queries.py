@@ -131,7 +131,7 @@ async def pay(actor: ServiceActor, kind: Kind, amount: int = 10) -> None:
 ANN = {"owner": "ann"}
 
 
-async def test_a_query_sees_what_is_held_and_what_is_committed(actor: ServiceActor) -> None:
+async def test_a_query_sees_holds_and_committed_data(actor: ServiceActor) -> None:
     (unknown,) = await ask(actor, ("purse", ANN))
     assert (unknown.code, unknown.message) == ("UNKNOWN_OWNER", "ann has no purse")
     await pay(actor, Kind.PREPARE)
@@ -167,7 +167,9 @@ async def test_a_query_sees_no_batch_that_may_still_fail(
     assert decode_plain(answer.answer) == {"left": 90, "held": 0}
 
 
-async def test_errors_name_what_is_wrong_and_cost_the_others_nothing(actor: ServiceActor) -> None:
+async def test_a_failed_query_names_its_problem_and_does_not_affect_others(
+    actor: ServiceActor,
+) -> None:
     await pay(actor, Kind.PREPARE)
     replies = await ask(
         actor,
@@ -196,7 +198,9 @@ async def test_errors_name_what_is_wrong_and_cost_the_others_nothing(actor: Serv
     assert decode_plain(replies[-1].answer) == {"left": 90, "held": 10}
 
 
-async def test_all_that_wait_are_answered_in_one_job(actor: ServiceActor, monkeypatch) -> None:
+async def test_all_waiting_queries_are_answered_in_one_job(
+    actor: ServiceActor, monkeypatch
+) -> None:
     # A job also ends when its time is over, which depends on the machine
     monkeypatch.setattr(query_server, "TURN_S", 3_600)
     await pay(actor, Kind.PREPARE)
@@ -224,7 +228,7 @@ async def test_too_many_queries_are_refused(
     assert len(await ask(actor, *[("purse", ANN)] * 3)) == 3
 
 
-async def test_what_does_not_fit_into_an_answer_is_asked_again(
+async def test_queries_that_do_not_fit_into_a_reply_are_retried(
     actor: ServiceActor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(query_server, "BATCH_BYTES_MAX", 1_000)
@@ -248,7 +252,7 @@ async def test_a_query_reads_the_keys_in_order(
     assert decode_plain(keys.answer) == {"text": ",".join(names[1:])}
 
 
-async def test_a_query_that_never_returns_is_ended(
+async def test_a_query_that_never_returns_is_interrupted(
     actor: ServiceActor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pay(actor, Kind.PREPARE)
@@ -265,7 +269,7 @@ async def test_a_query_that_never_returns_is_ended(
         assert decode_plain(reply.answer)["left"] == 90
 
 
-async def test_a_service_that_does_not_serve_says_so(tmp_path: Path) -> None:
+async def test_a_service_that_is_not_serving_refuses_queries(tmp_path: Path) -> None:
     settings = make_settings().pack()
     spec = ParticipantSpec("purse", f"{__name__}:app", str(tmp_path), "test", "run", settings)
     actor = ServiceActor(spec, Owner(), OneLoop())
@@ -274,7 +278,7 @@ async def test_a_service_that_does_not_serve_says_so(tmp_path: Path) -> None:
     await actor.close()
 
 
-async def test_bytes_that_are_no_queries_are_refused(actor: ServiceActor) -> None:
+async def test_bytes_that_are_not_queries_are_refused(actor: ServiceActor) -> None:
     for payload in (b"", b"\xc1", encode(QueryBatch(2, []))):
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
             await actor.query(payload)
@@ -285,7 +289,7 @@ async def test_bytes_that_are_no_queries_are_refused(actor: ServiceActor) -> Non
     assert reply.code == "E_INVALID_INPUT"
 
 
-def test_the_bench_asks_too() -> None:
+def test_the_bench_runs_queries() -> None:
     bench = ServiceBench(Purses())
     assert bench.query("purse", ANN) == Refused("UNKNOWN_OWNER", "ann has no purse")
     bench.prepare("t1", "pay", {"left": 0, "held": 10})
@@ -333,9 +337,7 @@ def no_answer(self: Any, state: State, request: Owned) -> None: ...
         ("query_x", plain_request, "its request with a pydantic model"),
     ],
 )
-def test_a_query_that_could_not_work_is_refused_when_it_is_asked(
-    name: str, method: Any, says: str
-) -> None:
+def test_an_invalid_query_is_refused_when_it_is_called(name: str, method: Any, says: str) -> None:
     """Not before: services of the first release may have helpers with such names."""
     wrong = type("Wrong", (Service,), {"name": "wrong", name: method})()
     assert wrong.bound_queries == {}

@@ -98,7 +98,7 @@ class Quotes(Service):
 @pytest.mark.parametrize("which", QUOTES)
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_result_comes_back_with_its_types_and_is_told_as_plain_data(
+def test_a_result_keeps_its_types_and_is_reported_as_plain_data(
     tmp_path: Path, which: str, kind: Kind, *, restarted: bool
 ) -> None:
     def run(kind: Kind) -> Any:
@@ -126,13 +126,13 @@ def test_a_result_comes_back_with_its_types_and_is_told_as_plain_data(
     store.close()
 
 
-def test_the_bench_does_the_same() -> None:
+def test_the_bench_keeps_the_types_of_a_result() -> None:
     bench = ServiceBench(Quotes())
     for which in QUOTES:
         bench.done(which, "make", {"which": which})
 
 
-def test_plain_data_is_stored_as_ever() -> None:
+def test_plain_data_keeps_its_stored_form() -> None:
     quote, plain = QUOTES["plain"]
     payload, back = codec_of(Quote).encode(quote)
     assert (without_notes(payload), back) == (encode_plain(plain), quote)

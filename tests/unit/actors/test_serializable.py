@@ -137,7 +137,7 @@ def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
         ("put a 2", "scan a", "a"),
     ],
 )
-def test_which_steps_conflict(rig, held, wanted, key) -> None:
+def test_steps_conflict_according_to_their_locks(rig, held, wanted, key) -> None:
     rig.seed("put a 1")
     first, second = rig.send(prepare(1, held), prepare(2, wanted))
     assert first[:2] == (1, "yes")
@@ -154,7 +154,7 @@ def test_reads_lock_exclusively_after_a_restart(rig) -> None:
 
 
 @pytest.mark.parametrize(("line", "code"), [("need a", "MISSING"), ("del a", "E_SERVICE_ERROR")])
-def test_a_refusal_or_an_exception_waits_for_what_it_has_read(rig, line, code) -> None:
+def test_a_refusal_or_an_exception_waits_for_the_locks_on_its_reads(rig, line, code) -> None:
     assert rig.send(prepare(1, "put a 1"), prepare(2, line))[1] == (2, "waits", "a", 1)
     assert rig.send(commit(1)) == [(1, "ack"), (2, "yes")]
     rig.send(rollback(2), prepare(3, "del a"), prepare(4, "put b 1", line))
@@ -171,7 +171,7 @@ def test_waiters_run_oldest_first_and_each_runs_twice(rig) -> None:
     assert rig.service.calls == 1 + 1 + 2 * 4
 
 
-def test_a_reader_does_not_pass_an_older_writer_but_a_holder_does(rig) -> None:
+def test_a_new_reader_queues_behind_an_older_writer_but_a_holder_does_not(rig) -> None:
     rig.seed("put a 1")
     replies = rig.send(prepare(2, "get a"), prepare(3, "put a 3"), prepare(4, "get a"))
     assert replies[1:] == [(3, "waits", "a", 2), (4, "waits", "a", 3)]
@@ -202,7 +202,7 @@ def test_a_retry_runs_no_handler_and_gets_the_vote(rig) -> None:
     assert rig.runner.locks.rows_of(txn(1)) == {}
 
 
-def test_only_younger_holders_are_wounded_and_all_are_asked_about(rig) -> None:
+def test_only_younger_holders_are_wounded_but_all_holders_get_an_inquiry(rig) -> None:
     rig.send(prepare(1, "get a"), prepare(3, "get a", execution=7), prepare(4, "get b"))
     rig.send(prepare(2, "put a 1"), prepare(5, "put a 1"))
     wound = Inquiry(txn(3), "s", 1, 7, wound=True, key="a")
@@ -213,7 +213,7 @@ def test_only_younger_holders_are_wounded_and_all_are_asked_about(rig) -> None:
     ]
 
 
-def test_a_key_is_reported_short_and_without_secrets(rig) -> None:
+def test_a_key_is_reported_shortened_and_without_secrets(rig) -> None:
     key = "tok_4242abcd/" + "x" * 1_000
     _, (_, _, shown, _) = rig.send(prepare(2, f"put {key} 1"), prepare(1, f"get {key}"))
     assert "4242" not in shown
@@ -232,7 +232,7 @@ def test_a_new_execution_does_not_see_the_writes_of_an_earlier_one(rig) -> None:
     assert (rig.state, rig.ledger(1)) == ({"c": 1}, {"s": "COMMITTED"})
 
 
-def test_a_restart_leaves_later_executions_alone_and_no_tombstone(rig) -> None:
+def test_a_restart_affects_no_later_execution_and_leaves_no_tombstone(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"), prepare(2, "get a", step="t"))
     assert rig.send(rollback(2, execution=1)) == [(2, "ack")]
     assert (rig.runner.locks.holding, rig.runner.locks.waiting, rig.ledger(2)) == (1, 0, {})
@@ -264,7 +264,7 @@ def test_a_late_answer_to_an_inquiry_leaves_the_tombstone_to_the_shard(rig) -> N
         assert [(row.operation, row.state) for row in reader.rows()] == [("run", "ROLLED_BACK")]
 
 
-def test_what_contradicts_the_ledger_changes_nothing(rig) -> None:
+def test_a_message_that_contradicts_the_ledger_changes_nothing(rig) -> None:
     rig.send(prepare(1, "put a 1"))
     assert rig.send(commit(1, execution=2), commit(1, "other")) == [(1, "E_VIOLATION")] * 2
     assert rig.send(commit(1), rollback(1)) == [(1, "ack"), (1, "E_VIOLATION")]

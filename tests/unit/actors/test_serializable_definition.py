@@ -48,7 +48,7 @@ def define(*bases: type, **members: Any) -> Service:
     return type("Hall", bases or (SerializableService,), {"name": "hall", **members})()
 
 
-def test_its_operations_lock() -> None:
+def test_the_operations_of_a_serializable_service_take_locks() -> None:
     hall = define(transact_book=book, query_seat=book, transact_limit=3)
     assert (hall.is_serializable, hall.operations()) == (True, {"book": True})
     assert (hall.external_operations(), list(hall.models_of_queries())) == (set(), ["seat"])
@@ -63,7 +63,7 @@ def test_a_plain_service_ignores_transact_methods() -> None:
 
 
 @pytest.mark.parametrize("part", ["prepare", "commit", "rollback", "perform", "ask"])
-def test_the_handlers_of_other_services_are_refused(part: str) -> None:
+def test_compensating_handlers_are_refused_on_a_serializable_service(part: str) -> None:
     with pytest.raises(DefiniteError, match=f"{part}_pay is not allowed.*`def transact_pay"):
         define(transact_book=book, **{f"{part}_pay": book})
 
@@ -89,7 +89,7 @@ def test_a_wrong_definition_says_what_to_write(members: dict[str, Any], advice: 
 
 
 @pytest.mark.parametrize("other", [SqlService, HttpService])
-def test_data_that_is_kept_elsewhere_cannot_be_locked(other: type) -> None:
+def test_a_service_with_external_data_cannot_be_serializable(other: type) -> None:
     for bases in [(SerializableService, other), (other, SerializableService)]:
         with pytest.raises(DefiniteError, match=f"only one of {other.__name__} and Serializ"):
             define(*bases, transact_book=book)

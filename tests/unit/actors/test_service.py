@@ -210,7 +210,7 @@ def test_a_wrong_definition_names_class_and_method(methods, told):
 # state
 
 
-def test_a_value_read_is_a_copy():
+def test_reading_a_value_returns_a_copy():
     batch = BatchState(lambda _: None, lambda: ())
     state = OperationState(batch)
     given = [1]
@@ -220,7 +220,7 @@ def test_a_value_read_is_a_copy():
     assert state["a"] == [1]
 
 
-def test_writes_count_only_when_merged():
+def test_writes_take_effect_only_when_merged():
     batch = BatchState({"kept": b"\x01", "gone": b"\x02"}.get, lambda: ("kept", "gone"))
     dropped = OperationState(batch)
     dropped["new"] = 5
@@ -238,14 +238,14 @@ def test_writes_count_only_when_merged():
     assert batch.writes == {"gone": None, "new": b"\xc0"}
 
 
-def test_the_bench_drops_what_a_handler_wrote_before_it_refused():
+def test_the_bench_discards_the_writes_of_a_handler_that_refuses():
     bench = ServiceBench(Vault())
     assert bench.prepare("t1", "hold", {"amount": 101}).code == "SHORT"
     assert bench.prepare("t2", "hold", {"amount": 0}) == NotYet("later")
     assert dict(bench.state) == {}
 
 
-def test_absent_keys_and_wrong_keys():
+def test_missing_and_invalid_keys_raise_errors():
     state = OperationState(BatchState(lambda _: None, lambda: ()))
     assert state.get("no") is None
     assert state.get("no", 7) == 7
@@ -260,7 +260,7 @@ def test_absent_keys_and_wrong_keys():
 # batches
 
 
-def test_prepare_commit(rig):
+def test_a_prepared_step_can_be_committed(rig):
     (vote,) = rig.run(message(P))
     assert (vote.status, vote.result) == (Status.YES, encode_plain({"left": 90}))
     (ack,) = rig.run(message(C), now_ms=60)
@@ -271,7 +271,7 @@ def test_prepare_commit(rig):
     assert (row.prepared_ms, row.finished_ms) == (50, 60)
 
 
-def test_prepare_rollback_and_a_late_prepare(rig):
+def test_a_prepare_after_the_rollback_is_refused(rig):
     rig.run(message(P))
     assert rig.run(message(R))[0].status is Status.ACK
     assert rig.state()["held"] == 0
@@ -285,7 +285,7 @@ def test_an_empty_rollback_leaves_a_tombstone(rig):
     assert dict(rig.state()) == {}
 
 
-def test_repeats_have_one_effect(rig):
+def test_repeated_messages_take_effect_once(rig):
     votes = rig.run(message(P), message(P, attempt=2), message(P, attempt=3))
     assert [v.status for v in votes] == [Status.YES] * 3
     rig.run(message(C), message(C))
@@ -318,7 +318,7 @@ def test_not_yet_writes_no_row(rig):
     assert dict(rig.state()) == {}
 
 
-def test_an_invalid_request_is_a_recorded_no_that_names_the_field(rig):
+def test_an_invalid_request_is_a_recorded_refusal_that_names_the_field(rig):
     bad = Command(txn(1), "pay", P, 1, 1, "hold", encode_plain({"amount": "lots"}))
     junk = Command(txn(2), "pay", P, 1, 1, "hold", b"\xc1")
     replies = rig.run(bad, junk)
@@ -327,13 +327,13 @@ def test_an_invalid_request_is_a_recorded_no_that_names_the_field(rig):
     assert {row.state for row in rig.rows().values()} == {"REFUSED"}
 
 
-def test_an_unknown_operation_is_a_no_and_a_perform_is_asked_again(rig):
+def test_an_unknown_operation_refuses_a_prepare_but_a_perform_is_retried(rig):
     no, again = rig.run(message(P, operation="gone"), message(F, 2, operation="hold"))
     assert (no.status, no.code) == (Status.NO, "E_SERVICE_DEFINITION")
     assert again.status is Status.ERROR
 
 
-def test_a_poisonous_item_is_alone(rig, occurred):
+def test_a_failing_message_does_not_affect_the_rest_of_its_batch(rig, occurred):
     replies = {r.transaction: r for r in rig.run(message(P, 1), message(P, 2, 13), message(P, 3))}
     assert [replies[txn(n)].status for n in (1, 2, 3)] == [Status.YES, Status.ERROR, Status.YES]
     poison = replies[txn(2)]
@@ -345,7 +345,7 @@ def test_a_poisonous_item_is_alone(rig, occurred):
     occurred("handler_error_in_batch")
 
 
-def test_commit_and_rollback_cross_is_a_violation_without_effect(rig, occurred):
+def test_a_commit_after_a_rollback_or_the_reverse_is_a_violation_without_effect(rig, occurred):
     rig.run(message(P, 1), message(P, 2))
     rig.run(message(C, 1), message(R, 2))
     before = dict(rig.state())
@@ -356,7 +356,7 @@ def test_commit_and_rollback_cross_is_a_violation_without_effect(rig, occurred):
     occurred("commit_without_prepare", "contradicting_command")
 
 
-def test_perform_once(rig):
+def test_a_perform_runs_once(rig):
     tell = message(F, operation="tell")
     assert [r.status for r in rig.run(tell, tell)] == [Status.ACK] * 2
     assert rig.state()["told"] == 1
@@ -365,7 +365,7 @@ def test_perform_once(rig):
     assert (txn(2), "pay") not in rig.rows()
 
 
-def test_the_asynchronous_part_is_asked_first_and_only_if_needed(rig):
+def test_the_external_call_runs_first_and_only_if_needed(rig):
     command = message(P, operation="slow")
     assert rig.run(command) == [None]
     vote = rig.run(Work(command, "peer", 20))[0]
@@ -373,7 +373,7 @@ def test_the_asynchronous_part_is_asked_first_and_only_if_needed(rig):
     assert rig.run(command)[0].status is Status.YES
 
 
-def test_a_rollback_that_came_meanwhile_is_found(rig):
+def test_a_rollback_during_the_external_call_is_noticed(rig):
     command, undo = message(P, operation="slow"), message(R, operation="slow")
     assert rig.run(command) == [None]
     # It waits for the same answer
@@ -384,7 +384,7 @@ def test_a_rollback_that_came_meanwhile_is_found(rig):
     assert rig.run(command)[0].code == "E_LATE_PREPARE"
 
 
-def test_fenced_whatever_the_order_in_the_batch(rig):
+def test_an_old_epoch_is_fenced_at_any_position_in_the_batch(rig):
     replies = {r.transaction: r for r in rig.run(message(P, 1, epoch=4), message(P, 2, epoch=5))}
     assert replies[txn(1)].status is Status.FENCED
     assert replies[txn(2)].status is Status.YES
@@ -398,14 +398,14 @@ def test_the_epoch_is_durable_even_if_the_operation_fails(rig):
     assert rig.run(message(P, 2, epoch=8))[0].status is Status.FENCED
 
 
-def test_a_malformed_id_harms_nobody(rig):
+def test_a_malformed_id_does_not_affect_other_steps(rig):
     bad = Command("", "pay", P, 1, 1, "hold", b"")
     replies = {r.transaction: r for r in rig.run(bad, message(P))}
     assert replies[""].status is Status.VIOLATION
     assert replies[txn(1)].status is Status.YES
 
 
-def test_reopened_it_is_the_same(rig, occurred):
+def test_a_reopened_service_has_the_same_state(rig, occurred):
     rig.run(message(P, 1), message(P, 2), message(P, 3, 500))
     rig.run(message(C, 1))
     before, rows = dict(rig.state()), rig.rows()
@@ -449,7 +449,7 @@ def test_a_superseded_store_does_nothing(rig):
     assert rig.rows() == {}
 
 
-def test_an_operation_that_was_removed_keeps_what_it_holds(rig, occurred):
+def test_a_removed_operation_keeps_its_holds(rig, occurred):
     rig.run(message(P))
     remaining = {name: operation for name, operation in rig.service.bound.items() if name != "hold"}
     rig.runner = BatchRunner("vault", remaining, rig.store)

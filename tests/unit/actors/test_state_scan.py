@@ -120,7 +120,7 @@ def test_a_handler_may_write_while_it_scans_or_iterates() -> None:
     assert not state
 
 
-def test_a_handler_changes_what_it_has_scanned_without_reading_it_again(monkeypatch) -> None:
+def test_a_handler_updates_scanned_values_without_reading_them_again(monkeypatch) -> None:
     journal = Journal("stock")
     filled(MemoryServiceTables(journal), DATA)
     store = Store(MemoryServiceTables(journal))

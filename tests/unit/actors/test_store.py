@@ -89,7 +89,7 @@ def test_a_damaged_named_value_is_refused_and_the_lock_is_free_again(path, damag
             Store(SqliteServiceTables(path, "vault", "run"))
 
 
-def test_reopened_it_holds_the_same(path):
+def test_a_reopened_store_has_the_same_contents(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)], {"a": b"\x01", "b": b"\x02"}, {1: 7})
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)], {"b": None})
@@ -149,7 +149,7 @@ def test_a_damaged_row_is_refused_and_audited(path):
     store.close()
 
 
-def test_a_reader_shows_what_is_held_known_and_let_go(path):
+def test_a_reader_shows_open_finished_and_purged_rows(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)], {"a": b"\x01"}, {1: 7})
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)])
@@ -208,7 +208,7 @@ def audited(path):
         ("UPDATE ledger SET request = 'text', crc = 'text'", ["the ledger row of"] * 3),
     ],
 )
-def test_damage_is_reported_whatever_it_does_to_the_services_checks(path, sql, told):
+def test_damage_is_reported_even_if_it_breaks_the_services_audit(path, sql, told):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(n) for n in (1, 2, 3)], {"a": b"\x01", "b": b"\x02"})
     store.close()
@@ -239,7 +239,7 @@ def test_damage_is_reported_whatever_it_does_to_the_services_checks(path, sql, t
         ),
     ],
 )
-def test_pages_that_cannot_be_read_are_reported_beside_the_rest(path, broken, told):
+def test_unreadable_pages_are_reported_along_with_other_findings(path, broken, told):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1)], {"a": b"\x01", "b": b"\x02"})
     store.close()
@@ -274,7 +274,7 @@ def test_the_services_audit_sees_one_snapshot(path, store):
     reader.close()
 
 
-def test_states_are_the_rows_without_what_they_carry(path, store):
+def test_step_states_are_read_without_requests_and_results(path, store):
     put(store, [held(3), tombstone(command(2), 1), held(1)])
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)])
     reader = StoreReader(SqliteServiceSnapshot(path))
@@ -296,7 +296,7 @@ def test_states_are_the_rows_without_what_they_carry(path, store):
         (f"UPDATE ledger SET request = x'C1' WHERE txn = '{txn(1)}'", ["PREPARED", "PREPARED"]),
     ],
 )
-def test_states_of_damaged_rows(path, sql, told):
+def test_step_states_of_damaged_rows_are_reported(path, sql, told):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)])
     store.close()
@@ -306,7 +306,7 @@ def test_states_of_damaged_rows(path, sql, told):
     reader.close()
 
 
-def test_states_that_cannot_be_read_are_a_store_refused(path):
+def test_unreadable_step_states_give_a_store_refused_error(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1)])
     store.close()
@@ -317,7 +317,7 @@ def test_states_that_cannot_be_read_are_a_store_refused(path):
     reader.close()
 
 
-def test_purge_keeps_what_is_held_exempt_or_young(store):
+def test_purge_keeps_open_exempt_and_recent_rows(store):
     put(store, [tombstone(command(n), 1) for n in range(1, 9)] + [held(20)])
     put(store, [held(9)], retention=Retention(9, frozenset({txn(3)})))
     keys = [(txn(n), "pay") for n in range(1, 21)]
@@ -326,7 +326,7 @@ def test_purge_keeps_what_is_held_exempt_or_young(store):
     assert sorted(txn for txn, _ in store.load(keys)) == [txn(9), txn(20)]
 
 
-def test_what_is_exempt_at_one_watermark_adds_up(path):
+def test_exemptions_at_the_same_watermark_accumulate(path):
     """One shard's retention is older and lacks the other shard's new transaction."""
     store = Store(SqliteServiceTables(path, "vault", "run"))
     for number, told in enumerate(({txn(3)}, {txn(4)}, set()), 20):
@@ -349,7 +349,7 @@ def test_what_is_exempt_at_one_watermark_adds_up(path):
     again.close()
 
 
-def test_that_rows_were_purged_is_kept(path):
+def test_the_store_remembers_that_rows_were_purged(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
 
     def told():
@@ -386,7 +386,7 @@ def test_the_watermark_only_rises_and_is_kept(path):
     again.close()
 
 
-def test_purge_is_bounded_per_batch_and_comes_to_an_end(store):
+def test_purge_is_bounded_per_batch_and_terminates(store):
     count = 2 * PURGE_ROWS_MAX + 10
     put(store, [tombstone(command(n), 1) for n in range(1, count + 1)])
     retention = Retention(10**6)
@@ -412,7 +412,7 @@ def purging(store, retention, batches=1):
     return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}
 
 
-def test_what_was_held_when_the_purge_passed_goes_once_it_is_finished(store):
+def test_a_row_that_was_open_during_a_purge_is_purged_once_it_finishes(store):
     retention = Retention(1_000)
     put(store, [held(n) for n in range(1, 5)] + [tombstone(command(5), 1)])
     assert purging(store, retention, 3) == {txn(n) for n in range(1, 5)}
@@ -428,13 +428,13 @@ def test_what_was_held_when_the_purge_passed_goes_once_it_is_finished(store):
     assert purging(store, retention) == {txn(2)}
 
 
-def test_what_is_finished_as_the_purge_passes_it_goes_with_the_next_batch(store):
+def test_a_row_that_finishes_during_a_purge_is_purged_in_the_next_batch(store):
     put(store, [held(1), held(2)])
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)], retention=Retention(1_000))
     assert purging(store, Retention(1_000)) == {txn(2)}
 
 
-def test_the_rows_passed_over_are_purged_however_many_are_held(store):
+def test_skipped_rows_are_purged_however_many_are_still_open(store):
     count = 3 * PURGE_ROWS_MAX
     put(store, [held(n) for n in range(1, count + 1)])
     assert len(purging(store, Retention(10**6), 5)) == count
@@ -444,7 +444,7 @@ def test_the_rows_passed_over_are_purged_however_many_are_held(store):
     assert purging(store, Retention(10**6), 4) == {txn(n) for n in range(2, count)}
 
 
-def test_a_transaction_that_holds_more_rows_than_one_batch_purges_stops_no_other(store):
+def test_a_transaction_with_many_open_rows_does_not_block_the_purge(store):
     put(
         store,
         [msgspec.structs.replace(held(1), step=f"step-{n:03}") for n in range(PURGE_ROWS_MAX + 1)],
@@ -453,7 +453,7 @@ def test_a_transaction_that_holds_more_rows_than_one_batch_purges_stops_no_other
     assert purging(store, Retention(10**6), 2) == {txn(1)}
 
 
-def test_recent_map_is_bounded_and_keeps_what_is_used():
+def test_recent_map_is_bounded_and_keeps_used_entries():
     recent = LruCache(10)
     for number in range(1_000):
         recent.put(number, number)
@@ -464,7 +464,7 @@ def test_recent_map_is_bounded_and_keeps_what_is_used():
     assert recent.get(999, None) is None
 
 
-def test_recent_map_takes_many_at_once_and_the_newest_value_counts():
+def test_recent_map_accepts_bulk_updates_and_keeps_the_newest_value():
     recent = LruCache(10)
     for number in range(100):
         recent.put("kept", number)
@@ -476,7 +476,7 @@ def test_recent_map_takes_many_at_once_and_the_newest_value_counts():
     assert recent.get(999, None) == 999
 
 
-def test_new_ids_never_call_a_stored_one_absent():
+def test_new_ids_never_reports_a_stored_id_as_absent():
     stored = {txn(n) for n in range(5)}
     new = RecentIds(max(stored), 20)
     for number in range(5, 400):
@@ -490,7 +490,7 @@ def test_new_ids_never_call_a_stored_one_absent():
         assert len(new) <= 21
 
 
-def test_rows_of_before_the_opening_are_found(path):
+def test_rows_written_before_the_store_was_opened_are_found(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(5), tombstone(command(6), 1)])
     store.close()

@@ -252,7 +252,7 @@ def message(kind):
 @pytest.mark.parametrize("reopened", [False, True], ids=["at once", "after a restart"])
 @pytest.mark.parametrize("last", [Kind.COMMIT, Kind.ROLLBACK])
 @pytest.mark.parametrize("value", WHOLE, ids=lambda value: type(value).__name__)
-def test_a_result_reaches_commit_and_rollback_as_it_was(tmp_path, value, last, reopened):
+def test_a_result_reaches_commit_and_rollback_unchanged(tmp_path, value, last, reopened):
     service = service_of(type(value), value)
     create_store(tmp_path / "desk.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
@@ -272,7 +272,7 @@ def test_a_result_reaches_commit_and_rollback_as_it_was(tmp_path, value, last, r
 
 
 @pytest.mark.parametrize("value", WHOLE, ids=lambda value: type(value).__name__)
-def test_an_input_reaches_the_builder_as_it_was(value):
+def test_an_input_reaches_the_builder_unchanged(value):
     saga = Saga(
         name="make",
         input=type(value),
@@ -390,7 +390,7 @@ def test_a_subclass_or_a_one_way_serializer_loses_nothing_of_a_result(model, val
 
 
 @pytest.mark.parametrize(("model", "value", "told"), LOST)
-def test_a_result_that_would_not_come_back_is_a_no(tmp_path, model, value, told):
+def test_a_result_that_would_not_read_back_unchanged_is_refused(tmp_path, model, value, told):
     service = service_of(model, value)
     create_store(tmp_path / "desk.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
@@ -436,7 +436,7 @@ def test_a_strict_model_stays_strict():
             saga.validate_input(given | wrong)
 
 
-def test_a_time_keeps_its_offset_and_the_key_its_transaction():
+def test_a_datetime_keeps_its_offset_and_its_key_still_matches():
     given = {"at": datetime(2027, 7, 1, 0, 15, tzinfo=timezone(timedelta(hours=2)))}
     # As it was once stored
     before = {"at": datetime(2027, 6, 30, 22, 15, tzinfo=UTC)}
@@ -447,7 +447,7 @@ def test_a_time_keeps_its_offset_and_the_key_its_transaction():
     )
 
 
-def test_what_was_stored_as_it_could_not_be_read_is_read_now():
+def test_values_that_an_earlier_release_could_not_read_back_are_now_readable():
     assert stored_reader(Stock)({"root": {"a": []}}) == Stock({"a": []})
     assert stored_reader(Net)({"net": 3, "doubled": 6}) == Net(net=3)
     assert stored_reader(Camel)({"door_code": "12"}) == Camel(doorCode="12")
@@ -475,7 +475,7 @@ print([encode_plain(one).hex() for one in sent])
 
 
 @pytest.mark.slow
-def test_a_set_is_stored_alike_by_every_process():
+def test_a_set_is_stored_identically_by_every_process():
     """Otherwise a repeated submit, or a prepare after a restart, would look like another one."""
     told = {
         subprocess.run(
@@ -498,7 +498,7 @@ def test_a_set_is_stored_alike_by_every_process():
     )
 
 
-def test_an_input_that_every_reading_changes_is_found_by_the_contract_check():
+def test_the_contract_check_finds_an_input_that_changes_on_every_validation():
     service = service_of(Line, Line(sku="a"))
     saga = Saga(
         name="grow",
@@ -510,7 +510,7 @@ def test_an_input_that_every_reading_changes_is_found_by_the_contract_check():
         check_app(App([service], [saga]))
 
 
-def test_the_bench_asks_and_finishes_as_the_service_does():
+def test_the_bench_passes_values_to_handlers_like_a_real_service():
     class Oven(Service):
         name = "oven"
 
@@ -540,7 +540,7 @@ class Delivery(BaseModel):
     days: list[FutureDate] = []
 
 
-def test_what_was_once_in_the_future_can_still_be_committed(tmp_path):
+def test_a_future_date_can_still_be_committed_after_it_has_passed(tmp_path):
     """The service was down for a day, or the message waited for so long."""
 
     class Vans(Service):

@@ -57,14 +57,14 @@ async def test_every_message_has_its_span(rig_of, tmp_path) -> None:
     ] == [("purse prepare", "YES"), ("purse commit", "ACK")]
 
 
-async def test_handlers_that_call_out_work_with_tracing(rig_of) -> None:
+async def test_handlers_with_external_calls_work_with_tracing(rig_of) -> None:
     rig = rig_of(tracing=f"{__name__}:provider")
     purse.gate.set()
     assert (await rig.one(traced(operation="lend"))).code == "LATER"
     assert (await rig.one(traced(Kind.ROLLBACK))).status is Status.ACK
 
 
-async def test_an_asynchronous_part_that_fails_ends_the_span_of_its_message(rig_of) -> None:
+async def test_a_failed_external_call_ends_the_span_of_its_message(rig_of) -> None:
     rig = rig_of(tracing=f"{__name__}:provider")
     purse.gate.set()
     reply = await rig.one(traced(operation="slow", amount=13))
@@ -73,7 +73,7 @@ async def test_an_asynchronous_part_that_fails_ends_the_span_of_its_message(rig_
     assert (span.attributes["raytx.status"], span.attributes["raytx.code"]) == ("ERROR", reply.code)
 
 
-async def test_a_provider_that_fails_leaves_the_service_serving(rig_of) -> None:
+async def test_a_failing_tracer_provider_does_not_stop_the_service(rig_of) -> None:
     rig = rig_of(tracing=f"{__name__}:failing")
     assert (await rig.one(traced())).status is Status.YES
     assert exporter.get_finished_spans() == ()

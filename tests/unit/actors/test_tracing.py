@@ -119,7 +119,7 @@ def test_an_exceptions_text_stays_out_of_the_trace(spans, exporter) -> None:
     )
 
 
-def test_what_is_not_traced_makes_no_span_and_hides_what_is_current(spans, exporter) -> None:
+def test_an_untraced_message_makes_no_span_and_hides_the_current_span(spans, exporter) -> None:
     purse = Purse()
     operation = spans.within(bind_operations(purse))["hold"]
     untraced = [
@@ -135,9 +135,7 @@ def test_what_is_not_traced_makes_no_span_and_hides_what_is_current(spans, expor
     assert exporter.get_finished_spans() == ()
 
 
-def test_a_message_whose_answer_is_waited_for_stays_open_and_a_repeat_joins(
-    spans, exporter
-) -> None:
+def test_the_span_of_a_waiting_message_stays_open_and_a_retry_joins_it(spans, exporter) -> None:
     spans.arrived([command()])
     spans.delivered([Handled(Work(command(), "shard"), None)])
     spans.arrived([command()])
@@ -154,7 +152,7 @@ class Raising(SpanProcessor):
         raise RuntimeError("no room")
 
 
-def test_a_processor_that_raises_ends_the_tracing_only(exporter) -> None:
+def test_a_span_processor_that_raises_stops_only_the_tracing(exporter) -> None:
     provider = TracerProvider(shutdown_on_exit=False, active_span_processor=Raising())
     spans = ServiceSpans(Tracer(provider), "purse")
     spans.arrived([command()])
@@ -172,7 +170,7 @@ def broken_provider(actor, data_dir):
     raise OSError(f"{actor}: no collector")
 
 
-def test_a_function_that_fails_leaves_the_actor_untraced(tmp_path) -> None:
+def test_a_failing_setup_function_leaves_the_actor_untraced(tmp_path) -> None:
     assert open_service_spans(f"{__name__}:broken_provider", "purse", tmp_path) is None
     assert ASKED == ["service-purse"]
 
@@ -197,6 +195,6 @@ def test_the_current_span_is_the_parent_of_a_submit() -> None:
         assert current_traceparent() == f"00-{TRACE}-00f067aa0ba902b7-01"
 
 
-def test_simulated_latency_stays_with_tracing(spans):
+def test_simulated_latency_works_with_tracing(spans):
     slow = FaultyService(app.by_service["inventory"].bound, FaultSettings(latency_ms=5), 1).bound
     assert all(operation.asks for operation in spans.within(slow).values())

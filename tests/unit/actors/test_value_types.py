@@ -109,7 +109,7 @@ def members(value):
     ids=["service", "bench"],
 )
 @pytest.mark.parametrize("value", EXACT, ids=lambda value: str(members(value)))
-def test_what_is_read_is_what_was_assigned(state, value):
+def test_a_value_reads_back_as_it_was_assigned(state, value):
     state["it"] = value
     read = state["it"]
     assert read == value
@@ -137,7 +137,7 @@ def test_a_subclass_or_a_model_is_read_as_equal_plain_data(value, equal):
     assert isinstance(value, BaseModel) or value == equal
 
 
-def test_not_a_number_and_secrets_are_kept():
+def test_nan_and_secrets_are_preserved():
     assert math.isnan(decode_value(encode_value("it", [math.nan]))[0])
     assert decode_value(encode_value("it", (SecretStr("x"),)))[0].get_secret_value() == "x"
 
@@ -176,7 +176,7 @@ def local():
         ((x for x in "a"), "generator"),
     ],
 )
-def test_what_could_not_be_read_back_is_refused_with_its_key(state, value, remedy):
+def test_an_unstorable_value_is_refused_with_its_key(state, value, remedy):
     with pytest.raises(TypeError) as caught:
         state["stock/7"] = value
     assert str(caught.value).startswith("state['stock/7']: ")
@@ -184,7 +184,7 @@ def test_what_could_not_be_read_back_is_refused_with_its_key(state, value, remed
     assert "stock/7" not in state
 
 
-def test_what_was_stored_before_reads_as_before():
+def test_values_stored_by_earlier_releases_read_the_same():
     for value in (
         "1.50",
         [1, [2]],

@@ -86,7 +86,7 @@ def by_the_services(stores: BaselineStores, workload: ShopWorkload) -> None:
             handle(step, kind)
 
 
-def test_an_order_written_directly_is_what_the_services_leave(tmp_path: Path) -> None:
+def test_a_directly_written_order_equals_one_placed_through_the_services(tmp_path: Path) -> None:
     workload = orders.workload_of(PLAN)
     with (
         BaselineStores(tmp_path / "a", now_ms) as direct,
@@ -110,14 +110,14 @@ def test_an_order_written_directly_is_what_the_services_leave(tmp_path: Path) ->
             assert values == other_values, service
 
 
-def test_the_record_of_a_begin_has_the_input_as_a_client_encodes_it() -> None:
+def test_the_begun_record_has_the_input_as_a_client_encodes_it() -> None:
     workload = orders.workload_of(PLAN)
     for number in range(PLAN.orders):
         placed = workload.work(number).input
         assert msgspec.msgpack.encode(placed) == SHOP.saga("place_order").encode_input(placed)
 
 
-def test_the_floor_in_its_smallest_form() -> None:
+def test_the_smallest_floor_benchmark_runs() -> None:
     measured = run(PLAN)
     assert measured.ok, measured.notes
     assert measured.orders == measured.committed == 40
@@ -140,7 +140,7 @@ def copied(original: Path, tmp_path: Path) -> Path:
     )
 
 
-def test_a_history_is_right_and_a_log_goes_on_from_it(history: Path) -> None:
+def test_a_generated_history_is_valid_and_a_log_can_continue_it(history: Path) -> None:
     report = audit(history, SHOP)
     assert report.ok, report.to_json()
     assert report.to_json()["committed"] == 60
@@ -153,7 +153,7 @@ def test_a_history_is_right_and_a_log_goes_on_from_it(history: Path) -> None:
     log.close()
 
 
-def test_a_deployment_forgets_a_history_from_the_first_second(
+def test_a_deployment_starts_to_purge_a_generated_history_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history_module, "GROUP", 10)
@@ -168,7 +168,7 @@ def test_a_deployment_forgets_a_history_from_the_first_second(
     log.close()
 
 
-def test_a_history_goes_as_far_back_as_it_is_asked_to(history: Path) -> None:
+def test_a_generated_history_covers_the_requested_time(history: Path) -> None:
     with closing(sqlite3.connect(DataDirectory(history).log_path)) as connection:
         first, last = connection.execute(
             "SELECT MIN(began_ms), MAX(began_ms) FROM transactions"
@@ -199,7 +199,7 @@ def test_the_audit_notices_a_history_that_is_wrong(history: Path, damage: str) -
 
 
 @pytest.mark.parametrize(("told", "counts"), [(60, True), (61, False), (59, False)])
-def test_a_run_counts_only_if_the_log_has_what_was_told(
+def test_a_run_counts_only_if_the_log_has_every_reported_outcome(
     history: Path, told: int, *, counts: bool
 ) -> None:
     measured = Measured(ok=True, orders=told, committed=told, wall_s=1)
@@ -233,7 +233,7 @@ def test_the_shop_in_memory_spends_nothing_twice() -> None:
     assert money.charge("two", "x", 10)
 
 
-def test_the_shop_in_memory_ships_and_tells_once() -> None:
+def test_the_shop_in_memory_ships_and_notifies_once() -> None:
     parcels, outbox = Parcels(), Outbox()
     assert parcels.create("one", "France")
     assert not parcels.create("one", "France")

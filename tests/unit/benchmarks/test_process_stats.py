@@ -49,7 +49,7 @@ AFTER = CounterReading(
 )
 
 
-def test_what_passed_between_two_looks() -> None:
+def test_the_difference_between_two_readings_is_computed() -> None:
     found = figures(BEFORE, AFTER, 10)
     assert found["commits_per_order"] == pytest.approx(3.0)
     assert found["commits_per_order.payment"] == pytest.approx(1.0)
@@ -63,7 +63,7 @@ def test_what_passed_between_two_looks() -> None:
     }
 
 
-def test_the_oldest_that_a_database_knows(tmp_path: Path) -> None:
+def test_the_oldest_transaction_in_a_database_is_found(tmp_path: Path) -> None:
     app = load_app("actors.orders:app")
     with BaselineStores(tmp_path, lambda: 5_000) as stores:
         assert look([], tmp_path, app).oldest_ms == {}
@@ -74,7 +74,7 @@ def test_the_oldest_that_a_database_knows(tmp_path: Path) -> None:
     assert found == {"log": 5_000, "inventory": 5_000, "payment": 5_000}
 
 
-def test_the_ballast_is_no_data(tmp_path: Path) -> None:
+def test_the_ballast_file_does_not_count_as_data(tmp_path: Path) -> None:
     (tmp_path / "services").mkdir()
     (tmp_path / "services" / "a.sqlite").write_bytes(b"x" * 70)
     (tmp_path / "services" / "a.sqlite.ballast").write_bytes(b"x" * 1_000)
@@ -97,7 +97,7 @@ def test_a_shard_serves_again_when_the_log_gives_it_its_partitions(tmp_path: Pat
         served_again(tmp_path, killed_s + 10)
 
 
-def test_when_the_last_open_one_was_driven_again(tmp_path: Path) -> None:
+def test_recovery_time_ends_when_the_last_open_transaction_resumes(tmp_path: Path) -> None:
     path = DataDirectory(tmp_path).service_path("payment")
     path.parent.mkdir()
     create_store(path, "payment")
@@ -137,7 +137,7 @@ def one(*, orders: int = 1, committed: int = 1) -> Measured:
         ("indirect", "00:00:01", True),
     ],
 )
-def test_what_is_called_direct_must_not_have_gone_through_ray(
+def test_a_direct_transport_run_must_not_have_used_ray_calls(
     tmp_path: Path, event: str, at: str, *, ok: bool
 ) -> None:
     (tmp_path / "logs").mkdir()
@@ -153,7 +153,7 @@ def test_what_is_called_direct_must_not_have_gone_through_ray(
 @pytest.mark.parametrize(
     ("asked", "committed", "ok"), [(10, 10, True), (11, 10, False), (10, 9, False)]
 )
-def test_a_run_counts_only_if_all_that_was_asked_for_has_committed(
+def test_a_run_counts_only_if_every_requested_order_has_committed(
     asked: int, committed: int, *, ok: bool
 ) -> None:
     measured = one(orders=10, committed=committed)
@@ -179,7 +179,7 @@ class Full:
         return handle
 
 
-def test_an_open_loop_counts_only_if_all_that_arrived_has_committed() -> None:
+def test_an_open_loop_counts_only_if_every_arrival_has_committed() -> None:
     plan = Plan(orders=30, rate_per_s=3_000)
     tally = orders.measure(Full(), orders.workload_of(plan), plan)
     count, committed = (tally.orders.decided, tally.orders.committed)
@@ -196,11 +196,11 @@ def test_an_open_loop_counts_only_if_all_that_arrived_has_committed() -> None:
     assert "have an outcome" in measured.notes[0]
 
 
-def test_what_a_closed_loop_was_asked_for_is_what_its_plan_says() -> None:
+def test_a_closed_loop_takes_its_order_count_from_its_plan() -> None:
     assert orders.expected_outcomes(Plan(orders=30), Tally()) == 30
 
 
-def test_an_open_loop_tells_how_late_it_was_itself() -> None:
+def test_an_open_loop_reports_its_own_lateness() -> None:
     plan = Plan(orders=30, rate_per_s=3_000)
     found = orders.summarize(orders.measure(Full(), orders.workload_of(plan), plan), {}).figures
     assert 0 < found["lateness_ms.p99"] <= found["lateness_ms.max"]
@@ -208,7 +208,7 @@ def test_an_open_loop_tells_how_late_it_was_itself() -> None:
 
 
 @pytest.mark.parametrize("adds_up", [True, False])
-def test_the_others_books_must_add_up(*, adds_up: bool) -> None:
+def test_the_totals_of_other_systems_must_add_up(*, adds_up: bool) -> None:
     port = ThreadedPort(dict.fromkeys((OPEN_BOOKS, PLACE_ORDER), lambda *_: ""), 1)
     plan = Plan(orders=3, warm_up=2)
     measured = rivals.measure(port, plan, lambda count: count == 5 and adds_up, lambda: Usage)
@@ -243,7 +243,7 @@ async def answers_later(key: str, data: dict[str, object]) -> str:
 
 
 @pytest.mark.parametrize("threads", [True, False])
-def test_the_ports_tell_what_the_other_systems_answer(*, threads: bool) -> None:
+def test_the_adapters_report_the_answers_of_other_systems(*, threads: bool) -> None:
     workload = orders.workload_of(Plan(orders=10))
     port = (
         ThreadedPort({PLACE_ORDER: answers}, 2)
@@ -257,7 +257,7 @@ def test_the_ports_tell_what_the_other_systems_answer(*, threads: bool) -> None:
     assert tally.orders.aborted_by_code == {"REFUSED": 2}
 
 
-def test_what_another_system_raises_is_of_unknown_outcome() -> None:
+def test_an_exception_from_another_system_is_an_unknown_outcome() -> None:
     workload = orders.workload_of(Plan(orders=10))
     tried: list[str] = []
 

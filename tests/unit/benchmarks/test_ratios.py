@@ -34,7 +34,7 @@ def prepared(name: str, **options) -> comparisons.Comparison:
         return BENCHMARKS[name](BenchmarkOptions(name=name, **options), undo)
 
 
-def test_sides_take_turns_and_the_order_turns_round() -> None:
+def test_variants_alternate_and_their_order_reverses_each_round() -> None:
     ran: list[System] = []
 
     def execute(plan: Plan) -> Measured:
@@ -54,7 +54,7 @@ def test_sides_take_turns_and_the_order_turns_round() -> None:
     assert [run.orders_per_s for run in rounds["a"]] == pytest.approx([1, 4, 5])
 
 
-def test_a_drift_that_hits_both_neighbours_divides_out() -> None:
+def test_a_drift_that_affects_both_variants_cancels_out() -> None:
     rounds = {
         "a": [measured(900), measured(300), measured(600)],
         "b": [measured(300), measured(100), measured(200)],
@@ -70,7 +70,7 @@ def test_a_ratio_has_the_median_and_the_range_of_the_rounds() -> None:
     assert ratio(rounds, "a", "b", "orders_per_s") == pytest.approx(Ratio(3.0, 1.0, 4.0))
 
 
-def test_what_was_not_measured_has_neither_median_nor_ratio() -> None:
+def test_a_missing_measurement_has_neither_median_nor_ratio() -> None:
     rounds = {"a": [measured(1)], "b": [measured(1, fsyncs=0.0)]}
     assert median_of(rounds["a"], "fsyncs") is None
     assert ratio(rounds, "a", "b", "fsyncs") is None
@@ -79,7 +79,7 @@ def test_what_was_not_measured_has_neither_median_nor_ratio() -> None:
     )
 
 
-def test_figures_by_name() -> None:
+def test_metrics_are_looked_up_by_name() -> None:
     run = measured(50, rss=3.0)
     assert run.value("orders_per_s") == pytest.approx(50)
     assert run.value("latency_ms.p99") == 5
@@ -130,7 +130,7 @@ def test_the_json_has_runs_medians_and_ratios() -> None:
     assert len(plain["sides"]["floor"]["runs"]) == 3
 
 
-def test_every_comparison_shows_figures_that_are_named_right() -> None:
+def test_every_comparison_shows_only_existing_metrics() -> None:
     options = {"transactions": [5], "count": [1, 2], "rate": 500, "in_flight": [4], "sleepers": 5}
     found = {name: prepared(name, setting=["transport=ray"], **options) for name in BENCHMARKS}
     for comparison in found.values():
@@ -151,7 +151,7 @@ def test_slower_systems_get_fewer_orders_with_as_many_in_flight() -> None:
     assert sides["raytx"].orders == sides["raytx-flow"].orders == 20_000
 
 
-def test_raytx_is_not_one_of_the_others() -> None:
+def test_raytx_is_not_listed_as_a_rival_system() -> None:
     with pytest.raises(DefiniteError, match="--only: raytx always runs as the baseline: omit it"):
         prepared("systems", only=[System.PLAIN_RAY, System.RAYTX])
 

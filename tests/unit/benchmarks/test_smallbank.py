@@ -40,7 +40,7 @@ BALANCES = {
 }
 
 
-def test_the_transactions_on_raytx(tmp_path) -> None:
+def test_the_smallbank_transactions_work_on_raytx(tmp_path) -> None:
     with closing(Shop(tmp_path, app)) as bank:
         for work in openings(2):
             bank.submit(work.key, work.saga, work.input)
@@ -60,7 +60,7 @@ def test_the_transactions_on_raytx(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("system", [System.POSTGRES, System.POSTGRES_FUNCTIONS])
-def test_the_transactions_on_postgresql(system: System, postgres) -> None:
+def test_the_smallbank_transactions_work_on_postgresql(system: System, postgres) -> None:
     database = system.value.replace("-", "_") + "_smallbank"
     with psycopg.connect(postgres.url, autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {database}")
@@ -77,7 +77,7 @@ def test_the_transactions_on_postgresql(system: System, postgres) -> None:
 
 
 @pytest.mark.parametrize(("zipf", "top_share"), [(0.0, 0.012), (0.99, 0.189)])
-def test_the_mix_and_the_skew(zipf: float, top_share: float) -> None:
+def test_the_workload_has_the_specified_mix_and_skew(zipf: float, top_share: float) -> None:
     plan = Plan(orders=10_000, customers=100, zipf=zipf)
     calls = calls_of(plan)
     assert calls == calls_of(plan)

@@ -25,7 +25,9 @@ def test_every_stage_of_committed_orders_is_measured(app: str) -> None:
     assert all(cpu_us > 0 for cpu_us in found.values())
 
 
-def test_an_order_that_does_not_commit_makes_it_worthless(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_order_that_does_not_commit_invalidates_the_measurement(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(stages, "OutcomeStatus", SimpleNamespace(COMMITTED=None))
     with pytest.raises(AssertionError, match="not committed"):
         stages.measure(2, 1)

@@ -80,19 +80,19 @@ def test_a_reader_that_misses_an_earlier_commit_is_found():
     ) == [(Anomaly.G_SINGLE, {"a", "b", "r"})]
 
 
-def test_the_cycle_with_one_rw_is_preferred():
+def test_a_cycle_with_a_single_anti_dependency_is_reported_first():
     skew = [txn("a", reads="x0 y0", writes="x1 z1"), txn("b", reads="x0 y0 z1", writes="y1")]
     assert found(*skew)[0][0] is Anomaly.G_SINGLE
 
 
-def test_a_cycle_says_how_it_goes():
+def test_a_reported_cycle_lists_its_edges():
     (cycle,) = find_anomalies(
         [txn("a", reads="y1", writes="x1"), txn("b", reads="x1", writes="y1")]
     )
     assert cycle.text in ("a -wr x-> b -wr y-> a", "b -wr y-> a -wr x-> b")
 
 
-def test_no_more_cycles_than_a_person_reads():
+def test_the_number_of_reported_cycles_is_limited():
     lost = [txn(f"t{number}", reads="x0", writes=f"x{number + 1}") for number in range(50)]
     assert len(find_anomalies(lost)) == CYCLES_MAX
 
@@ -101,7 +101,7 @@ def test_no_more_cycles_than_a_person_reads():
     st.lists(st.lists(st.tuples(st.sampled_from("xyz"), st.booleans()), max_size=4), max_size=12),
     st.randoms(),
 )
-def test_what_ran_serially_is_clean(plans, random):
+def test_a_serial_run_has_no_anomalies(plans, random):
     versions = dict.fromkeys("xyz", 0)
     history = []
     for number, plan in enumerate(plans):

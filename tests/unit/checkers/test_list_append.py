@@ -70,7 +70,7 @@ def test_an_anomaly_is_found_and_named(anomaly, history):
         [txn("a", "x+1 y+1"), txn("b", "x+2 y+2")],
     ],
 )
-def test_what_the_unknowns_allow_is_accepted(history):
+def test_any_result_that_unknown_outcomes_allow_is_accepted(history):
     assert check_appends(history) == []
 
 

@@ -128,7 +128,7 @@ def kinds(replayed):
     return [(one.kind, one.about) for one in replayed.differences]
 
 
-def test_the_order_is_that_of_the_decisions():
+def test_transactions_are_replayed_in_decision_order():
     log = Log().begin("t", n=1).begin("u", n=2).commit("u", a=(2, 2)).commit("t", a=(1, 3))
     found = log.replay({"n": 3})
     assert (found.differences, found.stopped) == ([], "")

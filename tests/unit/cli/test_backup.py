@@ -41,7 +41,7 @@ def run():
     return lambda *arguments: runner.invoke(commands, ["backup", *map(str, arguments)])
 
 
-def test_a_summary_as_text_and_as_json(run, data: Path, tmp_path: Path) -> None:
+def test_the_summary_is_printed_as_text_and_as_json(run, data: Path, tmp_path: Path) -> None:
     done = run(tmp_path / "one", "--data", data)
     assert done.exit_code == 0, done.stderr
     assert done.stdout.startswith(f"backup of {data} at 20")
@@ -52,7 +52,7 @@ def test_a_summary_as_text_and_as_json(run, data: Path, tmp_path: Path) -> None:
     assert plain["bytes"] > 0
 
 
-def test_wrong_use_is_refused(run, data: Path, tmp_path: Path) -> None:
+def test_usage_errors_are_refused(run, data: Path, tmp_path: Path) -> None:
     inside = run(data / "copy", "--data", data)
     assert inside.exit_code == 2
     assert inside.stderr.startswith(f"error E_DATA_DIR: backup {data}/copy: it lies inside")
@@ -69,7 +69,7 @@ def test_wrong_use_is_refused(run, data: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGTERM, 130), (signal.SIGKILL, -signal.SIGKILL)]
 )
-def test_an_interrupted_backup_has_not_its_name(
+def test_an_interrupted_backup_does_not_get_its_final_name(
     run, data: Path, tmp_path: Path, number: int, code: int
 ) -> None:
     to = tmp_path / "copy"

@@ -14,7 +14,7 @@ from unit.orchestrator.deploy.small_deployment import in_a_process
 
 
 @pytest.mark.parametrize("options", [[], ["--drain"]])
-def test_an_embedded_deployment_is_refused_and_its_users_are_named(
+def test_down_refuses_an_embedded_deployment_and_names_its_users(
     tmp_path: Path, options: list[str]
 ) -> None:
     with in_a_process(tmp_path / "data") as process:

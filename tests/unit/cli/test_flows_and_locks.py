@@ -93,7 +93,7 @@ def test_the_json_of_list_only_gains_fields(data: Path) -> None:
     assert (found[PARKED]["wait"], len(found[PARKED]["parked_steps"][0])) == (None, 7)
 
 
-def test_show_of_a_sleeper(data: Path) -> None:
+def test_show_describes_a_sleeping_flow(data: Path) -> None:
     text = printed(data, "show", SLEEPING)
     assert re.search(
         r"waiting for approval since 2025-11-22T18:40:00.009Z .* until 2025-11-25T", text
@@ -109,7 +109,7 @@ def test_show_of_a_sleeper(data: Path) -> None:
     ].startswith("[redacted]")
 
 
-def test_show_of_a_committed_flow(data: Path) -> None:
+def test_show_describes_a_committed_flow(data: Path) -> None:
     text = printed(data, "show", COMMITTED)
     for part in ("FULL abandoned", "woken by event", "stage 1: book.2", "event approval from ann"):
         assert part in text
@@ -185,7 +185,7 @@ def test_show_names_held_keys_and_both_directions_of_waiting(data: Path) -> None
     assert "canary" not in json.dumps(found.to_json())
 
 
-def test_a_service_knows_the_holder_better_than_a_shard() -> None:
+def test_the_lock_holder_reported_by_a_service_takes_precedence() -> None:
     waits = [
         lock_wait(one, "a", PARKED, at) | {"service": "wallet"}
         for at, one in enumerate((TIMER, AWAKE))
@@ -216,7 +216,7 @@ def test_status_counts_sleepers_by_version_and_lists_the_longest_lock_waits(data
     assert len(lines) == 8
 
 
-def test_sleepers_and_short_lock_waits_warn_nobody(data: Path) -> None:
+def test_sleepers_and_short_lock_waits_cause_no_warning(data: Path) -> None:
     now_ms = BEGAN_MS + 80 * DAY_MS
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         backlog = log.backlog(now_ms)

@@ -29,7 +29,7 @@ def wrong_example(name: str, text: str, known: set[str]) -> str:
 
 
 @pytest.mark.parametrize("name", sorted(COMMANDS))
-def test_help(name: str) -> None:
+def test_every_command_has_help_with_valid_examples(name: str) -> None:
     command = COMMANDS[name]
     text = about(command)
     known = {
@@ -82,7 +82,7 @@ def complete(shell: str, line: str) -> str:
         ("raytx chaos --zom", {"--zombies"}),
     ],
 )
-def test_a_shell_completes(shell: str, offer: str, line: str, offered: set[str]) -> None:
+def test_shell_completion_works(shell: str, offer: str, line: str, offered: set[str]) -> None:
     assert set(re.findall(offer, complete(shell, line), re.MULTILINE)) == offered
 
 

@@ -93,7 +93,7 @@ def listed(result):
     return [one["transaction"] for one in json.loads(result.stdout)["transactions"]]
 
 
-def test_list_newest_first_without_secrets(run, with_transactions):
+def test_list_shows_the_newest_first_without_secrets(run, with_transactions):
     result = run("list", "--data", with_transactions, "--json")
     assert listed(result) == [NEWER, OLDER]
     first = json.loads(result.stdout)["transactions"][0]
@@ -126,7 +126,7 @@ def test_list_newest_first_without_secrets(run, with_transactions):
         (["--after", NEWER], [OLDER]),
     ],
 )
-def test_list_filters(run, with_transactions, options, expected):
+def test_list_applies_its_filters(run, with_transactions, options, expected):
     assert listed(run("list", "--data", with_transactions, "--json", *options)) == expected
 
 
@@ -139,13 +139,13 @@ def test_list_filters(run, with_transactions, options, expected):
         (["--older-than", "5m", "--until", "1m"], "use only one of them"),
     ],
 )
-def test_list_refuses(run, with_transactions, options, told):
+def test_list_refuses_invalid_options(run, with_transactions, options, told):
     result = run("list", "--data", with_transactions, *options)
     assert result.exit_code == 2
     assert told in result.stderr
 
 
-def test_list_for_a_person(run, with_transactions):
+def test_list_prints_a_readable_table(run, with_transactions):
     result = run("list", "--data", with_transactions)
     assert result.exit_code == 0
     assert f"{OLDER}  aborted" in result.stdout
@@ -159,7 +159,7 @@ def test_show_prints_one_transaction(run, with_transactions):
     assert "OUT_OF_STOCK" in run("show", OLDER, "--data", with_transactions).stdout
 
 
-def test_show_ends_with_the_traceback_of_what_failed(run, tmp_path):
+def test_show_ends_with_the_traceback_of_the_failure(run, tmp_path):
     directory = DataDirectory(tmp_path / "data")
     write_log(directory, usual_records())
     traceback = '  File "stock.py", line 3, in prepare_receive\n    raise\nValueError: [bold]'
@@ -186,7 +186,7 @@ def test_show_ends_with_the_traceback_of_what_failed(run, tmp_path):
 @pytest.mark.parametrize(
     ("transaction", "code"), [("nonsense", "E_UNKNOWN"), ("0" * 32, "E_UNKNOWN")]
 )
-def test_show_refuses(run, with_transactions, transaction, code):
+def test_show_refuses_invalid_arguments(run, with_transactions, transaction, code):
     result = run("show", transaction, "--data", with_transactions)
     assert result.exit_code == 2
     assert result.stderr.startswith(f"error {code}: ")
@@ -201,7 +201,7 @@ def test_an_audit_without_transactions_is_ok(run, data):
     assert "audit ok" in run("audit", "--data", data).stdout
 
 
-def test_audit_that_fails(run, with_transactions):
+def test_a_failed_audit_is_reported(run, with_transactions):
     result = run("audit", "--data", with_transactions, "--json")
     assert result.exit_code == 1
     assert json.loads(result.stdout)["worst_violation"]["transaction"] == NEWER
@@ -210,7 +210,7 @@ def test_audit_that_fails(run, with_transactions):
     assert "audit failed" in result.stdout
 
 
-def test_audit_with_a_lost_database(run, data):
+def test_the_audit_reports_a_lost_database(run, data):
     DataDirectory(data).service_path("payment").unlink()
     result = run("audit", "--data", data)
     assert result.exit_code == 2
@@ -218,7 +218,7 @@ def test_audit_with_a_lost_database(run, data):
 
 
 @pytest.mark.parametrize("command", [["list"], ["show", OLDER], ["audit"]])
-def test_reading_where_nothing_ever_ran(run, tmp_path, command):
+def test_reading_a_directory_that_was_never_used_is_an_error(run, tmp_path, command):
     result = run(*command, "--data", tmp_path / "absent")
     assert result.exit_code == 2
     assert result.stderr.startswith("error E_DATA_DIR: ")
@@ -226,26 +226,26 @@ def test_reading_where_nothing_ever_ran(run, tmp_path, command):
 
 
 @pytest.mark.parametrize("command", [["status"], ["cancel", OLDER]])
-def test_nothing_runs(run, tmp_path, command):
+def test_commands_report_that_no_deployment_is_running(run, tmp_path, command):
     result = run(*command, "--data", tmp_path, "--json")
     assert result.exit_code == 3
     assert json.loads(result.stderr)["error"]["code"] == "E_UNREACHABLE"
     assert result.stdout == ""
 
 
-def test_submit_where_nothing_runs(run, tmp_path):
+def test_submit_fails_without_a_running_deployment(run, tmp_path):
     result = run("submit", "-", "--data", tmp_path, input=json.dumps(BOOKS))
     assert result.exit_code == 3
     assert result.stderr.startswith("error E_UNREACHABLE: ")
 
 
-def test_submit_of_a_file_that_is_not_there(run, tmp_path):
+def test_submit_reports_a_missing_file(run, tmp_path):
     result = run("submit", tmp_path / "absent.json", "--data", tmp_path)
     assert result.exit_code == 2
     assert result.stderr.startswith("error E_INVALID_INPUT: ")
 
 
-def test_down_where_nothing_runs_is_no_error(run, tmp_path):
+def test_down_succeeds_without_a_running_deployment(run, tmp_path):
     result = run("down", "--data", tmp_path / "absent", "--json")
     assert result.exit_code == 0
     assert json.loads(result.stdout) == {"data": str(tmp_path / "absent"), "stopped": False}
@@ -280,16 +280,16 @@ def test_up_refuses_before_it_starts_anything(run, tmp_path, data):
         ["up", "--log-level", "LOUD"],
     ],
 )
-def test_wrong_use(run, arguments):
+def test_usage_errors_are_reported(run, arguments):
     assert run(*arguments).exit_code == 2
 
 
-def test_version_and_help(run):
+def test_version_and_help_are_printed(run):
     assert run("--version").stdout.startswith("raytx ")
     assert "submit" in run("--help").stdout
 
 
-def test_settings_from_options():
+def test_options_become_settings():
     settings = parse_settings(
         ['faults={"payment": {"decline": 0.5}}', "log_level=DEBUG"], {}, shards=3, log_level=None
     )
@@ -316,19 +316,19 @@ def test_settings_from_options():
         ),
     ],
 )
-def test_an_unknown_setting_is_refused_with_similar_ones(typed, told):
+def test_an_unknown_setting_is_refused_with_suggestions(typed, told):
     with pytest.raises(DefiniteError, match="E_CONFIG: --set: ") as caught:
         parse_settings([typed], {})
     assert told in caught.value.message
 
 
-def test_settings_are_those_of_the_last_start_unless_given():
+def test_settings_default_to_those_of_the_last_start():
     last = {"shards": 4, "retention_ms": 5_000}
     settings = parse_settings(["retention_ms=9000"], last, shards=None, log_level=None)
     assert (settings.shards, settings.retention_ms) == (4, 9_000)
 
 
-def test_times():
+def test_times_are_formatted_for_reading():
     assert parse_time("--since", None) is None
     assert parse_time("--since", "2025-11-22T18:40:00") == BEGAN_MS
     assert parse_time("--since", "2025-11-22T19:40:00+01:00") == BEGAN_MS

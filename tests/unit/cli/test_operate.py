@@ -109,7 +109,7 @@ def outcome(kind: OutcomeKind, message: str = "") -> Outcome:
         (["resolve", PARKED, "pay", "--reason", "by hand", "--timeout", "inf"], "--timeout"),
     ],
 )
-def test_wrong_use_is_reported_before_anything_is_sent(
+def test_usage_errors_are_reported_before_anything_is_sent(
     data: Path, arguments: list[str], said: str
 ) -> None:
     result = run(*arguments, "--data", data)
@@ -152,7 +152,7 @@ def test_operator_actions_are_listed_with_the_deployment_down(data: Path) -> Non
     ] == ["ann"]
 
 
-def test_what_a_query_without_a_state_means(data: Path) -> None:
+def test_a_filter_without_a_state_selects_the_default_states(data: Path) -> None:
     client = Client(
         data,
         outcome(OutcomeKind.OPEN, "sent"),
@@ -190,7 +190,7 @@ def test_a_dry_run_sends_nothing(data: Path) -> None:
         (IndefiniteError(ErrorCode.PENDING, "later"), ActionStatus.UNKNOWN, "E_PENDING"),
     ],
 )
-def test_what_an_answer_to_resolve_means(
+def test_each_answer_to_resolve_gives_its_result(
     data: Path, answer: Any, done: ActionStatus, code: str
 ) -> None:
     client = Client(data, answer)

@@ -85,7 +85,7 @@ def test_the_answer_is_printed_as_json_without_secrets() -> None:
         (["payment"], 2, "Missing argument 'NAME'"),
     ],
 )
-def test_errors(arguments: list[str], code: int, says: str) -> None:
+def test_query_errors_are_reported(arguments: list[str], code: int, says: str) -> None:
     result = run(*arguments)
     assert result.exit_code == code, result.stderr
     assert says in result.stderr, result.stderr

@@ -30,13 +30,17 @@ def _nothing_typed(monkeypatch: pytest.MonkeyPatch) -> None:
         ("the table `raytx`", "the table `raytx`"),
     ],
 )
-def test_the_directory_is_added(text: str, completed: str, monkeypatch) -> None:
+def test_recommended_commands_include_the_data_directory(
+    text: str, completed: str, monkeypatch
+) -> None:
     assert complete_commands(text) == text
     monkeypatch.setattr(Typed, "data", Path("my trips"))
     assert complete_commands(text) == completed.replace("my trips", "'my trips'")
 
 
-def test_only_what_was_typed_is_repeated(tmp_path: Path, monkeypatch) -> None:
+def test_recommended_commands_repeat_only_the_options_that_were_typed(
+    tmp_path: Path, monkeypatch
+) -> None:
     CliRunner().invoke(cli, ["status", "--data", str(tmp_path)])
     assert Typed.data == tmp_path
     monkeypatch.setenv("RAYTX_DATA", str(tmp_path))

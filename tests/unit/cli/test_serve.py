@@ -56,7 +56,7 @@ def run(data, monkeypatch):  # noqa: F811
     return command
 
 
-def test_by_default_this_machine_needs_no_token(run, data):  # noqa: F811
+def test_loopback_needs_no_token_by_default(run, data):  # noqa: F811
     result, served = run()
     assert result.exit_code == 0, result.stderr
     assert "http://127.0.0.1:" in result.stdout
@@ -76,7 +76,7 @@ def test_other_addresses_need_a_token(run, tmp_path):
     assert (result.exit_code, served["token"]) == (0, TOKEN)
 
 
-def test_webhooks_of_all_sagas_and_of_one(run):
+def test_webhooks_can_cover_all_sagas_or_one(run):
     result, served = run(
         "--webhook",
         "https://a.example/?x=1",
@@ -98,19 +98,19 @@ def test_webhooks_of_all_sagas_and_of_one(run):
         (["--private-key", "x"], "give the matching --certificate"),
     ],
 )
-def test_wrong_options(run, arguments, problem):
+def test_wrong_options_are_refused(run, arguments, problem):
     result, served = run(*arguments)
     assert (result.exit_code, served) == (2, {})
     assert problem in result.stderr
 
 
-def test_what_is_missing_is_named(run, monkeypatch):
+def test_a_missing_requirement_is_named(run, monkeypatch):
     monkeypatch.setattr(web, "API_PACKAGES", ("no_such_package",))
     result, _ = run()
     assert "pip install 'raytx[serve]'" in result.stderr
 
 
-def test_origins_and_path_prefix(run):
+def test_origins_and_path_prefix_are_passed_to_the_app(run):
     result, served = run("--allow-origin", "https://shop.example", "--path-prefix", "/shop")
     assert (served["allowed_origins"], served["path_prefix"]) == (["https://shop.example"], "/shop")
     assert "/shop  (press Ctrl-C" in result.stdout

@@ -89,7 +89,7 @@ def submissions(count: int, saga: str = "book"):
 @pytest.mark.parametrize(
     "count", [0, 1, IN_FLIGHT_MAX - 1, IN_FLIGHT_MAX, IN_FLIGHT_MAX + 1, 4_096, 4_098, 10_000]
 )
-def test_any_number_is_submitted_in_order(count: int) -> None:
+def test_any_number_of_inputs_is_submitted_in_order(count: int) -> None:
     shard = Shard()
     told = [
         (one["line"], one["key"], one["status"])
@@ -145,7 +145,9 @@ FULL = {
 
 
 @pytest.mark.parametrize("name", FULL)
-def test_more_than_fit_are_all_placed(deploy: Callable[..., SmallDeployment], name: str) -> None:
+def test_more_inputs_than_the_in_flight_limit_are_all_submitted(
+    deploy: Callable[..., SmallDeployment], name: str
+) -> None:
     count, settings, is_full = FULL[name]
     deployment = deploy(**settings)
     first, *_ = shards = deployment.ways.shards.values()
@@ -169,7 +171,7 @@ def test_more_than_fit_are_all_placed(deploy: Callable[..., SmallDeployment], na
         ("Se\u00f1or-1", "Sen\u0303or-1"),
     ],
 )
-def test_of_keys_that_look_alike_only_the_one_in_the_log_is_submitted(
+def test_among_similar_keys_only_the_one_in_the_log_is_submitted(
     deploy: Callable[..., SmallDeployment], known: str, new: str
 ) -> None:
     deployment = deploy()
@@ -242,7 +244,7 @@ def outcome(status: str, number: int = 0, code: str = "") -> dict[str, Any]:
         ),
     ],
 )
-def test_a_summary_for_a_person(
+def test_the_summary_is_readable_text(
     statuses: list[str], exit_code: int, summary: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Outcomes(keep_all=False) as outcomes:

@@ -88,7 +88,7 @@ def refused(text: Any, saga: str | None = None) -> tuple[str, str]:
     return caught.value.code, caught.value.message
 
 
-def test_an_input_alone_or_with_more() -> None:
+def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
     stay, visit = {"guest": "Ann"}, {"Gast": "Ben"}
     assert read(
         f"{json.dumps(stay)}\n\n{json.dumps({'input': stay, 'key': 'k', 'deadline_ms': 5})}"
@@ -141,7 +141,7 @@ def test_an_input_alone_or_with_more() -> None:
         ),
     ],
 )
-def test_a_misspelt_member_is_named_with_the_right_one(written: Any, told: str) -> None:
+def test_a_misspelt_member_is_reported_with_a_suggestion(written: Any, told: str) -> None:
     code, message = refused(f'{{"guest": "Zoe"}}\n{json.dumps(written)}')
     assert code == "E_INVALID_INPUT", message
     assert message.startswith("line 2: "), message
@@ -172,7 +172,7 @@ def test_unknown_members_that_are_not_misspelt_are_ignored() -> None:
         ({"guest": "\ud800"}, "E_INVALID_INPUT", "stay"),
     ],
 )
-def test_what_is_wrong_names_the_line(written: Any, code: str, told: str) -> None:
+def test_an_error_names_its_line(written: Any, code: str, told: str) -> None:
     found, message = refused(f"\n{written if isinstance(written, str) else json.dumps(written)}")
     assert found == code, message
     assert message.startswith("line 2: "), message
@@ -205,5 +205,5 @@ def test_a_new_key_that_looks_like_another_is_refused(key: str) -> None:
     "key",
     ["Café", "order 7", "\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645", "1 000", "👩‍🚀", "ﬁ"],
 )
-def test_other_keys_are_taken_as_they_are(key: str) -> None:
+def test_other_keys_are_used_unchanged(key: str) -> None:
     assert read({"key": key, "input": {"guest": "Ann"}})[0][3] == key

@@ -104,7 +104,7 @@ def test_rates_are_sums_over_the_shards() -> None:
     assert [one["decided_per_s"] for one in found["shards"]] == [22, 10]
 
 
-def test_quantiles_are_of_what_was_counted_between_the_readings() -> None:
+def test_quantiles_cover_the_interval_between_two_readings() -> None:
     before, after = readings()
     # The ten fast ones were counted before
     assert frame(before, after)["totals"]["decide_p50_ms"] > 20
@@ -147,7 +147,7 @@ def drawn(found: dict[str, Any], width: int, remarks: tuple[str, ...] = ()) -> l
 
 
 @pytest.mark.parametrize("width", [80, 120])
-def test_tables(width: int) -> None:
+def test_the_tables_show_the_metrics(width: int) -> None:
     lines = drawn(frame(*readings()), width, ("paused: saga order by ann",))
     assert max(map(len, lines)) <= width
     text = "\n".join(lines)
@@ -164,5 +164,5 @@ def test_tables(width: int) -> None:
     assert set(log[2:]) == {"-"}
 
 
-def test_tables_without_any_metrics() -> None:
+def test_the_tables_render_without_any_metrics() -> None:
     assert "no answer from the log" in drawn(frame([], []), 80)

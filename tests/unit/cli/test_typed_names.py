@@ -107,7 +107,9 @@ def test_a_transaction_is_found_by_id_digits_or_key(log: LogReader, text: str, n
         ("FIRST", "E_UNKNOWN"),
     ],
 )
-def test_texts_that_match_no_or_several_transactions(log: LogReader, text: str, code: str) -> None:
+def test_a_name_that_matches_no_or_several_transactions_is_reported(
+    log: LogReader, text: str, code: str
+) -> None:
     with pytest.raises(DefiniteError) as caught:
         log.identify(text)
     assert caught.value.code == code
@@ -144,7 +146,7 @@ def test_names_are_found_in_any_letter_case(
         ({"saga": "place-order"}, "did you mean place_order?"),
     ],
 )
-def test_unknown_names_are_refused_with_similar_ones(
+def test_unknown_names_are_refused_with_suggestions(
     log: LogReader, typed: dict[str, str], told: str
 ) -> None:
     with pytest.raises(DefiniteError, match=r"E_INVALID_INPUT: (saga|service): no ") as caught:
@@ -158,13 +160,13 @@ def test_without_the_app_any_name_is_accepted(log: LogReader) -> None:
     )
 
 
-def test_an_unused_code_is_reported_with_similar_ones(log: LogReader) -> None:
+def test_an_unused_code_is_reported_with_suggestions(log: LogReader) -> None:
     assert unknown_code_hint("OUT_OF_STOCK", log) == ""
     assert "did you mean OUT_OF_STOCK?" in unknown_code_hint("OUT_OF_STOK", log)
     assert "there are OUT_OF_STOCK" in unknown_code_hint("BROKE", log)
 
 
-def test_the_code_of_a_parked_step_is_known(log: LogReader) -> None:
+def test_the_code_of_a_parked_step_is_recognized(log: LogReader) -> None:
     assert unknown_code_hint("STUCK", log) == ""
     assert "did you mean STUCK?" in unknown_code_hint("STUK", log)
 
@@ -175,7 +177,7 @@ def run(*arguments: object, **environment: str):
     )
 
 
-def test_show_takes_a_key_and_names_the_others(data: Path) -> None:
+def test_show_accepts_a_key_and_lists_its_other_transactions(data: Path) -> None:
     assert IDS[1] in run("show", "order-2", "--data", data).stdout
     told = " ".join(run("show", "order-5", "--data", data).stdout.split())
     assert told.startswith(IDS[5])
@@ -221,7 +223,7 @@ def test_every_command_with_filters_reports_an_unknown_name(
 
 
 @pytest.mark.parametrize("command", WITH_FILTERS)
-def test_known_names_that_select_nothing_are_not_reported(running: Path, command: str) -> None:
+def test_a_known_name_without_matches_causes_no_warning(running: Path, command: str) -> None:
     filters = ["--saga", "Return_Items", "--service", "PAYMENT", "--code", "out_of_stock"]
     result = run(*command.split(), *filters, "--data", running)
     assert (result.exit_code, result.stderr) == (0, "")
@@ -249,5 +251,7 @@ def test_simulated_failures_of_an_unknown_service_are_refused_before_the_start(
 
 
 @pytest.mark.parametrize("command", WITH_FILTERS)
-def test_no_command_calls_the_code_of_a_parked_step_unknown(running: Path, command: str) -> None:
+def test_no_command_reports_the_code_of_a_parked_step_as_unknown(
+    running: Path, command: str
+) -> None:
     assert "has the code" not in run(*command.split(), "--code=stuck", "--data", running).stderr

@@ -38,14 +38,14 @@ DAY_MS = 86_400_000
         "1741435200000",
     ],
 )
-def test_noon(text: str) -> None:
+def test_each_spelling_of_noon_gives_the_same_time(text: str) -> None:
     assert (parse_time("--since", text), parse_time("--until", text, last=True)) == (NOON, NOON)
 
 
 @pytest.mark.parametrize(
     "text", ["2025-03-08", "20250308", "2025-W10-6", "2025/03/08", "2025.3.8", "8.3.2025"]
 )
-def test_a_day_is_the_whole_day(text: str) -> None:
+def test_a_date_means_the_whole_day(text: str) -> None:
     begin = NOON - DAY_MS // 2
     assert (parse_time("--since", text), parse_time("--until", text, last=True)) == (
         begin,
@@ -53,7 +53,7 @@ def test_a_day_is_the_whole_day(text: str) -> None:
     )
 
 
-def test_today_is_a_whole_day() -> None:
+def test_today_means_the_whole_day() -> None:
     today, yesterday = parse_moment("--since", "today"), parse_moment("--since", "Yesterday")
     assert today.last_ms - today.first_ms == DAY_MS - 1
     assert yesterday.last_ms + 1 in (today.first_ms, today.first_ms + DAY_MS)
@@ -75,7 +75,7 @@ def test_today_is_a_whole_day() -> None:
         ("3 Hrs", 180),
     ],
 )
-def test_ages(text: str, minutes: float) -> None:
+def test_an_age_counts_back_from_now(text: str, minutes: float) -> None:
     assert parse_age("--older-than", text) == minutes * 60_000
     assert abs(time.time() * 1_000 - minutes * 60_000 - (parse_time("--since", text) or 0)) < 60_000
 

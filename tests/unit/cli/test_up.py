@@ -50,21 +50,21 @@ def up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
         ("", {"RAYTX_DATA": "orders"}),
     ],
 )
-def test_only_the_first_start_names_the_example_shop(
+def test_only_the_first_start_mentions_the_example_shop(
     up: Callable[..., Any], options: str, environment: dict[str, str]
 ) -> None:
     assert NOTE in up(options, **environment).stderr
     assert up(options, **environment).stderr == ""
 
 
-def test_the_note_stays_out_of_the_json(up: Callable[..., Any]) -> None:
+def test_the_note_about_the_example_shop_is_not_in_the_json(up: Callable[..., Any]) -> None:
     result = up("--json")
     assert json.loads(result.stdout)["app"] == DEFAULT_APP
     assert NOTE in result.stderr
 
 
 @pytest.mark.parametrize("app", [DEFAULT_APP, "integration.bank_app:app"])
-def test_an_app_that_was_named_stays_and_gets_no_note(up: Callable[..., Any], app: str) -> None:
+def test_an_explicit_app_is_remembered_and_causes_no_note(up: Callable[..., Any], app: str) -> None:
     for options in (f"--app {app} --json", "--json"):
         result = up(options)
         assert (json.loads(result.stdout)["app"], result.stderr) == (app, "")

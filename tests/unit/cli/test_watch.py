@@ -107,7 +107,7 @@ def test_an_unknown_transaction_cannot_be_watched(log: Log) -> None:
         next(follower.transaction("0" * 32))
 
 
-def test_the_writer_may_restart_meanwhile(log: Log) -> None:
+def test_watch_continues_across_a_restart_of_the_writer(log: Log) -> None:
     with LogFollower(SqliteLogSnapshot(log.path)) as follower:
         changes = follower.changes(TransactionQuery(), 60)
         log.reopen()
@@ -120,7 +120,7 @@ def test_the_writer_may_restart_meanwhile(log: Log) -> None:
 @pytest.mark.parametrize(
     ("decision", "code", "exit_code"), [(Decision.COMMIT, "", 0), (Decision.ABORT, "E_X", 1)]
 )
-def test_the_command_ends_with_its_transaction(
+def test_watch_exits_when_its_transaction_ends(
     log: Log, run, decision: Decision, code: str, exit_code: int
 ) -> None:
     txn = log.id()
@@ -146,7 +146,7 @@ def test_the_command_ends_with_its_transaction(
     assert ("mail/t  E_X" in lines[1]) == bool(code)
 
 
-def test_json_is_one_object_a_line(log: Log, run) -> None:
+def test_json_output_has_one_object_per_line(log: Log, run) -> None:
     txn = log.id()
     log.append(begun(txn), Decided(txn, Decision.COMMIT, NOW), Ended(txn, NOW))
     found = [json.loads(line) for line in run(txn, "--json").stdout.splitlines()]
@@ -175,13 +175,13 @@ def test_json_is_one_object_a_line(log: Log, run) -> None:
         (["--state", "done", "--for", "0.1"], "E_INVALID_INPUT"),
     ],
 )
-def test_wrong_use(log: Log, run, arguments: list[str], told_why: str) -> None:
+def test_usage_errors_are_reported(log: Log, run, arguments: list[str], told_why: str) -> None:
     result = run(*arguments)
     assert result.exit_code == 2
     assert told_why in result.stderr
 
 
-def test_an_outcome_that_is_unknown_at_the_end_is_no_success(log: Log, run) -> None:
+def test_watch_fails_if_the_outcome_is_still_unknown_at_the_end(log: Log, run) -> None:
     txn = log.id()
     log.append(begun(txn))
     assert run(txn, "--for", "0.1").exit_code == 3

@@ -68,7 +68,7 @@ def test_connections_beyond_the_limit_get_a_503_and_then_are_closed():
         assert connect(15).recv(1) == b""
 
 
-def test_the_sockets_of_webhooks_are_reserved_too(monkeypatch):
+def test_sockets_are_also_reserved_for_webhooks(monkeypatch):
     raised = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1_024, 4_096))
     monkeypatch.setattr(resource, "setrlimit", lambda _, new: raised.append(new))

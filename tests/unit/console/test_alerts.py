@@ -40,12 +40,12 @@ def test_a_healthy_deployment_has_no_alerts():
         (ConnectionStatus(ConnectionState.STARTING, 5, "starting"), "starting", "info"),
     ],
 )
-def test_the_connection(connection, name, severity):
+def test_connection_problems_raise_alerts(connection, name, severity):
     (alert,) = alerts_of(connection, Observed(actors=[]), "/srv/orders")
     assert (alert.name, alert.severity, alert.since_ms) == (name, severity, 5)
 
 
-def test_alerts_have_a_page_and_the_time_they_began():
+def test_alerts_have_a_page_and_a_start_time():
     observed = Observed(
         actors=[
             status_of("shard-0", breakers={"payment": breaker()}),
@@ -67,7 +67,7 @@ def test_alerts_have_a_page_and_the_time_they_began():
     assert alerts["parked"].link == "/parked"
 
 
-def test_while_it_is_down_only_rules_about_files_apply():
+def test_only_file_rules_apply_while_the_deployment_is_down():
     observed = Observed(
         actors=[], backlog=Backlog(3, overdue=3, unfinished=2, parked={("", "X"): 1})
     )
@@ -80,7 +80,7 @@ def test_every_page_belongs_to_a_rule():
     assert set(_PAGES) <= {rule.__name__ for rule in RULES}
 
 
-def test_the_worst_comes_first_and_the_time_stays_while_an_alert_lasts():
+def test_the_worst_alert_comes_first_and_keeps_its_start_time():
     first_seen = FirstSeen()
     parked, lost = (
         Alert("parked # at x", "warn", "2 parked", ""),
@@ -93,7 +93,7 @@ def test_the_worst_comes_first_and_the_time_stays_while_an_alert_lasts():
     assert first_seen.dated([parked], 40)[0].since_ms == 40
 
 
-def test_the_worst_breaker_of_all_shards():
+def test_the_worst_breaker_state_among_the_shards_is_shown():
     shards = [
         status_of(f"shard-{n}", breakers={"payment": report})
         for n, report in enumerate(

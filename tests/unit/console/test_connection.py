@@ -49,7 +49,7 @@ def samples_again(link) -> None:
     until(link, lambda: link.latest() not in (None, before))
 
 
-def test_it_follows_a_reload_a_stop_and_a_new_start(link, tmp_path, monkeypatch):
+def test_the_console_follows_a_reload_a_stop_and_a_new_start(link, tmp_path, monkeypatch):
     monkeypatch.setattr(Operator, "retry", lambda self, ids, who: [self._client.deployment.run])
     with pytest.raises(DefiniteError, match="nothing was done"):
         link.request("retry", {})
@@ -102,7 +102,7 @@ def test_sampling_continues_while_the_database_is_unavailable(link, tmp_path, mo
         deployment.stop()
 
 
-def test_a_deployment_that_cannot_be_attached_to_is_reported_and_retried(link, tmp_path):
+def test_a_failed_connection_to_the_deployment_is_reported_and_retried(link, tmp_path):
     deployment = SmallDeployment(tmp_path, protocol=0)
     try:
         reaches(link, ConnectionState.LOST)

@@ -107,7 +107,7 @@ def test_the_waiting_page_lists_sleepers_and_lock_waits(site):
     assert f"{SAGA} step charge the set of all keys at wallet {AWAKE}" in text
 
 
-def test_sleepers_are_counted_apart_and_are_no_problem(site):
+def test_sleepers_are_counted_separately_and_raise_no_alert(site):
     text = text_of(read(site, "/"))
     assert "Open 3 Sleeping 4 Lock waiters 2" in text
     assert "2 transactions still undecided" in text
@@ -117,19 +117,19 @@ def test_sleepers_are_counted_apart_and_are_no_problem(site):
     ("choice", "listed"),
     [("yes", {SLEEPING, TIMER, WITH_ITEM, CANCELLED}), ("no", {COMMITTED, PARKED, AWAKE, SAGA})],
 )
-def test_the_filter_for_sleepers(site, choice, listed):
+def test_transactions_can_be_filtered_for_sleepers(site, choice, listed):
     page = read(site, f"/transactions?sleeping={choice}")
     assert set(re.findall(r'class="id" href="/transactions/(\w+)"', page)) == listed
 
 
-def test_the_page_of_a_sleeper(site):
+def test_the_page_of_a_sleeper_shows_its_wait(site):
     text = text_of(read(site, f"/transactions/{SLEEPING}"))
     assert re.search(r"Waiting for approval since 2025-11-22 18:40:00 .* until 2025-11-25", text)
     assert "Send approval… Send quote… Send packed… Cancel…" in text
     assert "Retry" not in text
 
 
-def test_the_page_of_a_committed_flow(site):
+def test_the_page_of_a_committed_flow_shows_its_history(site):
     text = text_of(read(site, f"/transactions/{COMMITTED}"))
     assert "book post.book failed abandoned FULL" in text
     assert "Event approval from ann" in text
@@ -143,7 +143,7 @@ def test_a_parked_flow_can_be_retried_or_cancelled_but_not_resolved(site):
     assert "Resolve" not in text
 
 
-def test_a_transaction_shows_its_lock_wait_and_those_it_causes(site):
+def test_a_transaction_page_shows_lock_waits_in_both_directions(site):
     text = text_of(read(site, f"/transactions/{AWAKE}"))
     assert re.search(f'charge is waiting for key ".redacted. <script>.* Held by {PARKED}', text)
     assert re.search(f"Blocked by this transaction .* {SAGA} step charge", text)
@@ -196,7 +196,7 @@ def test_every_kind_of_field_reaches_the_model(site):
         ("day", "soon", 3, "valid date"),
     ],
 )
-def test_an_error_is_shown_at_its_field_and_other_values_stay(site, name, text, number, error):
+def test_an_error_is_shown_at_its_field_and_other_values_are_kept(site, name, text, number, error):
     answer = send(site, SLEEPING, "quote", QUOTE | {name: text})
     assert (answer.status_code, site.link.signals) == (400, [])
     assert re.search(f'id="error-{number}">[^<]*{error}', answer.text)
@@ -280,7 +280,7 @@ def test_a_rejection_is_shown_beside_the_form(site, error, status, text):
     assert 'value="fine"' in answer.text
 
 
-def test_the_form_has_the_protection_of_other_actions(site):
+def test_the_event_form_is_protected_like_other_actions(site):
     browser, address = site.browser(), f"/transactions/{SLEEPING}/events/approval"
     form = {"field.approved": "true", "stage": "2"}
     token = {"form_token": form_token(browser.get(address).text)}
@@ -335,7 +335,7 @@ class Tree(BaseModel):
         Tree,
     ],
 )
-def test_models_that_inputs_cannot_express(model):
+def test_the_form_handles_models_that_html_inputs_cannot_express(model):
     assert fields_of(model.model_json_schema()) is None
 
 

@@ -54,7 +54,7 @@ PAGES = [
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_every_page_is_there_with_the_deployment_down_and_up(site, path):
+def test_every_page_renders_with_the_deployment_down_and_up(site, path):
     browser = site.browser()
     for _ in range(2):
         answer = browser.get(path)
@@ -70,7 +70,7 @@ def test_every_page_is_there_with_the_deployment_down_and_up(site, path):
 @pytest.mark.parametrize(
     "path", [*PAGES, f"/transactions/{transaction_id(0)}", f"/transactions/{transaction_id(3)}"]
 )
-def test_texts_of_users_are_escaped_and_redacted(site, path):
+def test_user_text_is_escaped_and_redacted(site, path):
     text = site.browser().get(path).text
     assert "<script>alert" not in text
     assert "<img" not in text
@@ -113,7 +113,7 @@ def rows(answer):
         ("state=open&parked=no&key=&code=", [3]),
     ],
 )
-def test_filters(site, query, expected):
+def test_filters_select_the_matching_transactions(site, query, expected):
     assert rows(site.browser().get(f"/transactions?{query}")) == [
         transaction_id(number) for number in expected
     ]
@@ -177,14 +177,14 @@ def test_a_fragment_is_a_part_of_its_page(site, path):
     assert fragment.strip() in page
 
 
-def test_a_fragment_is_the_part_that_changes(site):
+def test_a_fragment_contains_only_the_part_of_the_page_that_changes(site):
     fragment = site.browser().get("/transactions", headers={"x-fragment": "live"})
     assert rows(fragment) == [transaction_id(number) for number in (3, 2, 1, 0)]
     assert "<html" not in fragment.text
     assert "<form" not in fragment.text
 
 
-def test_a_transaction_has_its_timeline(site):
+def test_a_transaction_page_shows_its_timeline(site):
     text = site.browser().get(f"/transactions/{transaction_id(2)}").text
     assert text.count('class="lane"') == 1 + len(re.findall(r'id="step-\d', text))
     assert 'class="bar bar-decide"' in text
@@ -226,7 +226,7 @@ def test_an_action_is_offered_only_where_it_can_work(site, path, actions):
     assert offered(site, path) == actions
 
 
-def test_an_action_on_several_is_only_on_those_that_it_can_work_on(site):
+def test_a_bulk_action_applies_only_to_eligible_transactions(site):
     site.link.attach()
     chosen = "&".join(f"id={transaction_id(number)}" for number in (0, 2, 3))
     text = site.browser().get(f"/acts/new?act=cancel&{chosen}").text
@@ -250,7 +250,7 @@ def test_search_opens_the_transaction_with_an_id_or_key(site, text):
     assert answer.headers["location"] == f"/transactions/{transaction_id(1)}"
 
 
-def test_search_lists_several_and_says_what_it_needs_if_there_is_none(site):
+def test_search_lists_several_matches_and_explains_an_empty_result(site):
     answer = site.browser().get("/search", params={"text": transaction_id(0)[:6]})
     assert rows(answer) == [transaction_id(number) for number in (3, 2, 1, 0)]
     for text in ("nobody", f"{HOSTILE}!", "x" * 5_000, "\x00"):
@@ -262,11 +262,11 @@ def test_search_lists_several_and_says_what_it_needs_if_there_is_none(site):
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_every_page_has_the_search(site, path):
+def test_every_page_has_a_search_box(site, path):
     assert 'action="/search"' in site.browser().get(path).text
 
 
-def test_times_are_those_of_the_browsers_zone(site):
+def test_times_are_shown_in_the_browsers_time_zone(site):
     browser, page = site.browser(), f"/transactions/{transaction_id(0)}"
     assert "2025-11-22 18:40:00 UTC" in browser.get(page).text
     browser.cookies["raytx_zone"] = "Asia/Kolkata"
@@ -278,7 +278,7 @@ def test_times_are_those_of_the_browsers_zone(site):
         assert "2025-11-22 18:40:00 UTC" in browser.get(page).text
 
 
-def test_typed_times_keep_their_zone_in_the_address(site):
+def test_entered_times_keep_their_zone_in_the_url(site):
     browser = site.browser()
     browser.cookies["raytx_zone"] = "Asia/Kolkata"
     assert 'name="zone" value="Asia/Kolkata"' in browser.get("/transactions").text
@@ -303,7 +303,7 @@ def test_the_overview_has_recent_failures_and_every_saga(site):
     assert "place_order" in sagas
 
 
-def test_a_failed_handler_has_its_traceback(tmp_path):
+def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
     directory = DataDirectory(tmp_path / "data")
     write_log(directory, usual_records())
     error = "ValueError: <b>"
@@ -364,7 +364,7 @@ def test_lists_work_without_the_app(directory):
     assert "no.such.module:app" in answer.text
 
 
-def test_a_missing_log_and_a_bug_have_a_page(site, tmp_path):
+def test_a_missing_log_and_an_internal_error_each_have_an_error_page(site, tmp_path):
     answer = ConsoleSite(DataDirectory(tmp_path), Access()).browser().get("/transactions")
     assert answer.status_code == 503
     assert "E_STORE_REFUSED" in answer.text
@@ -398,7 +398,7 @@ def acted(number, done="done", **more):
     }
 
 
-def test_an_action_on_all_that_match_is_on_those_that_were_shown(site):
+def test_an_action_on_all_matches_applies_only_to_those_that_were_shown(site):
     site.link.attach()
     site.link.answers["retry"] = [acted(3), acted(2, "refused", code="E_TOO_LATE", message="<b>")]
     browser, answer = send(site, "/acts/new?act=retry&matching=yes&saga=open_books")
@@ -451,7 +451,7 @@ def test_every_action_reaches_the_operator(site, path, action, arguments):
 
 
 @pytest.mark.parametrize("reason", ["", " \n", "x" * 501, "\x1b[2J", "\u202egnp.exe"])
-def test_without_a_reason_nothing_is_done(site, reason):
+def test_an_action_without_a_reason_is_refused(site, reason):
     site.link.attach()
     _, answer = send(site, f"/acts/new?act=cancel&id={transaction_id(3)}", reason)
     assert answer.status_code == 400

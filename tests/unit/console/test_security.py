@@ -128,7 +128,7 @@ def test_a_link_from_another_site_does_not_end_a_session(site):
         ("OPTIONS", "/acts/new"),
     ],
 )
-def test_methods_that_an_address_does_not_support(site, method, path):
+def test_unsupported_methods_are_refused(site, method, path):
     assert site.browser().request(method, path).status_code in {403, 405, 415}
 
 
@@ -218,7 +218,7 @@ def test_without_the_token_no_page_is_readable(guarded, path):
         assert str(guarded.directory.path) not in text
 
 
-def test_without_the_token_nothing_is_done(guarded):
+def test_without_the_token_no_action_is_run(guarded):
     browser = guarded.browser()
     token = form_token(browser.get("/login").text)
     answer = browser.post(
@@ -253,7 +253,7 @@ def test_login_with_the_token_records_the_name_with_every_action(guarded):
         ("a\nb", None, 400),
     ],
 )
-def test_a_wrong_login(guarded, who, token, status):
+def test_a_wrong_login_is_refused(guarded, who, token, status):
     browser, answer = log_in(guarded, who, token)
     assert answer.status_code == status
     assert browser.get("/parked").status_code == 303
@@ -267,7 +267,7 @@ def test_a_login_redirects_to_this_console_only(guarded, back):
     assert log_in(guarded, back=back)[1].headers["location"] == "/"
 
 
-def test_sessions_end_after_their_time_however_often_they_are_used(guarded, monkeypatch):
+def test_sessions_expire_however_often_they_are_used(guarded, monkeypatch):
     browser, _ = log_in(guarded)
     now_s = int(time.time())
     for later_s, status in ((SESSION_S // 2, 200), (SESSION_S - 60, 200), (SESSION_S + 60, 303)):
@@ -277,7 +277,7 @@ def test_sessions_end_after_their_time_however_often_they_are_used(guarded, monk
         assert browser.get("/parked").status_code == status
 
 
-def test_a_session_of_another_process_or_a_changed_cookie_is_void(guarded, directory, tmp_path):
+def test_a_changed_cookie_or_one_from_another_process_is_invalid(guarded, directory, tmp_path):
     browser, _ = log_in(guarded)
     cookie = browser.cookies[guarded.access.cookie]
     restarted = ConsoleSite(directory, Access(token=AccessToken(tmp_path / "token")))
@@ -323,7 +323,7 @@ def test_a_damaged_token_file_is_refused(tmp_path, damage):
         AccessToken(path)
 
 
-def test_names_of_users():
+def test_user_names_are_validated():
     assert checked_name("  Ann Özil ") == "Ann Özil"
     with pytest.raises(DefiniteError, match="name: "):
         checked_name("\x1b[31m")

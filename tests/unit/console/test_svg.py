@@ -35,7 +35,7 @@ def test_a_line_fills_its_plot_and_breaks_at_gaps():
     assert drawn.summary == "Rate, now, in /s: a 10"
 
 
-def test_a_plot_of_nothing():
+def test_a_plot_without_data_is_drawn():
     drawn = plot("Rate", "/s", [Series("a", "good", [])], begin_ms=0, end_ms=600_000)
     assert drawn.lines[0].path == ""
     assert drawn.summary.endswith("a unknown")
@@ -64,7 +64,7 @@ def shard_status(at_ms, committed, since_ms=0, name="shard-0", slow=0):
     return {"name": name, "figures": figures.plain() | {"at_ms": at_ms}}
 
 
-def test_rates_and_percentiles_are_those_of_the_last_seconds():
+def test_rates_and_percentiles_cover_the_last_few_seconds():
     metrics = RecentMetrics()
     metrics.add(ChartSample(10_000, [shard_status(10_000, 1_000, slow=50)]))
     metrics.add(ChartSample(12_000, [shard_status(12_000, 1_200, slow=50)]))
@@ -75,7 +75,7 @@ def test_rates_and_percentiles_are_those_of_the_last_seconds():
     assert metrics.window().quantile("decide_ms", 0.99) == point.values["p99"]
 
 
-def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
+def test_shard_metrics_add_up_and_a_restarted_shard_counts_from_zero():
     metrics = RecentMetrics()
     metrics.add(
         ChartSample(
@@ -94,7 +94,7 @@ def test_shards_add_up_and_one_that_was_restarted_counts_from_zero():
     assert metrics.points()[-1].values["committed"] == pytest.approx(100 + 50)
 
 
-def test_what_no_actor_reports_is_unknown_and_not_zero():
+def test_an_unreported_metric_is_unknown_and_not_zero():
     metrics = RecentMetrics()
     assert metrics.window().total("open") is None
     metrics.add(ChartSample(10_000, [{"name": "shard-0", "state": "unreachable"}]))
@@ -124,14 +124,14 @@ def test_old_points_are_dropped_and_outages_interrupt_the_line():
     ("value", "text"),
     [(None, UNKNOWN), (0, "0"), (0.123, "0.12"), (3.21, "3.2"), (12.7, "13"), (12_345.6, "12,346")],
 )
-def test_numbers(value, text):
+def test_numbers_are_formatted_for_reading(value, text):
     assert number(value) == text
 
 
 @pytest.mark.parametrize(
     ("value", "text"), [(None, UNKNOWN), (512, "512 B"), (1_536, "1.5 KiB"), (3 * 1024**3, "3 GiB")]
 )
-def test_sizes(value, text):
+def test_sizes_are_formatted_with_units(value, text):
     assert size(value) == text
 
 
@@ -150,7 +150,7 @@ def test_numbers_have_no_exponent(value, labels, summary):
     assert drawn.summary.endswith(f"a {summary}")
 
 
-def test_the_table_of_sagas_takes_work_in_proportion_to_their_number():
+def test_the_saga_table_takes_linear_work():
     def prepare(count):
         def sample(at_ms):
             figures, took_ms = MetricsSnapshot(0), Histogram()

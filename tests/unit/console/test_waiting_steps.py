@@ -42,7 +42,7 @@ def directory(tmp_path_factory):
     return found
 
 
-def test_the_backlog_counts_waits_and_takes_none_for_a_fault(directory):
+def test_the_backlog_counts_waits_but_not_as_faults(directory):
     with closing(LogReader(directory.read_log())) as log:
         backlog = log.backlog(BEGAN_MS + 3_600_000)
         assert log.verify() == []
@@ -55,7 +55,7 @@ def test_the_backlog_counts_waits_and_takes_none_for_a_fault(directory):
     assert (backlog.open, backlog.unfinished, backlog.parked) == (4, 0, {})
 
 
-def test_show_has_the_reason_and_the_start(directory):
+def test_show_prints_the_reason_and_start_of_a_wait(directory):
     words = ["show", transaction_id(0), "--data", str(directory.path), "--app", "actors.orders:app"]
     shown = json.loads(CliRunner().invoke(cli, [*words, "--json"]).stdout)
     assert shown["waiting"] == [{"step": "receive", "reason": REASON, "since_ms": SINCE_MS}]

@@ -9,14 +9,14 @@ from manual import ROOT
 PAGE = (ROOT / "docs/explanation/architecture.md").read_text()
 
 
-def test_the_walk_names_eight_files_and_what_they_define() -> None:
+def test_the_code_tour_names_eight_files_and_their_definitions() -> None:
     stops = re.findall(r"^\d\. `([^`]+\.py)`: (?:`(\w+)`)?", PAGE, re.MULTILINE)
     assert len(dict(stops)) == 8
     for file, name in stops:
         assert re.search(rf"(def |class |^){name}\b", (ROOT / file).read_text(), re.MULTILINE), file
 
 
-def test_the_layout_names_every_package_and_no_other() -> None:
+def test_the_layout_lists_exactly_the_existing_packages() -> None:
     named = set(re.findall(r"`((?:orchestrator|actors|raytx)/\w+)/`", PAGE))
     assert named == {
         package.parent.relative_to(ROOT).as_posix()

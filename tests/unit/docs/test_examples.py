@@ -86,7 +86,7 @@ def test_every_example_has_a_unique_name_and_a_test() -> None:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_finds_what_it_imports(name: str) -> None:
+def test_every_import_in_an_example_resolves(name: str) -> None:
     assert wrong_imports(EXAMPLES[name]) == []
 
 

@@ -37,7 +37,7 @@ def test_the_example_keeps_the_contract(app: App) -> None:
     assert report.ok, report
 
 
-def test_the_request_of_the_page_is_what_is_sent() -> None:
+def test_the_request_in_the_manual_is_the_one_that_is_sent() -> None:
     shown = re.search(r"```text\nPOST / HTTP/1.1\n(.*?)\n\n(.*?)\n```", PAGE, re.DOTALL)
     head, body = shown.groups()
     sent: list[httpx2.Request] = []

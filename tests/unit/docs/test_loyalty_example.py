@@ -25,7 +25,7 @@ def send(url: str, kind: Kind, step: str, amount: int = 300, secret: str = OLD):
     return found.root if isinstance(found, JsonObject) else found
 
 
-def test_points_are_taken_spent_and_given_back(tmp_path: Path) -> None:
+def test_points_are_held_spent_and_returned(tmp_path: Path) -> None:
     ledger = tmp_path / "ledger"
     with loyalty(ledger) as url:
         assert send(url, Kind.PREPARE, "one") == {"left": 700}
@@ -59,7 +59,7 @@ def test_simultaneous_calls_with_one_key_take_effect_once(tmp_path: Path) -> Non
         assert send(url, Kind.PREPARE, "three", 700) == {"left": 0}
 
 
-def test_only_signed_requests_are_accepted_with_any_of_its_secrets(tmp_path: Path) -> None:
+def test_the_example_accepts_only_requests_signed_with_one_of_its_secrets(tmp_path: Path) -> None:
     with loyalty(tmp_path / "ledger", f"{NEW} {OLD}") as url:
         assert send(url, Kind.PREPARE, "one", 1) == {"left": 999}
         assert send(url, Kind.PREPARE, "two", 1, NEW) == {"left": 998}

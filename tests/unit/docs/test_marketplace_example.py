@@ -56,7 +56,7 @@ def test_a_small_order_has_a_step_for_each_seller_and_goes_by_courier(placed):
     assert (ended.stored("stock"), ended.stored("cards")) == (SOLD, {"plain": 4_000})
 
 
-def test_the_post_delivers_where_the_courier_does_not(placed):
+def test_the_postal_service_delivers_where_the_courier_does_not(placed):
     ended = placed(country="IE").expect("COMMITTED", book="REFUSED", **{"book.2": "COMMITTED"})
     assert ended.value().tracking == "post-IE"
 
@@ -107,7 +107,7 @@ def test_a_review_that_comes_too_late_leaves_no_hold(market, placed):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("market")
-def test_it_keeps_the_contract_and_survives_random_failures():
+def test_the_marketplace_keeps_the_contract_and_survives_random_failures():
     arguments = ["test", "marketplace:checkout", "--seeds", "20", "--only", "contract,simulator"]
     result = CliRunner().invoke(cli, arguments)
     assert result.exit_code == 0, result.output

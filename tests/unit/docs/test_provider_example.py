@@ -44,13 +44,13 @@ def test_the_example_passes(raytx_test):
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_shows_in_the_books(raytx_test, mistake):
+def test_a_bug_shows_in_the_providers_books(raytx_test, mistake):
     ended = raytx_test(SOURCE.replace(*MISTAKES[mistake]), "--only", "simulator")
     assert ended.exit_code == 1, ended.output
     assert "the provider of cards has 'auth-" in ended.stdout
 
 
-def test_the_sweep_prints_the_command_that_repeats_it(raytx_test):
+def test_the_sweep_prints_the_command_that_repeats_a_failure(raytx_test):
     source = SOURCE.replace(*MISTAKES["no capture"])
     first = raytx_test(source, "--only", "sweep,simulator")
     _, options = first.stdout.split("replay: raytx test guide_cards:charge ")
@@ -58,7 +58,7 @@ def test_the_sweep_prints_the_command_that_repeats_it(raytx_test):
     assert raytx_test(source, *options.split()).stdout == first.stdout
 
 
-def test_a_client_may_change_where_that_is_declared(raytx_test):
+def test_a_client_attribute_may_change_if_that_is_declared(raytx_test):
     source = SOURCE.replace(VOID, f"self.provider.last = call.key; {VOID}")
     refused = raytx_test(source, "--only", "contract")
     assert refused.exit_code == 1

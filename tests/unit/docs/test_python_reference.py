@@ -139,7 +139,7 @@ def test_signatures_show_no_private_name_and_no_internal_constant(page: str) -> 
     assert re.findall(r"\w+: [^=:]+ = [A-Z][A-Z_]+\b", text) == []
 
 
-def test_the_defaults_of_the_retries_are_those_of_the_code() -> None:
+def test_the_documented_retry_defaults_match_the_code() -> None:
     page = (ROOT / "docs/reference/services.md").read_text()
     rows = dict(re.findall(r"^\| `([a-z_]+)` \| ([\d,]+ \| [\d,]+) \|", page, re.MULTILINE))
     step = {field.name: field.default for field in fields(Step)}

@@ -90,7 +90,7 @@ def wrong_options(page: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_commands_and_options_that_the_pages_name_exist(page: Path) -> None:
+def test_every_command_and_option_in_the_manual_exists(page: Path) -> None:
     text = page.read_text()
     assert wrong_calls(text) == []
     assert wrong_options(text) == []
@@ -108,7 +108,7 @@ def test_a_wrong_command_or_option_is_found() -> None:
     assert list(calls("```console\nraytx: starting Ray\n```")) == []
 
 
-def test_every_event_is_in_the_registry_and_no_other() -> None:
+def test_the_registry_lists_exactly_the_logged_events() -> None:
     named = {name for events in EVENTS.values() for name in events}
     logged = set(re.findall(r'log_event\(\s*"([a-z_]+)"', SOURCE))
     assert logged - named == set(), "events that orchestrator/telemetry/event_log.py does not name"
@@ -117,5 +117,5 @@ def test_every_event_is_in_the_registry_and_no_other() -> None:
 
 
 @pytest.mark.parametrize("model", [Settings, FaultSettings])
-def test_every_setting_says_what_it_is(model: type[BaseModel]) -> None:
+def test_every_setting_has_a_description(model: type[BaseModel]) -> None:
     assert [name for name, field in model.model_fields.items() if not field.description] == []

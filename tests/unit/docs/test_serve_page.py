@@ -12,7 +12,7 @@ from raytx.serve.openapi import openapi_document
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/serve-http.md").read_text()
 
 
-def test_every_address_stands_on_the_page() -> None:
+def test_the_manual_lists_every_route() -> None:
     named = {
         (method, re.sub(r"\{\w+\}", "{}", path.partition("?")[0]))
         for method, path in re.findall(r"`(GET|POST) (/v1/[^`]+)`", PAGE)

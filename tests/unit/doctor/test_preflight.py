@@ -139,7 +139,7 @@ def test_a_good_machine_passes_every_check() -> None:
 
 
 @pytest.mark.parametrize(("check", "changed", "health", "found"), CASES)
-def test_a_check_fails_where_it_should(
+def test_each_check_fails_on_a_machine_with_its_problem(
     check: Any, changed: dict[str, Any], health: Health, found: str
 ) -> None:
     finding = check(Told(**changed))
@@ -148,11 +148,11 @@ def test_a_check_fails_where_it_should(
     assert finding.do
 
 
-def test_every_check_has_a_machine_on_which_it_fails() -> None:
+def test_every_check_has_a_failing_test_case() -> None:
     assert {case[0] for case in CASES} == {*CHECKS, *SLOW}
 
 
-def test_a_check_that_cannot_be_made_is_bad() -> None:
+def test_a_check_that_cannot_run_counts_as_failed() -> None:
     findings = {
         f.check: f
         for f in examine(Told(free_bytes=PermissionError(13, "Permission denied")), with_ray=False)
@@ -162,7 +162,7 @@ def test_a_check_that_cannot_be_made_is_bad() -> None:
     assert "Ray starts" not in findings
 
 
-def test_the_versions_of_ray_are_those_that_raytx_is_installed_with() -> None:
+def test_the_accepted_ray_versions_match_the_package_requirements() -> None:
     (allowed,) = [
         one.specifier
         for one in map(Requirement, requires("raytx") or [])
@@ -173,12 +173,12 @@ def test_the_versions_of_ray_are_those_that_raytx_is_installed_with() -> None:
         assert (health is Health.OK) is allowed.contains(version)
 
 
-def test_a_directory_that_is_not_made_yet_is_fine() -> None:
+def test_a_directory_that_does_not_exist_yet_passes() -> None:
     assert preflight.permissions(Told(mode=None)).health is Health.OK
     assert preflight.clock(Told(newest_ms=None)).health is Health.OK
 
 
-def test_the_readings_of_this_machine(tmp_path: Path) -> None:
+def test_the_properties_of_this_machine_can_be_read(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "data", watch_s=0.001)
     assert machine.python() >= (3, 11, 0)
     assert machine.package("msgspec")
@@ -198,7 +198,7 @@ def test_the_readings_of_this_machine(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_port_that_is_taken_is_seen(tmp_path: Path) -> None:
+def test_a_port_in_use_is_detected(tmp_path: Path) -> None:
     import socket  # noqa: PLC0415 - here only
 
     with socket.socket() as taken:
@@ -207,7 +207,7 @@ def test_a_port_that_is_taken_is_seen(tmp_path: Path) -> None:
         assert Machine(tmp_path).listens(taken.getsockname()[1])
 
 
-def test_what_others_may_read_and_what_is_newest_are_seen(tmp_path: Path) -> None:
+def test_readable_files_and_the_newest_timestamp_are_detected(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "data")
     assert (machine.mode(), machine.newest_ms(), machine.is_directory()) == (None, None, True)
     machine.data.mkdir(mode=0o700)
@@ -229,7 +229,7 @@ def told(arguments: list[str]) -> Any:
     return CliRunner().invoke(cli, arguments)
 
 
-def test_the_command_tells_json_and_ends_with_1_where_something_is_bad(tmp_path: Path) -> None:
+def test_the_command_prints_json_and_exits_with_1_on_a_failed_check(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     bad = told(["--data", str(file), "--no-ray", "--json"])
@@ -246,7 +246,7 @@ def test_the_command_shows_a_table(tmp_path: Path) -> None:
     assert "flock excludes a second owner" in shown.stdout
 
 
-def test_a_cluster_that_asks_for_a_token_is_fine() -> None:
+def test_a_cluster_that_requires_a_token_passes() -> None:
     found = {"RAY_ADDRESS": "192.0.2.7:6379", "RAY_AUTH_MODE": "token"}
 
     class Joined(Told):

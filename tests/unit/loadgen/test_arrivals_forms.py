@@ -120,7 +120,7 @@ PER_MINUTE = {
 
 
 @pytest.mark.parametrize("form", PER_MINUTE)
-def test_the_same_arrivals_in_every_form(tmp_path, form):
+def test_every_file_format_gives_the_same_arrivals(tmp_path, form):
     expected = seconds(read_arrivals(save(tmp_path, counted(), "as_documented.csv")))
     assert len(expected) == sum(COUNTS)
     assert seconds(read_arrivals(save(tmp_path, PER_MINUTE[form]))) == expected
@@ -247,7 +247,9 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ("t,n\n0,5\n,7\n2,5\n", "row 3: '' is not a time", None, None),
     ],
 )
-def test_what_is_open_is_asked_and_can_be_said(tmp_path, content, message, choice, last_s):
+def test_an_ambiguous_format_is_refused_until_an_option_settles_it(
+    tmp_path, content, message, choice, last_s
+):
     path = save(tmp_path, content)
     with pytest.raises(DefiniteError, match=message):
         read_arrivals(path)
@@ -256,7 +258,7 @@ def test_what_is_open_is_asked_and_can_be_said(tmp_path, content, message, choic
         assert last_s is None or found.starts_ns[-1] / NS == pytest.approx(last_s, abs=0.01)
 
 
-def test_days_and_months_are_not_asked_for_where_they_make_no_difference(tmp_path):
+def test_the_order_of_day_and_month_is_not_required_if_it_makes_no_difference(tmp_path):
     assert seconds(read_arrivals(save(tmp_path, "t\n03/04/2011 10:00\n03/04/2011 10:05\n"))) == [
         0.0,
         300.0,
@@ -270,7 +272,7 @@ def test_days_and_months_are_not_asked_for_where_they_make_no_difference(tmp_pat
     )
 
 
-def test_numbers_that_are_not_taken_for_counts_are_told(tmp_path):
+def test_numeric_columns_that_are_not_used_as_counts_are_reported(tmp_path):
     found = read_arrivals(save(tmp_path, "time,Bestellungen,path\n0,5,/\n1,7,/\n"))
     assert (len(seconds(found)), len(found.notes)) == (2, 1)
     assert "--column count=Bestellungen" in found.notes[0]
@@ -285,7 +287,7 @@ def test_numbers_that_are_not_taken_for_counts_are_told(tmp_path):
     )
 
 
-def test_the_first_column_is_the_time_as_ever_if_it_can_be_and_that_is_told(tmp_path):
+def test_the_first_column_is_the_default_time_column_and_the_choice_is_reported(tmp_path):
     found = read_arrivals(save(tmp_path, "elapsed,begun\n0.5,2011-03-28\n1.5,2011-03-28\n"))
     assert seconds(found) == [0.0, 1.0]
     assert "--column time=begun" in found.notes[0]
@@ -324,18 +326,18 @@ def test_another_column_that_may_be_the_time_is_named(tmp_path, header):
         "time,date\n11:59 PM,03/28/2011\n12:01 AM,03/29/2011\n",
     ],
 )
-def test_day_and_time_in_two_columns_are_one_time(tmp_path, content):
+def test_day_and_time_in_two_columns_are_combined(tmp_path, content):
     found = read_arrivals(save(tmp_path, content))
     assert (seconds(found), list(found.notes)) == ([0.0, 120.0], [])
 
 
-def test_a_workbook_may_have_day_and_time_apart(tmp_path):
+def test_a_workbook_may_have_day_and_time_in_separate_columns(tmp_path):
     days = [datetime.fromisoformat(day) for day in ("2011-03-28", "2011-03-29")]
     rows = [["date", "time"], [days[0], "23:59"], [days[1], "00:01"]]
     assert seconds(read_arrivals(write_workbook(tmp_path / "a.xlsx", Log=rows))) == [0.0, 120.0]
 
 
-def test_a_duration_beside_each_day_is_no_time_of_day(tmp_path):
+def test_a_duration_column_is_not_mistaken_for_the_time_of_day(tmp_path):
     path = save(tmp_path, "date,stay,visits\n2011-03-28,00:03:10,5\n2011-03-29,00:04:00,7\n")
     assert list(read_arrivals(path, duration_s=9.0).starts_ns) == [0, 86_400 * NS]
 
@@ -358,23 +360,23 @@ def test_a_duration_beside_each_day_is_no_time_of_day(tmp_path):
         ("time,hits\n0,NA\n1,NA\n", "one arrival, since 'hits' has no numbers"),
     ],
 )
-def test_no_guess_is_silent(tmp_path, content, note):
+def test_every_guess_is_reported(tmp_path, content, note):
     assert note in " ".join(read_arrivals(save(tmp_path, content), duration_s=9.0).notes)
 
 
-def test_a_time_column_that_was_chosen_is_no_guess(tmp_path):
+def test_an_explicit_time_column_is_not_reported_as_a_guess(tmp_path):
     path = save(tmp_path, "a,b\n0.5,1.5\n1.5,3.5\n")
     assert not read_arrivals(path, form=TableFormat(columns={"time": "a"})).notes
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
-def test_quotes_that_fit_no_other_separator_do_not_refuse_the_file(tmp_path, separator):
+def test_quotes_that_fit_only_one_separator_do_not_make_the_file_invalid(tmp_path, separator):
     text = 'second~requests\n0.5~1\n600.5~1\n"1200.5"~1\n"1800.5"~1\n'.replace("~", separator)
     assert len(seconds(read_arrivals(save(tmp_path, text)))) == 4
 
 
 @pytest.mark.parametrize("duration_s", [0.0, -1.0, float("nan"), float("inf")])
-def test_a_duration_in_which_nothing_can_be_played_is_refused(tmp_path, duration_s):
+def test_a_duration_too_short_for_any_arrival_is_refused(tmp_path, duration_s):
     with pytest.raises(DefiniteError, match="give a --duration above 0"):
         read_arrivals(save(tmp_path, counted()), duration_s=duration_s)
 
@@ -408,7 +410,7 @@ def test_numbers_that_may_be_days_or_seconds_since_midnight_get_a_note(tmp_path,
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 @pytest.mark.parametrize("columns", [{"count": "value"}, {"time": "stamp", "count": "value"}])
-def test_columns_can_be_named_where_a_count_follows_the_seconds(tmp_path, separator, columns):
+def test_columns_can_be_named_when_a_count_follows_the_seconds(tmp_path, separator, columns):
     path = save(tmp_path, counted("%Y-%m-%d %H:%M:%S", "stamp,value", separator))
     found = read_arrivals(path, form=TableFormat(columns=columns))
     assert (list(found.counts), found.duration_s) == (COUNTS, 300)

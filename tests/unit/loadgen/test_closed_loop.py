@@ -95,7 +95,7 @@ def test_a_client_that_answers_at_once_does_not_recurse():
     assert tally.latencies.get_total_count() == 5_000
 
 
-def test_as_many_are_in_flight_as_asked_for_and_no_more():
+def test_exactly_the_requested_number_of_orders_is_in_flight():
     client = ThreadClient()
     tally, _ = run(client, workload(500), concurrency=7)
     client.close()
@@ -110,7 +110,7 @@ def test_aborts_are_counted_by_code():
     assert list(feed.outcomes) == [1, 2, 1, 2, 1]
 
 
-def test_an_unknown_outcome_is_asked_again_by_the_same_key():
+def test_an_unknown_outcome_is_retried_with_the_same_key():
     lost = IndefiniteError("E_UNREACHABLE", "gone")
     client = ImmediateClient({"run-1-0": [lost, lost, SHORT]})
     tally, feed = run(client, workload(2))
@@ -119,7 +119,7 @@ def test_an_unknown_outcome_is_asked_again_by_the_same_key():
     assert tally.repeats == 2
 
 
-def test_refusals_do_not_make_it_report_more_than_twice_a_second():
+def test_refusals_do_not_cause_more_than_two_reports_a_second():
     """Each refusal wakes the thread that repeats; what it shows and samples keeps to the clock."""
 
     class Refusing(ThreadClient):
@@ -141,7 +141,7 @@ def test_refusals_do_not_make_it_report_more_than_twice_a_second():
     assert len(seen) <= 4
 
 
-def test_a_refusal_that_may_be_repeated_sooner_than_others_is():
+def test_a_refusal_with_a_shorter_retry_delay_is_retried_first():
     client = ImmediateClient(
         {"run-1-0": [OverloadedError("full", 400)], "run-1-1": [OverloadedError("full", 1)]}
     )
@@ -149,14 +149,14 @@ def test_a_refusal_that_may_be_repeated_sooner_than_others_is():
     assert client.submitted == ["run-1-0", "run-1-1", "run-1-1", "run-1-0"]
 
 
-def test_an_overloaded_deployment_is_given_the_time_it_asks_for():
+def test_an_overloaded_deployment_gets_the_delay_that_it_asks_for():
     client = ImmediateClient({"run-1-0": [OverloadedError("full", 1)]})
     tally, _ = run(client, workload(1))
     assert client.submitted == ["run-1-0", "run-1-0"]
     assert tally.orders.outcomes == {Answer.COMMITTED: 1}
 
 
-def test_what_is_refused_at_the_border_is_rejected_not_aborted():
+def test_an_invalid_input_counts_as_rejected_and_not_as_aborted():
     class Refusing(ImmediateClient):
         def submit(self, saga, data, *, key):
             raise DefiniteError("E_INVALID_INPUT", "no")
@@ -166,7 +166,7 @@ def test_what_is_refused_at_the_border_is_rejected_not_aborted():
     assert set(feed.outcomes) == {Answer.REJECTED}
 
 
-def test_patience_ends_and_the_outcome_stays_unknown():
+def test_an_outcome_stays_unknown_after_the_wait_times_out():
     tally, feed = run(
         ImmediateClient({"run-1-1": [None]}), workload(4), concurrency=1, patience_s=0.2
     )
@@ -176,7 +176,7 @@ def test_patience_ends_and_the_outcome_stays_unknown():
     assert tally.latencies.get_max_value() >= 199_000
 
 
-def test_throughput_is_over_the_time_up_to_the_last_outcome_and_not_up_to_the_end_of_patience():
+def test_throughput_is_measured_up_to_the_last_outcome_and_not_the_timeout():
     client = ImmediateClient({"run-1-1": [None]})
     times, ends_ns = Times(duration_s=60, begin_ns=time.perf_counter_ns()), []
     tally, _ = run(
@@ -187,7 +187,7 @@ def test_throughput_is_over_the_time_up_to_the_last_outcome_and_not_up_to_the_en
     assert tally.orders_per_s == 39 / tally.wall_s
 
 
-def test_time_in_which_a_deployment_that_hangs_is_waited_for_counts_up_to_the_end_of_the_duration():
+def test_time_spent_waiting_for_a_hung_deployment_counts_up_to_the_duration():
     script = {f"run-1-{number}": [None] for number in range(4, 8)}
     tally, _ = run(
         ImmediateClient(script), workload(40), patience_s=0.3, times=Times(duration_s=0.4)
@@ -197,7 +197,7 @@ def test_time_in_which_a_deployment_that_hangs_is_waited_for_counts_up_to_the_en
     assert tally.wall_s < 0.4
 
 
-def test_what_began_in_the_warm_up_and_is_never_answered_is_not_measured():
+def test_an_unanswered_order_from_the_warm_up_is_not_measured():
     tally, _ = run(
         ImmediateClient({"run-1-0": [None]}), workload(1), patience_s=0.2, times=Times(warm_up_s=60)
     )
@@ -205,7 +205,7 @@ def test_what_began_in_the_warm_up_and_is_never_answered_is_not_measured():
     assert (tally.latencies.get_total_count(), tally.censored) == (0, 0)
 
 
-def test_returns_are_counted_apart_from_orders():
+def test_returns_are_counted_separately_from_orders():
     tally, _ = run(ImmediateClient(), workload(3, [Return("C1", 1, 0, (Line("22423", 1, 1_275),))]))
     assert tally.orders.outcomes == {Answer.COMMITTED: 3}
     assert tally.by_saga[RETURN_ITEMS].outcomes == {Answer.COMMITTED: 3}
@@ -231,14 +231,14 @@ def test_a_bug_in_the_client_ends_the_run_with_its_error():
         run(Broken(), workload(3))
 
 
-def test_a_feed_that_gives_up_ends_the_run_with_its_error():
+def test_a_feed_that_raises_ends_the_run_with_its_error():
     client = ImmediateClient({"run-books-0-0": [DefiniteError("E_UNKNOWN_SAGA", "no")]})
     with pytest.raises(DefiniteError, match="E_UNKNOWN_SAGA"):
         Driver(client, SeedDataFeed("run", [{}, {}]), concurrency=1, patience_s=60).run()
     assert client.submitted == ["run-books-0-0"]
 
 
-def test_a_feed_that_fails_while_answers_come_ends_the_run_with_its_error():
+def test_a_feed_that_fails_while_answers_arrive_ends_the_run_with_its_error():
     class Failing(OrderFeed):
         def take(self):
             if len(self.outcomes) == 5:

@@ -69,7 +69,7 @@ def test_cpu_since_the_start_is_counted_by_role(start):
     assert (usage.restarts, usage.notes) == (0, [])
 
 
-def test_a_killed_process_keeps_what_was_sampled_and_its_successor_counts(start):
+def test_a_killed_process_keeps_its_samples_and_its_successor_is_added(start):
     process = start()
     statuses = [status("shard-0", process.pid, restarts=3)]
     meter = Meter(lambda: statuses)
@@ -93,7 +93,7 @@ def test_a_killed_process_keeps_what_was_sampled_and_its_successor_counts(start)
     ]
 
 
-def test_who_samples_does_not_wait_for_the_deployment_while_an_actor_is_gone(start):
+def test_sampling_does_not_block_while_an_actor_is_down(start):
     process, successor, answer = start(), start(), threading.Event()
     asked = []
 
@@ -124,7 +124,7 @@ def test_who_samples_does_not_wait_for_the_deployment_while_an_actor_is_gone(sta
     assert not asked[1].is_alive()
 
 
-def test_a_look_that_fails_is_told_to_who_samples(start):
+def test_a_failed_status_request_is_reported_to_the_sampler(start):
     process = start()
     answers = [[status("shard-0", process.pid)]]
     meter = Meter(answers.pop)
@@ -135,7 +135,7 @@ def test_a_look_that_fails_is_told_to_who_samples(start):
         meter.stop()
 
 
-def test_the_clients_clock_can_end_before_that_of_the_others(start):
+def test_the_clients_cpu_measurement_can_end_before_the_others(start):
     """After the last outcome the actors' CPU counts, but not that of this process, which waits."""
     process = start()
     meter = Meter(lambda: [status("shard-0", process.pid)])
@@ -151,7 +151,7 @@ def test_the_clients_clock_can_end_before_that_of_the_others(start):
     assert (usage.deaths, usage.notes) == ([], [])
 
 
-def test_actors_elsewhere_are_named_not_measured():
+def test_actors_on_other_machines_are_listed_but_not_measured():
     meter = Meter(lambda: [status("shard-0", os.getpid(), node="elsewhere")])
     usage = meter.stop()
     assert set(usage.cpu_s) == {"client"}

@@ -37,7 +37,7 @@ def orders(tmp_path):
     return path
 
 
-def test_it_tells_what_would_be_placed_and_what_is_left_out(tmp_path):
+def test_a_dry_run_reports_the_orders_to_place_and_the_skipped_rows(tmp_path):
     ended = tell(tmp_path, "--trace", orders(tmp_path), "--returns", "--json", *SAID)
     assert ended.exit_code == 0
     assert json.loads(ended.stdout) == {
@@ -78,13 +78,13 @@ def test_a_trace_without_an_order_is_refused_with_the_cause(tmp_path, row, cause
     assert cause in error["message"]
 
 
-def test_a_person_is_told_the_same(tmp_path):
+def test_the_text_output_says_the_same_as_the_json(tmp_path):
     shown = tell(tmp_path, "--trace", orders(tmp_path), *SAID).stdout
     assert "nothing was placed" in shown
     assert "1 left out: no customer" in shown
 
 
-def test_what_stands_in_a_file_is_no_markup(tmp_path):
+def test_text_from_a_file_is_not_treated_as_markup(tmp_path):
     path = tmp_path / "orders.csv"
     path.write_text(
         "InvoiceNo,StockCode,Quantity,UnitPrice,CustomerID\n1,10002,1,1,14001\n1,10002,[/red],1,14001\n"
@@ -94,7 +94,7 @@ def test_what_stands_in_a_file_is_no_markup(tmp_path):
     assert "[/n]" in tell(tmp_path, "--arrivals", path).stdout
 
 
-def test_arrivals_are_told_with_what_they_were_taken_for(tmp_path):
+def test_a_dry_run_reports_how_the_arrivals_were_interpreted(tmp_path):
     path = tmp_path / "arrivals.csv"
     path.write_text("at,Bestellungen\n03/04/2011 10:00,5\n03/04/2011 10:01,7\n")
     shown = json.loads(tell(tmp_path, "--arrivals", path, "--json").stdout)
@@ -109,7 +109,7 @@ def test_arrivals_are_told_with_what_they_were_taken_for(tmp_path):
     assert shown["arrivals"]["count"] == 12
 
 
-def test_how_many_a_closed_loop_places_in_a_time_is_not_known(tmp_path):
+def test_the_order_count_of_a_timed_closed_loop_is_unknown(tmp_path):
     assert json.loads(tell(tmp_path, "--duration", 0.01, "--lines", 1, "--json").stdout) == {
         "orders": None
     }
@@ -126,7 +126,7 @@ def test_how_many_a_closed_loop_places_in_a_time_is_not_known(tmp_path):
         (("--trace", "none.csv"), "there is no file none.csv"),
     ],
 )
-def test_what_would_be_ignored_is_refused(tmp_path, options, message):
+def test_an_option_that_would_be_ignored_is_refused(tmp_path, options, message):
     ended = tell(tmp_path, *options)
     assert ended.exit_code == 2
     assert message in ended.stderr
@@ -135,14 +135,14 @@ def test_what_would_be_ignored_is_refused(tmp_path, options, message):
 @pytest.mark.parametrize(
     "text", ["Kunde", "CustomerID", "CustomerID=", "=Kunde", "Kunde=CustomerID"]
 )
-def test_a_column_that_nobody_looks_for_is_refused(text):
+def test_an_unknown_column_name_is_refused(text):
     with pytest.raises(
         DefiniteError, match=r"--column: .*CustomerID=Kunde.*InvoiceNo.*time, count"
     ):
         parse_columns([text])
 
 
-def test_processes_are_given_their_part_of_a_trace_that_was_read_once(tmp_path):
+def test_a_trace_is_read_once_and_split_among_the_processes(tmp_path):
     baskets = [Basket(str(number), "14001", "Norway", []) for number in range(5)]
     plan = LoadPlan(data=tmp_path, app="a:b", trace=tmp_path / "not read again", processes=2)
     parts = [prepare(plan.share(index), "run", baskets[index::2]).workload for index in range(2)]

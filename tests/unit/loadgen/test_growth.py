@@ -17,7 +17,7 @@ def test_quadratic_work_is_noticed():
     assert growth(lambda size: lambda: [a + b for a in range(size) for b in range(size)], 10) > 50
 
 
-def test_reads_of_one_account_during_a_long_run():
+def test_checking_reads_of_one_account_scales_linearly():
     def prepare(milliseconds):
         """Two deposits in each millisecond; a read between them, and one after them."""
         empty = dict.fromkeys(("held", "sold", "returned"), 0)
@@ -48,7 +48,7 @@ def test_reads_of_one_account_during_a_long_run():
     assert growth(prepare, 20) < LINEAR
 
 
-def test_many_failovers():
+def test_checking_many_failovers_scales_linearly():
     def prepare(count):
         """Each failover loses one of its ten outcomes."""
         operations = [
@@ -71,7 +71,7 @@ def test_many_failovers():
     assert growth(prepare, 10) < LINEAR
 
 
-def test_lines_that_each_leave_a_quote_open(monkeypatch):
+def test_reading_lines_with_unclosed_quotes_scales_linearly(monkeypatch):
     monkeypatch.setattr(table, "_ROW_LINES_MAX", 5)
 
     def prepare(count):

@@ -9,7 +9,7 @@ from raytx.cli.main import cli
 
 
 @pytest.mark.parametrize("command", [[], ["up"], ["load"], ["load", "compare"]])
-def test_a_flag_shows_no_type(command):
+def test_the_help_shows_no_type_for_a_flag(command):
     shown = CliRunner().invoke(cli, [*command, "--help"], env={"COLUMNS": "200"}).output
     assert "Show this message" in shown
     assert "bool" not in shown.lower()

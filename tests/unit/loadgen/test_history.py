@@ -29,7 +29,7 @@ def path(tmp_path):
     return tmp_path / "driver.jsonl"
 
 
-def test_operations_are_closed_by_what_was_told(path):
+def test_operations_are_closed_by_their_reported_outcomes(path):
     with HistoryWriter(path, "driver") as writer:
         writer.ok(writer.invoke("a", saga="place_order", asked={"amount_minor": 5}), "t1")
         writer.fail(writer.invoke("b"), "OUT_OF_STOCK", "t2")
@@ -99,7 +99,7 @@ def test_reads_and_notes_are_kept(path):
 
 
 @pytest.mark.parametrize("cut", range(1, 40))
-def test_a_torn_tail_is_unknown_and_the_next_process_writes_on(path, cut):
+def test_a_torn_last_line_is_unknown_and_the_next_process_appends(path, cut):
     with HistoryWriter(path, "first") as writer:
         number = writer.invoke("a")
         writer.ok(number, "0" * 32)
@@ -114,7 +114,7 @@ def test_a_torn_tail_is_unknown_and_the_next_process_writes_on(path, cut):
     assert (b.process, b.outcome) == ("second", Answer.COMMITTED)
 
 
-def test_who_did_not_close_its_file_was_killed(path, tmp_path):
+def test_a_process_that_did_not_close_its_file_counts_as_killed(path, tmp_path):
     for name in ("first", "second"):
         with HistoryWriter(path, name) as writer:
             writer.invoke(name)
@@ -127,7 +127,7 @@ def test_who_did_not_close_its_file_was_killed(path, tmp_path):
     assert read_history([path]).killed == []
 
 
-def test_numbers_of_a_process_that_died_are_not_those_of_its_successor(path):
+def test_a_successor_does_not_reuse_the_operation_numbers_of_a_dead_process(path):
     with HistoryWriter(path, "first") as first:
         first.invoke("a")
     with HistoryWriter(path, "first") as second:
@@ -138,7 +138,7 @@ def test_numbers_of_a_process_that_died_are_not_those_of_its_successor(path):
     }
 
 
-def test_what_is_told_after_closing_stays_unknown(path):
+def test_an_outcome_that_arrives_after_closing_stays_unknown(path):
     writer = HistoryWriter(path, "driver")
     number = writer.invoke("a")
     writer.close()
@@ -156,7 +156,7 @@ def test_a_damaged_line_in_the_middle_is_refused(path):
         read_history([path])
 
 
-def test_closing_what_is_not_open_is_refused(path):
+def test_closing_an_operation_that_is_not_open_is_refused(path):
     with HistoryWriter(path, "driver") as writer:
         writer.ok(7, "t")
     with pytest.raises(DefiniteError, match="operation 7"):
@@ -171,7 +171,7 @@ def test_a_newer_schema_is_refused(path):
         read_history([path])
 
 
-def test_several_processes_are_one_history(tmp_path):
+def test_the_files_of_several_processes_form_one_history(tmp_path):
     for name in ("a", "b"):
         with HistoryWriter(tmp_path / name, name) as writer:
             writer.ok(writer.invoke("shared"), "t")

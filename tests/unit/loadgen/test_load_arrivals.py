@@ -23,7 +23,7 @@ def seconds(schedule):
     return [at_ns / NS for at_ns in schedule.offsets()]
 
 
-def test_rows_are_arrivals_at_their_times_from_the_first_one(tmp_path):
+def test_each_row_is_an_arrival_timed_from_the_first_row(tmp_path):
     path = trace(tmp_path, "time\n10.5\n11\n11\n14.5\n")
     found = read_arrivals(path)
     assert seconds(found) == [0.0, 0.5, 0.5, 4.0]
@@ -62,7 +62,7 @@ def test_a_column_of_counts_spreads_arrivals_over_their_interval(tmp_path):
     )
 
 
-def test_it_is_played_in_another_time_and_at_another_rate_with_its_shape(tmp_path):
+def test_a_trace_keeps_its_shape_at_another_duration_or_rate(tmp_path):
     path = trace(
         tmp_path, "second,count\n" + "".join(f"{n},{10 if n % 10 else 100}\n" for n in range(100))
     )
@@ -76,14 +76,14 @@ def test_it_is_played_in_another_time_and_at_another_rate_with_its_shape(tmp_pat
     assert sum(t < 0.1 for t in times) > 5 * sum(0.1 <= t < 0.2 for t in times)
 
 
-def test_single_arrivals_that_are_multiplied_stay_and_get_company_before_the_next_one(tmp_path):
+def test_multiplied_arrivals_keep_their_times_and_add_others_before_the_next(tmp_path):
     path = trace(tmp_path, "time\n0\n1\n2\n")
     times = seconds(read_arrivals(path, rate_per_s=4.5))
     assert [t for t in times if t in {0.0, 1.0, 2.0}][:3] == [0.0, 1.0, 2.0]
     assert len(times) == 9
 
 
-def test_fewer_than_recorded_are_chosen_by_the_seed(tmp_path):
+def test_a_lower_rate_selects_arrivals_by_the_seed(tmp_path):
     path = trace(tmp_path, "time\n" + "".join(f"{n / 100}\n" for n in range(1_001)))
     times = seconds(read_arrivals(path, rate_per_s=20.0))
     assert 150 < len(times) < 250
@@ -101,7 +101,7 @@ def test_processes_share_a_trace_and_a_rate(tmp_path):
     assert Arrivals(300.0, 10.0).share(0, 1) == Arrivals(300.0, 10.0)
 
 
-def test_poisson_arrivals_rise_and_end_in_time():
+def test_poisson_arrivals_are_ascending_and_end_on_time():
     times = seconds(Arrivals(1_000.0, 2.0, 3))
     assert all(a <= b for a, b in pairwise(times))
     assert times[-1] <= 2.0
@@ -123,19 +123,19 @@ def test_poisson_arrivals_rise_and_end_in_time():
         ("time\n1\n" + "x" * 140_000, "row 3: 'x+' is not a time"),
     ],
 )
-def test_a_file_that_says_no_such_thing_is_refused(tmp_path, text, message):
+def test_a_malformed_arrival_file_is_refused(tmp_path, text, message):
     with pytest.raises(DefiniteError, match=message) as caught:
         read_arrivals(trace(tmp_path, text))
     assert caught.value.code == "E_INVALID_INPUT"
 
 
-def test_a_file_without_arrivals_is_refused_by_its_name_whatever_the_rate(tmp_path):
+def test_a_file_without_arrivals_is_refused_by_name_at_any_rate(tmp_path):
     path = trace(tmp_path, "t,count\n0,0\n1,0\n")
     with pytest.raises(DefiniteError, match=f"--arrivals: {path}: it has no arrivals"):
         read_arrivals(path, rate_per_s=10.0)
 
 
-def test_empty_rows_are_none(tmp_path):
+def test_empty_rows_are_skipped(tmp_path):
     assert seconds(read_arrivals(trace(tmp_path, "time\n0\n\n1\n3\n\n"))) == [0.0, 1.0, 3.0]
 
 

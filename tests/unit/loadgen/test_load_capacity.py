@@ -75,7 +75,7 @@ def search(deployment, bound=50.0, **values):
         Deployment(1_000, stalls=True),
     ],
 )
-def test_the_knee_is_found_from_below(deployment):
+def test_the_capacity_is_found_by_raising_the_rate(deployment):
     found = search(deployment)
     assert deployment.knee / 1.06 <= found.rate_per_s <= deployment.knee
     last = found.steps[-1]
@@ -87,20 +87,20 @@ def test_the_knee_is_found_from_below(deployment):
 
 
 @pytest.mark.parametrize("closed", [2, 30])
-def test_the_knee_is_found_however_low_the_concurrency_kept_the_closed_loop(closed):
+def test_the_capacity_is_found_even_if_low_concurrency_limited_the_closed_loop(closed):
     found = search(Deployment(20_000, closed=closed))
     assert 20_000 / 1.06 <= found.rate_per_s <= 20_000
     assert len(found.steps) <= 24
 
 
-def test_a_search_that_no_rate_ends_is_refused():
+def test_a_search_that_finds_no_limit_is_refused():
     with pytest.raises(
         DefiniteError, match="--p99-ms: p99 is within 50 ms even at 1,000,000 orders/s"
     ):
         search(Deployment(10_000_000, closed=1_000))
 
 
-def test_what_does_not_hold_twice_is_lowered():
+def test_a_rate_that_fails_its_confirmation_is_lowered():
     known = Deployment(1_000)
     steps = len(search(known).steps)
     # The second run of the rate that was found
@@ -109,7 +109,7 @@ def test_what_does_not_hold_twice_is_lowered():
     assert found.rate_per_s <= 900
 
 
-def test_steps_last_as_long_as_was_said():
+def test_search_steps_last_the_requested_time():
     deployment = Deployment(100)
     search(deployment, duration_s=3.0, warm_up_s=2.0)
     closed, *opened = deployment.plans
@@ -120,13 +120,13 @@ def test_steps_last_as_long_as_was_said():
         plan.check()
 
 
-def test_steps_have_no_warm_up_where_none_was_asked_for():
+def test_search_steps_have_no_warm_up_unless_requested():
     deployment = Deployment(100)
     search(deployment, warm_up_s=0.0)
     assert {plan.warm_up_s for plan in deployment.plans} == {0.0}
 
 
-def test_a_rate_at_which_nothing_came_does_not_hold():
+def test_a_rate_without_any_outcome_fails():
     deployment = Deployment(1_000)
     deployment.run = lambda plan: PlacedOrders(Tally(window_s=1.0, wall_s=1.0))
     with pytest.raises(DefiniteError, match="ms even at 2 orders/s"):
@@ -140,12 +140,12 @@ def test_a_step_is_long_enough_to_have_a_p99():
     assert min(plan.arrivals.expected for plan in deployment.plans[1:]) >= 100
 
 
-def test_a_bound_that_nothing_keeps_is_refused():
+def test_a_latency_bound_that_no_rate_meets_is_refused():
     with pytest.raises(DefiniteError, match="ms even at 2 orders/s"):
         search(Deployment(1_000), bound=5.0)
 
 
-def test_a_rate_that_held_once_and_never_again_is_not_reported():
+def test_a_rate_that_passed_only_once_is_not_reported():
     steps = len(search(Deployment(4)).steps)
     deployment = Deployment(4, worse_after=steps)
     deployment.slower = 0.1

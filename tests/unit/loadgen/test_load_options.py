@@ -20,7 +20,7 @@ def plan(**values) -> LoadPlan:
     return LoadPlan(**{"data": Path("data"), "app": "actors.orders:app", **values})
 
 
-def test_faults_gather_by_service_and_keep_whole_numbers_whole():
+def test_faults_are_grouped_by_service_and_integers_stay_integers():
     texts = ["payment.decline=0.05", "payment.latency_ms=20", "inventory.hang=0.1"]
     assert parse_faults(texts) == {
         "payment": {"decline": 0.05, "latency_ms": 20},
@@ -48,12 +48,12 @@ def test_an_unknown_or_impossible_fault_is_refused(faults):
 @pytest.mark.parametrize(
     ("text", "lines"), [(None, None), ("1-3", LineRange(1, 3)), ("2", LineRange(2, 2))]
 )
-def test_lines_are_a_range(text, lines):
+def test_the_lines_option_takes_a_range(text, lines):
     assert parse_lines(text) == lines
 
 
 @pytest.mark.parametrize("text", ["", "0-3", "3-1", "1-1001", "a-b", "1-2-3", "-1"])
-def test_a_range_that_is_none_is_refused(text):
+def test_an_invalid_range_is_refused(text):
     with pytest.raises(DefiniteError, match="--lines"):
         parse_lines(text)
 
@@ -74,12 +74,12 @@ def test_shares_are_exact():
         ({"stock_share": Decimal("NaN")}, "--stock-share"),
     ],
 )
-def test_what_does_not_go_together_is_refused_before_anything_is_placed(values, option):
+def test_incompatible_options_are_refused_before_any_order_is_placed(values, option):
     with pytest.raises(DefiniteError, match=option):
         prepare(plan(**values))
 
 
-def test_a_trace_is_cut_or_repeated_to_the_orders_asked_for(tmp_path):
+def test_a_trace_is_cut_or_repeated_to_the_requested_number_of_orders(tmp_path):
     trace = tmp_path / "trace.csv"
     trace.write_text(
         HEADER + "".join(f"{number},22423,2,12.75,17850\n" for number in range(536_365, 536_368))
@@ -97,7 +97,7 @@ def test_a_rate_makes_an_open_loop():
     assert parse_arrivals(None, 5.0, 1) is None
 
 
-def test_a_number_of_orders_is_for_a_closed_loop():
+def test_a_number_of_orders_applies_only_to_a_closed_loop():
     with pytest.raises(DefiniteError, match="--orders is for a closed loop"):
         plan(orders=5, arrivals=Arrivals(50.0, 1.0)).check()
     assert (
@@ -133,7 +133,7 @@ def test_a_warm_up_that_leaves_nothing_to_measure_is_refused(tmp_path, duration_
         ),
     ],
 )
-def test_a_deployment_that_runs_is_not_asked_to_run_otherwise(values, message):
+def test_options_that_differ_from_the_running_deployment_are_refused(values, message):
     with pytest.raises(DefiniteError, match=message):
         check_attached(plan(**values), Settings(shards=2))
     check_attached(plan(shards=2, transport=Transport.DIRECT), Settings(shards=2))
@@ -153,7 +153,7 @@ def test_a_result_says_how_many_orders_were_asked_for(values, orders):
     assert plan(**values).to_json()["orders"] == orders
 
 
-def test_what_a_search_takes_is_refused_without_one_and_a_warm_up_of_nothing_is_none():
+def test_search_options_need_a_search_and_a_zero_warm_up_means_none():
     assert parse_search(None, None, find=False) == (None, 0.0)
     assert parse_search(None, 3.0, find=False) == (None, 3.0)
     assert parse_search(None, None, find=True) == (100.0, 1.0)
@@ -162,12 +162,12 @@ def test_what_a_search_takes_is_refused_without_one_and_a_warm_up_of_nothing_is_
         parse_search(20.0, None, find=False)
 
 
-def test_a_result_of_an_open_loop_says_no_concurrency():
+def test_the_result_of_an_open_loop_has_no_concurrency():
     assert plan(concurrency=7).to_json()["concurrency"] == 7
     assert plan(concurrency=7, arrivals=Arrivals(5.0, 1.0)).to_json()["concurrency"] is None
 
 
 @pytest.mark.parametrize("warm_up_s", [float("inf"), float("nan")])
-def test_a_warm_up_that_is_no_time_is_named_with_a_rate_too(warm_up_s):
+def test_an_invalid_warm_up_is_also_reported_in_an_open_loop(warm_up_s):
     with pytest.raises(DefiniteError, match="--warm-up"):
         parse_arrivals(10.0, None, 1, warm_up_s=warm_up_s)

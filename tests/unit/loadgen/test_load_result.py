@@ -99,7 +99,7 @@ def broken():
     return found
 
 
-def test_a_run_fits_the_schema_with_every_second_of_it():
+def test_a_result_fits_the_schema_and_includes_every_second():
     found = result()
     assert (found.schema_version, found.run, found.orders, found.lines, found.units) == (
         RESULT_SCHEMA,
@@ -141,7 +141,7 @@ def seconds(*samples, last=3):
     ]
 
 
-def test_processors_and_the_machine_are_those_of_the_whole_second():
+def test_cpu_and_machine_metrics_cover_the_whole_second():
     halves = [
         (-0.5, 0.0, 0.0),
         (0.0, 0.0, 0.0),
@@ -158,7 +158,7 @@ def test_cpu_times_are_interpolated_to_full_seconds():
     assert seconds(*beside, last=0) == [(1.0, 0.5)]
 
 
-def test_a_second_in_which_no_clock_was_read_is_unknown_and_not_nothing():
+def test_a_second_without_a_cpu_reading_is_unknown_and_not_zero():
     gap = [
         (0.0, 0.0, 0.0),
         (0.5, 0.5, 1.0),
@@ -175,7 +175,7 @@ def test_a_second_in_which_no_clock_was_read_is_unknown_and_not_nothing():
     ]
 
 
-def test_a_second_of_unknown_cpu_is_not_drawn_as_one_without():
+def test_a_second_with_unknown_cpu_is_not_drawn_as_zero():
     known = result()
     unknown = known.seconds[1].model_copy(update={"cpu_share": {}, "busy": None})
     drawn = known.model_copy(update={"seconds": [known.seconds[0], unknown, known.seconds[0]]})
@@ -195,7 +195,7 @@ def test_a_second_of_unknown_cpu_is_not_drawn_as_one_without():
         ("", "is empty"),
     ],
 )
-def test_a_file_that_is_no_result_is_refused(tmp_path, text, message):
+def test_a_file_that_is_not_a_result_is_refused(tmp_path, text, message):
     path = tmp_path / "a.json"
     if text is not None:
         path.write_text(text)
@@ -223,7 +223,7 @@ ENCODINGS = [
 
 
 @pytest.mark.parametrize(("mark", "encoding"), ENCODINGS)
-def test_the_same_result_in_every_form(tmp_path, mark, encoding):
+def test_every_file_encoding_gives_the_same_result(tmp_path, mark, encoding):
     path, expected = tmp_path / "result.json", LoadResult.model_validate_json(json.dumps(SAVED))
     for layout, text in LAYOUTS.items():
         path.write_bytes((mark + text).encode(encoding))
@@ -246,7 +246,7 @@ def test_the_same_result_in_every_form(tmp_path, mark, encoding):
         ),
     ],
 )
-def test_a_result_that_is_no_longer_one_is_refused_by_its_cause(tmp_path, content, cause):
+def test_a_damaged_result_is_refused_with_the_cause(tmp_path, content, cause):
     path = tmp_path / "result.json"
     path.write_bytes(content)
     with pytest.raises(DefiniteError, match=cause):
@@ -254,7 +254,7 @@ def test_a_result_that_is_no_longer_one_is_refused_by_its_cause(tmp_path, conten
 
 
 @pytest.mark.parametrize(("packer", "name"), [(gzip, "gzip"), (bz2, "bzip2"), (lzma, "xz")])
-def test_a_compressed_result_is_named_as_such(tmp_path, packer, name):
+def test_a_compressed_result_is_reported_as_compressed(tmp_path, packer, name):
     path = tmp_path / "a.json"
     path.write_bytes(packer.compress(json.dumps(summary().to_json()).encode()))
     with pytest.raises(DefiniteError, match=f"compressed with {name}: unpack"):
@@ -271,7 +271,7 @@ def test_a_compressed_result_is_named_as_such(tmp_path, packer, name):
         ({"latency_histogram": ""}, "latency_histogram"),
     ],
 )
-def test_what_page_and_comparison_cannot_use_is_refused(tmp_path, changed, field):
+def test_a_result_that_the_report_and_comparison_cannot_use_is_refused(tmp_path, changed, field):
     path = tmp_path / "a.json"
     path.write_text(json.dumps(summary().to_json() | changed))
     with pytest.raises(DefiniteError, match=f"not a result of raytx load: {field}"):
@@ -291,7 +291,7 @@ def test_another_schema_is_refused(tmp_path):
     assert LoadResult.read(path) == result()
 
 
-def test_what_a_later_version_adds_is_kept(tmp_path):
+def test_fields_from_a_later_version_are_kept(tmp_path):
     path, plain = tmp_path / "a.json", summary().to_json()
     for part in (
         plain,
@@ -307,7 +307,7 @@ def test_what_a_later_version_adds_is_kept(tmp_path):
         assert part.model_extra == {"later": 7}
 
 
-def test_the_page_needs_nothing_else_and_shows_what_happened(tmp_path):
+def test_the_report_page_is_self_contained_and_shows_the_run(tmp_path):
     path = tmp_path / "report.html"
     write_report(result().model_copy(update={"machine": "build-3"}), path)
     page = path.read_text()
@@ -330,7 +330,7 @@ def test_the_page_needs_nothing_else_and_shows_what_happened(tmp_path):
         assert outside not in page, outside
 
 
-def test_the_page_of_a_run_that_failed_says_so_and_escapes(tmp_path):
+def test_the_report_page_of_a_failed_run_says_so_and_escapes_its_text(tmp_path):
     path = tmp_path / "report.html"
     plain = {
         **summary().to_json(),
@@ -347,7 +347,7 @@ def test_the_page_of_a_run_that_failed_says_so_and_escapes(tmp_path):
         write_report(result(), tmp_path / "none" / "report.html")
 
 
-def test_results_side_by_side_are_ratios():
+def test_compared_results_are_shown_as_ratios():
     faster = summary(
         tally=tally((500, 1_000, 25_000)),
         settings={"workload": "retail", "concurrency": 8, "data": "y"},
@@ -369,7 +369,7 @@ def test_results_side_by_side_are_ratios():
     assert "differs: concurrency: 4 and 8" in text.get()
 
 
-def test_what_two_runs_ran_on_is_compared_as_well():
+def test_the_environments_of_two_runs_are_also_compared():
     first, second = (
         summary(
             seed=shards,
@@ -422,7 +422,7 @@ def test_a_file_that_cannot_be_written_is_refused_before_anything_is_placed(
     assert f"{option}: {tmp_path / place} cannot be written" in ended.output
 
 
-def test_a_file_in_a_data_directory_that_is_still_to_be_made_is_taken(tmp_path, monkeypatch):
+def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path, monkeypatch):
     class PlacedError(Exception):
         """It came so far."""
 
@@ -438,7 +438,9 @@ def test_a_file_in_a_data_directory_that_is_still_to_be_made_is_taken(tmp_path, 
 
 
 @pytest.mark.parametrize(("found", "code"), [({}, 2), ({"check": broken()}, 1)])
-def test_the_result_is_shown_whatever_becomes_of_its_files(tmp_path, monkeypatch, found, code):
+def test_the_result_is_shown_even_if_its_files_cannot_be_written(
+    tmp_path, monkeypatch, found, code
+):
     place, page = tmp_path / "place", tmp_path / "page.html"
     place.mkdir()
 
@@ -465,7 +467,7 @@ def test_the_result_is_shown_whatever_becomes_of_its_files(tmp_path, monkeypatch
     assert "<svg" in page.read_text()
 
 
-def test_results_that_were_kept_are_compared_and_drawn_by_commands(tmp_path):
+def test_commands_compare_and_plot_saved_results(tmp_path):
     first, second, page = tmp_path / "a.json", tmp_path / "b.json", tmp_path / "page.html"
     first.write_text(json.dumps(summary().to_json()))
     second.write_text(json.dumps(summary(tally=tally((9_000,))).to_json()))

@@ -102,13 +102,13 @@ def run(tmp_path, monkeypatch):
     return Run(tmp_path / "data", monkeypatch)
 
 
-def test_a_run_places_what_was_asked_for_and_is_judged(run):
+def test_a_run_places_the_requested_orders_and_is_checked(run):
     summary = run.load(orders=20)
     assert summary.ok
     assert summary.to_json()["committed"] == 20
 
 
-def test_samples_of_ones_own_saga_go_on_though_most_were_refused(run):
+def test_samples_of_a_custom_saga_continue_even_if_most_were_refused(run):
     own = {"workload": "actors.orders:place_order", "orders": 40}
     run.at = dict.fromkeys(range(9, 41), raises(DefiniteError("E_TOO_LARGE", "refused")))
     assert run.load(**own).to_json()["rejected"] == 32
@@ -127,7 +127,7 @@ def test_samples_of_ones_own_saga_go_on_though_most_were_refused(run):
         DefiniteError("E_INVALID_INPUT", "a failing feed"),
     ],
 )
-def test_a_run_that_is_ended_is_checked_as_well(run, monkeypatch, error):
+def test_an_interrupted_run_is_still_checked(run, monkeypatch, error):
     def fails(client, prepared, **_rest):
         for _ in range(3):
             work = prepared.workload.feed().take()
@@ -150,7 +150,7 @@ def _notes_at_the_end(_plan, _run, history, pipe):
     history.write_text("noted")
 
 
-def test_drivers_write_their_histories_when_a_run_is_ended(tmp_path, monkeypatch):
+def test_drivers_write_their_histories_when_a_run_is_interrupted(tmp_path, monkeypatch):
     monkeypatch.setattr(place, "_work", _notes_at_the_end)
     plan, history = LoadPlan(data=tmp_path, app="a:b", processes=1), tmp_path / "history"
     with pytest.raises(KeyboardInterrupt), place.driver_processes(plan, "run", [history]):
@@ -158,7 +158,7 @@ def test_drivers_write_their_histories_when_a_run_is_ended(tmp_path, monkeypatch
     assert history.read_text() == "noted"
 
 
-def test_violations_of_a_run_that_is_ended_are_shown(run, monkeypatch):
+def test_violations_of_an_interrupted_run_are_shown(run, monkeypatch):
     def fails(client, _prepared, **_rest):
         client.history.ok(client.history.invoke("no-such-key", saga="place_order"), "0" * 32)
         raise KeyboardInterrupt
@@ -171,7 +171,7 @@ def test_violations_of_a_run_that_is_ended_are_shown(run, monkeypatch):
     assert "no-such-key" in run.said
 
 
-def test_stores_that_cannot_be_judged_do_not_hide_what_ended_the_run(run, monkeypatch):
+def test_unreadable_stores_do_not_hide_the_error_that_ended_the_run(run, monkeypatch):
     monkeypatch.setattr(load, "place", raises(KeyboardInterrupt()))
     monkeypatch.setattr(
         load, "audit", raises(DefiniteError("E_STORE_REFUSED", "the log is [damaged]"))
@@ -181,7 +181,7 @@ def test_stores_that_cannot_be_judged_do_not_hide_what_ended_the_run(run, monkey
     assert "cannot be checked: E_STORE_REFUSED: the log is [damaged]" in run.said
 
 
-def test_nothing_is_judged_where_nothing_was_reached(run, monkeypatch):
+def test_nothing_is_checked_if_the_deployment_was_never_reached(run, monkeypatch):
     monkeypatch.setattr(
         load, "connect", raises(IndefiniteError("E_UNREACHABLE", "nobody is there"))
     )
@@ -242,7 +242,7 @@ def test_faults_begin_with_the_first_outcome(tmp_path):
     assert summary.faults[0].at_ns > outcome_ns
 
 
-def test_a_plan_into_which_nothing_fits_is_refused_before_anything_is_placed(run):
+def test_a_run_too_short_for_any_fault_is_refused_before_any_order_is_placed(run):
     with pytest.raises(DefiniteError, match="no fault fits"):
         run.load(orders=5, chaos="seconds=0")
     assert not run.path.exists()

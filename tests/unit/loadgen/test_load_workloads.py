@@ -46,9 +46,7 @@ def money(source):
 
 
 @pytest.mark.parametrize("orders", [1, 7, 500, 20_001, 45_000])
-def test_transfers_are_valid_have_keys_of_their_own_and_are_covered_if_all_commit_in_any_order(
-    orders,
-):
+def test_transfers_are_valid_have_unique_keys_and_are_funded_in_any_commit_order(orders):
     source = Transfers(orders=orders, run="run", seed=1)
     opened, spent, keys = money(source), Counter(), set()
     for number in range(orders):
@@ -65,7 +63,7 @@ def test_transfers_are_valid_have_keys_of_their_own_and_are_covered_if_all_commi
     assert {work.saga for work in works(source, min(orders, 4))} <= source.orders_are
 
 
-def test_too_little_money_is_a_share_of_what_is_paid():
+def test_a_shortage_of_money_is_a_share_of_the_payments():
     whole, half = (
         Transfers(orders=1_000, run="run", seed=1, share=share) for share in (None, Decimal("0.5"))
     )
@@ -74,7 +72,7 @@ def test_too_little_money_is_a_share_of_what_is_paid():
     assert DISTINCT % 2 == 0
 
 
-def test_a_saga_of_ones_own_is_placed_by_its_example_after_the_apps_opening():
+def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
     found = prepare(plan(app="actors.bank:app", workload="actors.bank:transfer", orders=5)).workload
     placed = works(found, 6)
     assert placed[5] is None
@@ -93,7 +91,7 @@ def test_a_saga_of_ones_own_is_placed_by_its_example_after_the_apps_opening():
 
 
 @pytest.mark.parametrize("workload", ["retail", "bank"])
-def test_a_share_of_an_open_loop_is_that_of_what_arrives(workload, tmp_path):
+def test_in_an_open_loop_a_share_refers_to_the_arrivals(workload, tmp_path):
     path = tmp_path / "arrivals.csv"
     path.write_text("second,count\n" + "".join(f"{second},1\n" for second in range(100)))
     for arrivals in (
@@ -132,7 +130,7 @@ def test_the_app_follows_from_the_workload(workload, app, found, tmp_path):
 
 
 @pytest.mark.parametrize("workload", ["no.such:saga", "actors.bank:NORTH"])
-def test_a_saga_that_is_none_is_refused(workload, tmp_path):
+def test_an_unknown_saga_is_refused(workload, tmp_path):
     with pytest.raises(DefiniteError, match="E_CONFIG"):
         app_for(workload, tmp_path, None)
 
@@ -151,7 +149,7 @@ def test_a_saga_without_an_example_is_refused(tmp_path, monkeypatch):
     sys.modules.pop("plain_trip")
 
 
-def test_an_example_that_raises_later_on_is_named_by_its_number():
+def test_an_example_that_raises_later_is_identified_by_its_number():
     saga = replace(
         bank.saga("transfer"),
         example=lambda number: [bank.saga("transfer").sample(number)][number // 7],
@@ -172,7 +170,7 @@ def test_an_example_that_raises_later_on_is_named_by_its_number():
         ("transfer, transfer_back", "examples for transfer, transfer_back: name one"),
     ],
 )
-def test_an_app_is_a_workload_where_one_of_its_sagas_has_an_example(
+def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
     tmp_path, monkeypatch, examples, message
 ):
     name = f"own_{len(examples)}"
@@ -192,7 +190,7 @@ def test_an_app_is_a_workload_where_one_of_its_sagas_has_an_example(
     sys.modules.pop(name)
 
 
-def test_uniform_orders_spread_over_everything_and_hot_ones_share_one_sku():
+def test_uniform_orders_cover_all_skus_and_hot_orders_share_one():
     uniform = make_baskets(3_000, 1, profile=OrderProfile.UNIFORM)
     lines = [line for number in range(len(uniform)) for line in uniform[number].lines]
     by_sku = Counter(line.sku for line in lines)
@@ -235,12 +233,12 @@ def test_uniform_orders_spread_over_everything_and_hot_ones_share_one_sku():
         ({"skip_bad": True}, "--skip-bad needs --trace"),
     ],
 )
-def test_what_does_not_go_together_is_refused(values, message):
+def test_incompatible_options_are_refused(values, message):
     with pytest.raises(DefiniteError, match=message):
         plan(**values).check()
 
 
-def test_processes_have_parts_that_add_up():
+def test_the_shares_of_the_processes_add_up():
     whole = plan(orders=11, concurrency=5, processes=3)
     parts = [whole.share(index) for index in range(3)]
     assert [part.orders for part in parts] == [4, 4, 3]
@@ -258,7 +256,7 @@ def test_processes_have_parts_that_add_up():
 
 
 @pytest.mark.parametrize(("workload", "skus"), [("hot", 1), ("uniform", SKUS)])
-def test_processes_order_of_one_shop_and_each_something_else(workload, skus):
+def test_processes_place_different_orders_at_the_same_shop(workload, skus):
     whole = plan(workload=workload, orders=16_000, processes=4)
     parts = [prepare(whole.share(index)).workload.baskets for index in range(4)]
     lines = [line for part in parts for number in range(len(part)) for line in part[number].lines]
@@ -267,7 +265,7 @@ def test_processes_order_of_one_shop_and_each_something_else(workload, skus):
     assert len({tuple(part[number].customer for number in range(20)) for part in parts}) == 4
 
 
-def test_samples_are_shared_out_one_by_one():
+def test_samples_are_distributed_one_by_one():
     whole = plan(app="actors.bank:app", workload="actors.bank:transfer", orders=4, processes=2)
     ids = [
         work.input["transfer_id"]
@@ -277,7 +275,7 @@ def test_samples_are_shared_out_one_by_one():
     assert ids == ["transfer-0", "transfer-2", "transfer-1", "transfer-3"]
 
 
-def test_processes_place_no_sample_twice_whatever_the_log_holds_when_they_begin(tmp_path):
+def test_processes_place_no_sample_twice_regardless_of_the_logs_contents(tmp_path):
     shop = Shop(tmp_path, bank)
     whole = plan(
         data=tmp_path, app="actors.bank:app", workload="actors.bank:transfer", orders=9, processes=4
@@ -298,7 +296,7 @@ def test_processes_place_no_sample_twice_whatever_the_log_holds_when_they_begin(
     assert first + 9 <= take_samples(tmp_path, 5) == take_samples(tmp_path, 1) - 5
 
 
-def test_samples_are_taken_once_though_a_run_of_them_left_nothing_in_the_log(tmp_path):
+def test_samples_are_used_once_even_if_their_run_left_nothing_in_the_log(tmp_path):
     Shop(tmp_path).close()
     begun = [take_samples(tmp_path, 1_000) for _ in range(3)]
     assert begun == [begun[0], begun[0] + 1_000, begun[0] + 2_000]
@@ -308,14 +306,14 @@ def test_samples_are_taken_once_though_a_run_of_them_left_nothing_in_the_log(tmp
         take_samples(tmp_path, 1)
 
 
-def test_a_directory_on_which_nothing_was_noted_goes_on_behind_its_log(tmp_path):
+def test_a_directory_without_a_sample_counter_continues_after_its_log(tmp_path):
     shop = Shop(tmp_path, bank)
     shop.submit("key", "transfer", bank.saga("transfer").sample(1).model_dump())
     shop.close()
     assert take_samples(tmp_path, 1) >= 2
 
 
-def test_a_trace_is_shared_out_order_by_order(tmp_path):
+def test_a_trace_is_distributed_order_by_order(tmp_path):
     path = tmp_path / "trace.csv"
     path.write_text(
         "InvoiceNo,StockCode,Quantity,UnitPrice,CustomerID\n"

@@ -57,7 +57,7 @@ def plan_for(path, **options):
 
 
 @pytest.mark.parametrize("rows", [ROWS, ROWS[::-1]], ids=["oldest first", "newest first"])
-def test_of_a_file_in_sequence_no_more_is_read_than_the_orders_that_are_wanted(tmp_path, rows):
+def test_a_sorted_file_is_read_only_up_to_the_requested_orders(tmp_path, rows):
     path = save(tmp_path, text(rows))
     whole, part = read_trace(path), read_trace(path, orders_max=WANTED)
     assert part.rows <= ROWS_NEEDED < whole.rows
@@ -70,7 +70,7 @@ def test_the_rest_of_a_compressed_file_is_not_unpacked(tmp_path, pack):
     assert read_trace(cut_off, orders_max=WANTED).rows <= ROWS_NEEDED
 
 
-def test_the_rest_of_a_pipe_is_not_taken(tmp_path):
+def test_the_rest_of_a_pipe_is_not_read(tmp_path):
     path = tmp_path / "pipe"
     os.mkfifo(path)
     with ThreadPoolExecutor() as pool:
@@ -117,7 +117,7 @@ def test_processes_share_one_reading_of_the_first_orders(tmp_path):
 
 
 @pytest.mark.parametrize("by", ["StockCode", "Description", "Quantity", "UnitPrice", "nothing"])
-def test_a_file_that_is_sorted_by_something_else_gives_whole_orders(tmp_path, by):
+def test_a_file_sorted_by_another_field_gives_whole_orders(tmp_path, by):
     # Within one value the invoices still rise, as a spreadsheet leaves them
     rows = sorted(ROWS, key=lambda row: row[HEADER.index(by)]) if by in HEADER else shuffled(ROWS)
     trace = read_trace(save(tmp_path, text(rows)), orders_max=WANTED)
@@ -132,13 +132,13 @@ def test_a_file_that_is_sorted_by_something_else_gives_whole_orders(tmp_path, by
         ("Warehouse", lambda at, _: "north" if at % 2 else "south"),
     ],
 )
-def test_a_file_that_is_sorted_by_a_further_column_gives_whole_orders(tmp_path, name, value):
+def test_a_file_sorted_by_an_extra_column_gives_whole_orders(tmp_path, name, value):
     rows = sorted(([*row, value(at, row)] for at, row in enumerate(ROWS)), key=lambda row: row[-1])
     trace = read_trace(save(tmp_path, text(rows, [*HEADER, name])), orders_max=WANTED)
     assert {len(lines) for _, lines in first_orders(trace)} == {LINES}
 
 
-def test_further_columns_that_vary_or_are_empty_let_the_reading_stop(tmp_path):
+def test_extra_columns_that_vary_or_are_empty_do_not_force_a_full_read(tmp_path):
     rows = [[str(at), *row, ""] for at, row in enumerate(ROWS)]
     path = save(tmp_path, text(rows, ["", *HEADER, "Remark"]))
     assert read_trace(path, orders_max=WANTED).rows <= ROWS_NEEDED

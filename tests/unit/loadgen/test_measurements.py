@@ -67,7 +67,7 @@ def tally(answer=Answer.COMMITTED, second=0, warm=True):
     return made
 
 
-def test_latencies_keep_three_digits():
+def test_latencies_keep_three_significant_digits():
     made = tally()
     assert made.latencies.get_total_count() == len(LATENCIES)
     for percent, latency_us in zip((16, 33, 50, 66, 83, 100), LATENCIES, strict=True):
@@ -82,7 +82,7 @@ def test_latencies_keep_three_digits():
 
 
 @pytest.mark.parametrize("power", [7, 10, 16, 20])
-def test_a_seconds_percentiles_are_within_one_percent(power):
+def test_the_percentiles_of_each_second_are_within_one_percent(power):
     """The worst of a power of two is just below the second step that is kept."""
     for bits in (6, 7):
         worst_us = 2**power + 2 ** (power - bits) - 1
@@ -92,13 +92,13 @@ def test_a_seconds_percentiles_are_within_one_percent(power):
         assert worst_us * 0.99 <= shown_us <= worst_us
 
 
-def test_what_began_in_the_warm_up_shows_in_its_second_only():
+def test_an_order_from_the_warm_up_appears_only_in_the_per_second_statistics():
     made = tally(warm=False)
     assert made.latencies.get_total_count() == 0
     assert made.seconds[0].percentile_ms(100) == pytest.approx(1_000, rel=0.01)
 
 
-def test_tallies_add_up_also_by_way_of_another_process():
+def test_tallies_add_up_across_processes():
     parts = [tally(), tally(Answer.ABORTED, second=1), tally(Answer.REJECTED, second=1)]
     carried = pickle.loads(pickle.dumps(parts))
     for whole in (sum_tallies(parts), sum_tallies(carried)):
@@ -124,7 +124,7 @@ def test_tallies_add_up_also_by_way_of_another_process():
         assert whole.seconds[0].latencies_us.total() == 6
 
 
-def test_what_is_shown_is_a_copy_since_the_clients_thread_goes_on_counting():
+def test_progress_is_a_copy_because_the_clients_thread_keeps_counting():
     made = tally()
     shown = made.for_progress()
     made.by_saga["place_order"].add(Answer.ABORTED, "NEW", 1)
@@ -144,7 +144,7 @@ def test_what_is_shown_is_a_copy_since_the_clients_thread_goes_on_counting():
     assert len({id(counts) for one in seen for counts in one.by_saga.values()}) == len(seen)
 
 
-def test_only_orders_count_as_orders():
+def test_other_transactions_do_not_count_as_orders():
     made = Tally(frozenset({"transfer", "transfer_back"}))
     for saga in ("transfer", "transfer_back", "open_accounts"):
         made.by_saga[saga].add(Answer.COMMITTED, "", 2)
@@ -205,7 +205,7 @@ def test_ticks_fall_on_half_seconds(clock):
     assert ticks_ms == [730, 1_000, 1_500]
 
 
-def test_the_line_says_rate_latency_reasons_and_recoveries():
+def test_the_progress_line_shows_rate_latency_reasons_and_recoveries():
     made = tally(Answer.ABORTED)
     done, line = describe(made, 7, 100, 2)
     assert done == 6

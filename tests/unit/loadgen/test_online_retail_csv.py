@@ -33,7 +33,7 @@ def row(
     return f"{invoice},{sku},{text},{quantity},{date},{price},{customer},{country}"
 
 
-def test_lines_of_one_invoice_are_one_order_even_apart(tmp_path):
+def test_lines_of_one_invoice_form_one_order_even_if_they_are_not_adjacent(tmp_path):
     trace = read_trace(
         write(
             tmp_path,
@@ -76,7 +76,7 @@ def test_codes_are_folded_to_upper_case_and_a_sku_on_several_lines_is_summed(tmp
         ({"customer": ""}, Skipped.NO_CUSTOMER),
     ],
 )
-def test_a_row_that_is_no_order_line_is_counted_by_reason(tmp_path, odd, reason):
+def test_rows_that_are_not_order_lines_are_counted_by_reason(tmp_path, odd, reason):
     trace = read_trace(write(tmp_path, GOOD, row(**odd)))
     assert trace.rows == 2
     assert trace.skipped == {reason: 1}
@@ -106,14 +106,14 @@ def test_a_broken_row_is_refused_by_number_and_column(tmp_path, broken, message)
     assert caught.value.code == "E_TRACE_ROW"
 
 
-def test_skip_bad_counts_broken_rows_and_tells_the_first(tmp_path):
+def test_skip_bad_counts_broken_rows_and_reports_the_first(tmp_path):
     trace = read_trace(write(tmp_path, GOOD, row(quantity="six"), row(sku="22423")), skip_bad=True)
     assert trace.skipped == {Skipped.BAD_ROW: 1}
     assert trace.bad == ["row 2 (line 3 of the file), column Quantity: 'six' is not a whole number"]
     assert demand_of(trace.baskets, 1).lines == 2
 
 
-def test_skip_bad_goes_on_after_a_row_that_is_not_csv(tmp_path):
+def test_skip_bad_continues_after_a_row_that_is_not_csv(tmp_path):
     trace = read_trace(write(tmp_path, GOOD, row(text='"a"b'), row(sku="22423")), skip_bad=True)
     assert trace.skipped == {Skipped.BAD_ROW: 1}
     assert demand_of(trace.baskets, 1).lines == 2
@@ -124,7 +124,7 @@ def test_two_customers_on_one_invoice_are_a_broken_row(tmp_path):
         read_trace(write(tmp_path, GOOD, row(customer="13047")))
 
 
-def test_xz_and_plain_read_the_same(tmp_path):
+def test_compressed_and_plain_files_read_the_same(tmp_path):
     plain = write(tmp_path, GOOD, row(sku="22423"))
     packed = tmp_path / "trace.csv.xz"
     packed.write_bytes(lzma.compress(plain.read_bytes()))
@@ -138,7 +138,7 @@ def test_a_truncated_archive_is_refused(tmp_path):
         read_trace(packed)
 
 
-def test_header_may_be_reordered_and_needs_the_columns(tmp_path):
+def test_columns_may_be_in_any_order_but_must_all_exist(tmp_path):
     header = "CustomerID,Quantity,UnitPrice,StockCode,InvoiceNo"
     trace = read_trace(write(tmp_path, "17850.0,6,2.55,85123A,536365", header=header))
     assert trace.baskets[0].lines == [Line("85123A", 6, 255)]
@@ -164,7 +164,7 @@ def test_prices_are_rounded_half_to_even_pence_without_floats(tmp_path):
     assert [line.unit_price_minor for line in trace.baskets[0].lines] == [2, 4, 64_950, 100]
 
 
-def test_credit_notes_keep_their_place_and_leave_out_what_cannot_come_back(tmp_path):
+def test_credit_notes_keep_their_position_and_omit_items_that_cannot_be_returned(tmp_path):
     trace = read_trace(
         write(
             tmp_path,

@@ -58,12 +58,12 @@ def intended(seed):
     return [b - a for a, b in pairwise(times)]
 
 
-def test_arrivals_follow_from_the_seed_alone():
+def test_arrivals_depend_only_on_the_seed():
     assert intended(3) == intended(3)
     assert intended(3) != intended(4)
 
 
-def test_what_is_not_answered_does_not_slow_arrivals_down():
+def test_unanswered_orders_do_not_slow_down_arrivals():
     client = Client(lambda number: None)
     _, tally, work = run(client, patience_s=0.5)
     # 200 are expected, their standard deviation is 14
@@ -72,7 +72,7 @@ def test_what_is_not_answered_does_not_slow_arrivals_down():
     assert work.outcomes.count(Answer.UNKNOWN) == len(client.times)
 
 
-def test_what_nobody_answered_is_measured_by_the_time_that_was_waited():
+def test_the_latency_of_an_unanswered_order_is_the_time_waited():
     """A fifth hangs: without it p99 would be that of the others, who are answered at once."""
     client = Client(lambda number: None if number % 5 == 0 else COMMITTED)
     answered: list[tuple[int, int]] = []
@@ -94,7 +94,7 @@ def test_what_nobody_answered_is_measured_by_the_time_that_was_waited():
     )
 
 
-def test_the_last_outcome_ends_the_time_and_not_the_end_of_patience():
+def test_the_measured_time_ends_at_the_last_outcome_and_not_the_timeout():
     client, times = Client(lambda number: None if number == 1 else COMMITTED), []
     loop, tally, _ = run(
         client,
@@ -122,7 +122,7 @@ def test_latency_counts_from_the_intended_arrival():
     assert late.get_value_at_percentile(80) >= 20_000
 
 
-def test_how_late_submits_are_themselves_is_measured():
+def test_the_lateness_of_submits_is_measured():
     """The generator is late if its thread was blocked, not if the deployment is slow."""
 
     def answer(number):
@@ -173,7 +173,7 @@ def test_a_refusal_raised_by_submit_is_counted_as_well():
     assert set(tally.orders.outcomes) == {Answer.REJECTED}
 
 
-def test_what_is_told_counts_for_its_own_second_however_late_it_is_noticed():
+def test_an_outcome_counts_in_its_own_second_however_late_it_is_noticed():
     """The thread is blocked from 0.5 s to 1.2 s: outcomes count in the second they came in."""
     client = Client(lambda number: None)
     submit, timers = client.submit, []
@@ -202,13 +202,13 @@ def test_what_is_told_counts_for_its_own_second_however_late_it_is_noticed():
     )
 
 
-def test_an_unknown_outcome_is_unknown():
+def test_an_unknown_outcome_is_counted_as_unknown():
     _, tally, _ = run(Client(lambda number: IndefiniteError("E_UNREACHABLE", "gone")), duration=0.1)
     assert set(tally.orders.outcomes) == {Answer.UNKNOWN}
     assert tally.censored == tally.latencies.get_total_count() == tally.orders.outcomes.total()
 
 
-def test_answers_of_another_thread_end_the_run():
+def test_the_run_ends_when_answers_come_from_another_thread():
     client = Client(lambda number: None)
     timer = threading.Timer(
         0.4, lambda: [handle.settle(COMMITTED, None) for handle in client.handles]
@@ -232,7 +232,7 @@ def test_arrivals_out_of_range_are_refused(rate, duration):
         Arrivals(rate, duration)
 
 
-def test_enough_work_is_expected():
+def test_the_expected_number_of_arrivals_is_high_enough():
     assert Arrivals(100, 10).expected > 1_000 + 5 * 31
 
 

@@ -69,7 +69,7 @@ SCRIPT = {
 }
 
 
-def test_a_driver_through_a_recorded_client_leaves_its_history(tmp_path):
+def test_a_driver_with_a_recorded_client_writes_a_history(tmp_path):
     feed = OneByOne(SCRIPT)
     with HistoryWriter(tmp_path / "h", "driver") as history:
         Driver(
@@ -90,7 +90,7 @@ def test_a_driver_through_a_recorded_client_leaves_its_history(tmp_path):
     assert feed.outcomes == {key: answers[-1][0] for key, answers in found.items()}
 
 
-def test_a_history_is_kept_in_a_new_file_only(tmp_path):
+def test_a_history_is_written_only_to_a_new_file(tmp_path):
     kept = tmp_path / "kept.jsonl"
     with histories(kept) as files:
         assert files.main == kept
@@ -104,7 +104,7 @@ def test_a_history_is_kept_in_a_new_file_only(tmp_path):
     assert not files.main.exists()
 
 
-def test_a_run_that_was_refused_leaves_no_history_in_the_way_of_the_next_one(tmp_path):
+def test_a_refused_run_leaves_no_history_file_that_blocks_the_next_run(tmp_path):
     kept = tmp_path / "kept.jsonl"
     with contextlib.suppress(KeyboardInterrupt), histories(kept) as files:
         files.more(2)

@@ -12,13 +12,13 @@ def content(baskets):
     ]
 
 
-def test_the_same_seed_gives_the_same_orders_and_another_seed_others():
+def test_the_orders_depend_only_on_the_seed():
     assert content(make_baskets(50, 7)) == content(make_baskets(50, 7))
     assert content(make_baskets(50, 7)) != content(make_baskets(50, 8))
     assert content(make_baskets(20, 7)) == content(make_baskets(50, 7))[:20]
 
 
-def test_lines_may_be_bounded():
+def test_the_number_of_lines_per_order_can_be_limited():
     baskets = make_baskets(300, 1, LineRange(1, 3))
     assert {len(baskets[n].lines) for n in range(300)} == {1, 2, 3}
 
@@ -27,7 +27,7 @@ def test_a_long_run_repeats_a_bounded_number_of_orders():
     assert len(make_baskets(DISTINCT_MAX + 5, 1, LineRange(1, 1))) == DISTINCT_MAX
 
 
-def test_the_shape_is_the_measured_one():
+def test_generated_orders_match_the_measured_distribution():
     baskets = make_baskets(3_000, 1)
     sizes = sorted(len(baskets[n].lines) for n in range(3_000))
     skus = Counter(

@@ -23,7 +23,7 @@ def back(quantity: int) -> Line:
     return Line(MUG.sku, quantity, MUG.unit_price_minor)
 
 
-def test_the_latest_earlier_sale_that_fits_is_taken():
+def test_a_return_matches_the_latest_suitable_earlier_sale():
     found = match_returns(
         baskets(("17850", [MUG]), ("17850", [MUG]), ("17850", [MUG])), [note(2, back(3))]
     )
@@ -31,7 +31,7 @@ def test_the_latest_earlier_sale_that_fits_is_taken():
     assert found.unmatched_lines == 0
 
 
-def test_no_more_comes_back_than_was_sold():
+def test_returns_never_exceed_the_sale():
     sold = baskets(("17850", [MUG]), ("17850", [MUG]))
     found = match_returns(
         sold, [note(2, back(3)), note(2, back(3), invoice="C2"), note(2, back(3), invoice="C3")]
@@ -40,7 +40,7 @@ def test_no_more_comes_back_than_was_sold():
     assert found.unmatched_lines == 1
 
 
-def test_customer_price_and_quantity_must_fit():
+def test_customer_price_and_quantity_must_match():
     sold = baskets(("17850", [MUG]))
     other = [
         note(1, back(1), customer="13047"),
@@ -56,7 +56,7 @@ def test_a_later_sale_does_not_count():
     assert found.unmatched_lines == 1
 
 
-def test_one_note_over_two_orders_is_one_return_each():
+def test_a_credit_note_for_two_orders_gives_a_return_for_each():
     tray = Line("23407", 2, 995)
     sold = baskets(("17850", [MUG]), ("17850", [tray, tray]))
     found = match_returns(sold, [note(2, back(1), tray, tray)])

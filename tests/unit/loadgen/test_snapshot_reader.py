@@ -62,7 +62,7 @@ def watch(tmp_path, service):
     return read_history([tmp_path / "h"])
 
 
-def test_what_is_held_is_noted_and_every_snapshot_released(tmp_path):
+def test_holds_are_recorded_and_every_snapshot_is_released(tmp_path):
     snapshots = [Snapshot(), Snapshot()]
     history = watch(tmp_path, Inventory(*snapshots))
     assert len(history.reads) == 2
@@ -81,7 +81,7 @@ def stumbling(tmp_path, history):
     return SnapshotWatcher(tmp_path, app, history, pause_s=0.001)
 
 
-def test_a_reader_that_stumbles_says_so(tmp_path):
+def test_a_reader_that_fails_reports_its_error(tmp_path):
     with (
         HistoryWriter(tmp_path / "h", "reader") as history,
         pytest.raises(ValueError, match="damaged"),

@@ -59,7 +59,7 @@ def summary(**changes):
     return Summary(**{**values, **changes})
 
 
-def test_json_has_the_names_and_units_that_are_promised():
+def test_the_json_has_the_documented_names_and_units():
     plain = json.loads(json.dumps(summary().to_json()))
     assert {name: plain[name] for name in ("orders", "lines", "units", "amount_minor")} == {
         "orders": 10,
@@ -91,7 +91,7 @@ def test_json_has_the_names_and_units_that_are_promised():
     assert "returns" not in plain
 
 
-def test_cpu_is_divided_by_the_orders_that_were_worked_for():
+def test_cpu_time_is_divided_by_the_orders_processed():
     """Refusals are cheap: if they counted as orders, an overloaded deployment would look cheap."""
     made = summary()
     made.tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
@@ -104,7 +104,7 @@ def test_cpu_is_divided_by_the_orders_that_were_worked_for():
     }
 
 
-def test_where_no_order_was_worked_for_there_is_no_cost_of_one():
+def test_without_processed_orders_there_is_no_cost_per_order():
     made = summary(tally=Tally())
     made.tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
     assert made.to_json()["cpu_us_per_order"] == {}
@@ -113,7 +113,7 @@ def test_where_no_order_was_worked_for_there_is_no_cost_of_one():
     assert "CPU µs/order" in out.getvalue()
 
 
-def test_returns_and_rows_stand_apart():
+def test_returns_and_rows_are_reported_separately():
     made = summary(
         unmatched_return_lines=4,
         skipped_returns=2,
@@ -131,7 +131,7 @@ def test_returns_and_rows_stand_apart():
     assert plain["rows"]["skipped"] == {"credit_note": 1}
 
 
-def test_aborts_are_fine_and_the_rest_is_not():
+def test_aborts_do_not_fail_a_run_but_other_errors_do():
     assert summary().ok
     assert not summary(audit=Audit(ok=False)).ok
     assert not summary(check=wrong()).ok
@@ -155,7 +155,7 @@ def test_a_run_that_ended_within_its_warm_up_has_measured_nothing_and_says_so():
     assert refused.all_notes() == []
 
 
-def test_what_was_told_wrong_is_named():
+def test_wrong_outcomes_are_reported():
     plain = summary(check=wrong()).to_json()
     assert plain["wrong_outcomes"] == ["K key: told COMMITTED, the log says ABORTED"]
     assert (plain["wrong_outcomes_count"], plain["history"]["by_invariant"]["K"]) == (1, 1)
@@ -179,7 +179,7 @@ def test_latencies_that_are_lower_bounds_are_counted_and_named():
     assert "note: 3 measured orders had no outcome" in out.getvalue()
 
 
-def test_submits_that_were_mostly_repeats_are_named():
+def test_a_run_whose_submits_were_mostly_retries_gets_a_warning():
     made = summary()
     orders = sum(made.tally.orders.outcomes.values())
     made.tally.repeats = orders // 20
@@ -198,7 +198,7 @@ def late(*lateness_ms):
     return made
 
 
-def test_how_late_the_generator_was_is_told_of_an_open_loop():
+def test_an_open_loop_reports_the_lateness_of_the_generator():
     assert summary().to_json()["lateness_ms"] is None
     plain = late(*[1.0] * 98, 3.0, 7.0).to_json()
     assert plain["lateness_ms"] == {
@@ -211,7 +211,7 @@ def test_how_late_the_generator_was_is_told_of_an_open_loop():
     assert "lateness ms" in out.getvalue()
 
 
-def test_a_generator_that_cannot_keep_up_is_named_where_that_is_a_part_of_what_is_read_as_latency():
+def test_a_generator_that_falls_behind_gets_a_warning_if_it_affects_the_latency():
     # p99 of the latencies is 100 ms
     (note,) = late(*[40.0] * 99, 80.0).to_json()["notes"]
     assert note.startswith(
@@ -250,7 +250,7 @@ def test_the_tables_show_outcomes_and_the_audit(changes, text):
     assert "OUT_OF_STOCK" in out.getvalue()
 
 
-def test_an_order_refused_for_overload_is_no_failure_of_the_run_but_any_other_refusal_is():
+def test_only_an_overload_refusal_does_not_fail_the_run():
     tally = Tally(wall_s=1.0)
     tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
     assert summary(tally=tally).ok

@@ -34,7 +34,7 @@ from raytx.loadgen.tables.numbers import COMMA, POINT, AmbiguousError, Numbers, 
         ("+7", 7),
     ],
 )
-def test_a_number_alone(text, number):
+def test_a_single_number_is_parsed(text, number):
     assert Numbers().read(text) == Decimal(str(number))
     assert is_number(text)
 
@@ -61,13 +61,13 @@ def test_a_number_alone(text, number):
         "9" * 50,
     ],
 )
-def test_what_is_no_number(text):
+def test_text_that_is_not_a_number_is_refused(text):
     assert not is_number(text)
     with pytest.raises(ValueError, match="is not a number"):
         Numbers().read(text)
 
 
-def test_what_is_open_is_settled_by_the_others():
+def test_an_ambiguous_number_is_resolved_by_the_other_values():
     with pytest.raises(AmbiguousError, match=r"'1,234' may be 1234 or 1\.234"):
         Numbers().read("1,234")
     for message, number in (("2,5", Decimal("1.234")), ("2.5", Decimal(1234))):
@@ -79,7 +79,7 @@ def test_what_is_open_is_settled_by_the_others():
         assert numbers.read("1,234") == number
 
 
-def test_one_slip_does_not_turn_the_others():
+def test_one_malformed_value_does_not_change_how_the_others_are_read():
     numbers = Numbers()
     numbers.learn(["2,5", "2.5", "3.75"])
     with pytest.raises(ValueError, match="'2,5' is not a number"):
@@ -87,13 +87,13 @@ def test_one_slip_does_not_turn_the_others():
     assert numbers.read("3.75") == Decimal("3.75")
 
 
-def test_what_can_only_be_whole_leaves_less_open():
+def test_an_integer_column_is_less_ambiguous():
     assert Numbers().read("1,450", whole=True) == Numbers().read("1.450", whole=True) == 1450
     with pytest.raises(AmbiguousError):
         Numbers().read("1,000", whole=True)
 
 
-def test_between_commas_a_point_is_no_thousand_but_what_is_said_counts_more():
+def test_in_a_comma_separated_file_a_point_is_decimal_unless_an_option_says_otherwise():
     assert Numbers(point=True).read("1.234") == Decimal("1.234")
     assert Numbers(COMMA, point=True).read("1.234") == 1234
     assert Numbers(POINT).read("1,234") == 1234

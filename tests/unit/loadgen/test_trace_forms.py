@@ -196,7 +196,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_the_same_orders_in_every_form(tmp_path, expected, form):
+def test_every_file_format_gives_the_same_orders(tmp_path, expected, form):
     assert found(save(tmp_path, FORMS[form])) == expected
 
 
@@ -241,7 +241,7 @@ MISSING = ["None", "<NA>", "NaT", "#N/A", r"\N", "(null)", "[null]", "<null>", "
 
 
 @pytest.mark.parametrize("missing", MISSING)
-def test_a_missing_value_is_no_customer_no_country_and_no_number(tmp_path, expected, missing):
+def test_a_missing_value_is_not_read_as_a_customer_country_or_number(tmp_path, expected, missing):
     assert found(save(tmp_path, text(column(6, lambda cell: cell or missing)))) == expected
     orders, _, _ = found(save(tmp_path, text(column(7, lambda _: missing))))
     assert {country for _, _, country, _ in orders} == {UNKNOWN_COUNTRY}
@@ -251,7 +251,7 @@ def test_a_missing_value_is_no_customer_no_country_and_no_number(tmp_path, expec
             read_trace(path)
 
 
-def test_namibia_is_not_missing(tmp_path):
+def test_the_country_code_na_is_not_a_missing_value(tmp_path):
     assert read_trace(save(tmp_path, text(column(7, lambda _: "NA")))).baskets[0].country == "NA"
 
 
@@ -289,7 +289,7 @@ def test_a_workbook_may_hold_numbers_as_text(tmp_path, expected):
     assert "'1.2340' is not an amount" in trace.bad[0]
 
 
-def test_of_two_sheets_with_orders_one_has_to_be_named(tmp_path, expected):
+def test_a_sheet_must_be_named_if_two_have_orders(tmp_path, expected):
     sheets = {"Year 1": [HEADER, *map(typed, ROWS)], "Year 2": [HEADER, typed(ROWS[0])]}
     book = write_workbook(tmp_path / "orders.xlsx", **sheets)
     with pytest.raises(DefiniteError, match=r"sheet 'Year 1' and sheet 'Year 2'.*--sheet"):
@@ -340,7 +340,9 @@ def test_a_pipe_can_be_read(tmp_path, expected):
         ),
     ],
 )
-def test_what_is_open_is_asked_and_can_be_said(tmp_path, content, message, choice):
+def test_an_ambiguous_format_is_refused_until_an_option_settles_it(
+    tmp_path, content, message, choice
+):
     path = save(tmp_path, content)
     with pytest.raises(DefiniteError, match=message):
         read_trace(path)
@@ -357,12 +359,12 @@ def test_what_is_open_is_asked_and_can_be_said(tmp_path, content, message, choic
         (gzip.compress(b"x" * 5_000, mtime=0)[:30], "cannot be read from its start"),
     ],
 )
-def test_what_is_no_table_is_refused_by_its_cause(tmp_path, content, message):
+def test_a_file_that_is_not_a_table_is_refused_with_the_cause(tmp_path, content, message):
     with pytest.raises(DefiniteError, match=message):
         read_trace(save(tmp_path, content))
 
 
-def test_there_is_no_such_encoding(tmp_path):
+def test_an_unknown_encoding_is_refused(tmp_path):
     with pytest.raises(DefiniteError, match="--encoding: there is no encoding 'latin-99'"):
         read_trace(save(tmp_path, text()), form=TableFormat(encoding="latin-99"))
 
@@ -386,7 +388,7 @@ def test_there_is_no_such_encoding(tmp_path):
         '"700010","22326","LUNCH BOX","1","2011-03-16 12:00:00","4.95","14002","Norway"',
     ],
 )
-def test_an_open_quote_costs_its_own_row(tmp_path, opened, last):
+def test_an_unclosed_quote_loses_only_its_own_row(tmp_path, opened, last):
     path = save(tmp_path, f"{text()}{opened}\n{text(ROWS * 20, ROWS[0])}{last}\n")
     trace = read_trace(path, skip_bad=True)
     assert trace.skipped[Skipped.BAD_ROW] == 1

@@ -41,7 +41,7 @@ def drain(feed: OrderFeed, answer: Answer = Answer.COMMITTED) -> list[str]:
     return keys
 
 
-def test_runs_have_tokens_of_their_own_without_digits():
+def test_each_run_has_a_unique_token_without_digits():
     assert new_run() != new_run()
     assert new_run().isalpha()
 
@@ -55,7 +55,7 @@ def test_every_input_fits_the_sagas():
         app.saga(OPEN_BOOKS).encode_input(books)
 
 
-def test_amount_is_what_the_lines_add_up_to():
+def test_the_amount_is_the_sum_of_the_lines():
     work = workload().work(1)
     assert (work.saga, work.key, work.input["order_id"]) == (
         PLACE_ORDER,
@@ -66,7 +66,7 @@ def test_amount_is_what_the_lines_add_up_to():
     assert len(work.input["lines"]) == 3
 
 
-def test_a_longer_run_repeats_with_ids_of_its_own_and_needs_more():
+def test_a_longer_run_repeats_orders_with_new_ids_and_needs_more_stock():
     load = workload(7)
     keys = [load.work(number).key for number in range(7)]
     assert len(set(keys)) == 7
@@ -79,13 +79,13 @@ def test_a_longer_run_repeats_with_ids_of_its_own_and_needs_more():
     )
 
 
-def test_a_shorter_run_cuts():
+def test_a_shorter_run_uses_only_the_first_orders():
     load = workload(2, returns=[Return("C1", 1, 0, (TRAY,)), Return("C2", 3, 0, (TRAY,))])
     assert load.demand.lines == 6
     assert load.returns == 1
 
 
-def test_opening_books_hold_what_is_needed():
+def test_opening_books_cover_the_orders():
     stock, accounts = workload().seed_inputs()
     assert stock["stock"] == [{"sku": "22423", "quantity": 24}, {"sku": "23407", "quantity": 6}]
     assert (
@@ -93,7 +93,7 @@ def test_opening_books_hold_what_is_needed():
     )
 
 
-def test_a_stock_share_is_rounded_but_never_to_nothing():
+def test_a_stock_share_is_rounded_but_never_to_zero():
     load = workload(1, stock_share=Decimal("0.2"))
     assert load.seed_inputs()[0]["stock"] == [
         {"sku": "22423", "quantity": 2},
@@ -114,12 +114,12 @@ def test_large_sums_are_split_into_lines_that_fit():
         app.saga(OPEN_BOOKS).encode_input(books)
 
 
-def test_no_orders_is_refused():
+def test_a_workload_without_orders_is_refused():
     with pytest.raises(DefiniteError, match="no order"):
         ShopWorkload([], orders=1, run="run")
 
 
-def test_a_return_comes_in_its_place_once_its_order_has_committed():
+def test_a_return_is_placed_at_its_position_once_its_order_has_committed():
     load = workload(6, returns=[Return("C1", 1, 0, (TRAY,)), Return("C2", 3, 2, (MUG,))])
     assert drain(OrderFeed(load)) == [
         "run-536365-0",
@@ -153,7 +153,7 @@ def test_a_return_of_an_order_that_did_not_commit_is_skipped(answer):
     assert feed.skipped == 2
 
 
-def test_what_is_kept_of_a_feed_grows_with_what_was_placed_not_with_what_may_be():
+def test_a_feeds_memory_grows_with_the_placed_orders_and_not_the_planned_ones():
     feed = OrderFeed(workload(10**15, returns=[Return("C1", 1, 0, (TRAY,))]))
     for _ in range(10):
         work = feed.take()
@@ -161,7 +161,7 @@ def test_what_is_kept_of_a_feed_grows_with_what_was_placed_not_with_what_may_be(
     assert len(feed.outcomes) == 7, "three were returns"
 
 
-def test_opening_that_aborts_is_placed_again_under_a_new_key():
+def test_an_aborted_opening_transaction_is_retried_under_a_new_key():
     feed = SeedDataFeed("run", [{"stock": [], "accounts": []}])
     first = feed.take()
     feed.settle(first.number, Answer.ABORTED, "SIMULATED_DECLINE")
@@ -171,7 +171,7 @@ def test_opening_that_aborts_is_placed_again_under_a_new_key():
     assert feed.take() is None
 
 
-def test_opening_that_is_refused_ends_the_run():
+def test_a_refused_opening_transaction_ends_the_run():
     feed = SeedDataFeed("run", [{"stock": [], "accounts": []}])
     with pytest.raises(DefiniteError) as caught:
         feed.settle(feed.take().number, Answer.REJECTED, "E_UNKNOWN_SAGA")

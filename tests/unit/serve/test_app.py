@@ -63,14 +63,14 @@ async def test_a_submit_returns_the_outcome(client):
     ]
 
 
-async def test_an_abort_is_an_answer_and_no_error(client):
+async def test_an_abort_is_a_normal_response_and_not_an_error(client):
     client.answer = Outcome(ID, "order-1", OutcomeKind.ABORTED, "OUT_OF_STOCK", "short by 2")
     answer = await caller(client).post(ORDERS, json=order(), headers=KEY)
     assert answer.status_code == 200
     assert (answer.json()["status"], answer.json()["code"]) == ("ABORTED", "OUT_OF_STOCK")
 
 
-async def test_what_is_open_after_the_wait_is_accepted(client):
+async def test_a_transaction_still_open_after_the_wait_gets_202(client):
     client.answer = None
     headers = {"Idempotency-Key": "open-1", "Prefer": "respond-async"}
     answer = await caller(client).post(ORDERS, json=OPEN_INPUT, headers=headers)
@@ -95,14 +95,14 @@ async def test_another_input_is_not_accepted_for_a_key_that_is_open(client):
     assert (await answer).status_code == 409
 
 
-async def test_a_cancel_goes_on_after_its_wait(client):
+async def test_a_cancel_continues_after_its_wait_times_out(client):
     client.answer = None
     answer = await caller(client).post("/v1/transactions/cancel?key=open-1&wait=0")
     assert (answer.status_code, answer.json()["status"]) == (200, "OPEN")
     assert client.abandoned == []
 
 
-async def test_a_deployment_that_is_silent_is_unreachable(client, monkeypatch):
+async def test_a_silent_deployment_is_reported_as_unreachable(client, monkeypatch):
     monkeypatch.setattr(app_module, "ANSWER_S_MAX", 0.05)
     client.answer = None
     answer = await caller(client).post(f"{ORDERS}?wait=0", json=order(), headers=KEY)
@@ -121,7 +121,7 @@ async def test_a_deployment_that_is_silent_is_unreachable(client, monkeypatch):
         ("POST", "/v1/transactions/cancel?key=order-1", ("cancel", {"key": "order-1"})),
     ],
 )
-async def test_look_up_and_cancel(client, method, path, asked):
+async def test_a_transaction_can_be_looked_up_and_cancelled(client, method, path, asked):
     answer = await caller(client).request(method, path)
     assert (answer.status_code, answer.json()["status"]) == (200, "COMMITTED")
     assert client.asked == [asked]
@@ -153,7 +153,7 @@ async def test_refusals_are_problem_documents(client, error, status, retry_after
     assert problem["remedy"]
 
 
-async def test_the_end_of_the_server_ends_all_waits(client):
+async def test_server_shutdown_ends_all_waits(client):
     client.answer = None
     api = create_app(client)
     async with caller(client) as http:
@@ -168,7 +168,7 @@ async def test_the_end_of_the_server_ends_all_waits(client):
             assert (await waiting).status_code == 202
 
 
-async def test_a_mounted_api_names_its_own_addresses(client):
+async def test_a_mounted_api_links_to_its_own_urls(client):
     async with caller(client) as http:
         http._transport.app = Starlette(routes=[Mount("/shop", create_app(client))])
         answer = await http.post(f"/shop{ORDERS}", json=order(), headers=KEY)
@@ -188,12 +188,12 @@ async def test_a_bug_is_logged_without_the_body(client, caplog):
     assert "tok_" not in caplog.text + answer.text
 
 
-async def test_secrets_do_not_leave(client):
+async def test_responses_contain_no_secrets(client):
     results = (StepResult("pay", encode_plain({"pin": __import__("pydantic").SecretStr("1234")})),)
     client.answer = Outcome(ID, "order-1", OutcomeKind.COMMITTED, encoded=results)
     answer = await caller(client).get(f"/v1/transactions/{ID}")
     assert answer.json()["results"] == {"pay": {"pin": "[redacted]"}}
 
 
-async def test_the_outcome_of_the_fake_is_what_tests_expect():
+async def test_the_fake_client_gives_the_outcome_that_the_tests_expect():
     assert COMMITTED.committed

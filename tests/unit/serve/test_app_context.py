@@ -46,7 +46,7 @@ def _unset():
 
 
 @pytest.mark.parametrize("body", BODIES)
-async def test_a_request(body, monkeypatch):
+async def test_a_request_is_validated_in_the_apps_context(body, monkeypatch):
     monkeypatch.setattr(till, "APP", APP)
     headers = {"Idempotency-Key": "k", "Content-Type": "application/json"}
     answer = await caller(till.Client()).post(
@@ -56,19 +56,19 @@ async def test_a_request(body, monkeypatch):
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_a_submitted_file(body):
+def test_a_submitted_file_is_validated_in_the_apps_context(body):
     with pytest.raises(DefiniteError, match="count"):
         list(read_submissions(io.BytesIO(body.encode()), APP))
     assert not LEAKED.get()
 
 
-def test_a_query():
+def test_a_query_is_validated_in_the_apps_context():
     request = read_document(b'{"amount": 1.234567890123456789}')
     assert _read_exactly("quote", Leaky, request).count == 1
     assert not LEAKED.get()
 
 
-def test_the_example_in_the_openapi_document():
+def test_the_openapi_example_is_built_in_the_apps_context():
     operation = openapi_document({"pay": SAGA})["paths"]["/v1/sagas/pay/transactions"]["post"]
     assert operation["requestBody"]["content"]["application/json"]["example"]["amount"] == 1
     assert not LEAKED.get()

@@ -103,7 +103,7 @@ async def test_a_body_is_not_decompressed_beyond_the_limit(client):
 
 
 @pytest.mark.parametrize("forwarded", ["/api/shop", ""], ids=["kept", "stripped"])
-async def test_a_path_prefix_is_in_every_address_that_the_api_names(client, forwarded):
+async def test_every_url_in_a_response_has_the_path_prefix(client, forwarded):
     http = caller(client, path_prefix="/api/shop/")
     answer = await http.post(f"{forwarded}{ORDERS}", json=order(), headers=KEY)
     assert answer.headers["location"] == f"/api/shop/v1/transactions/{ID}"

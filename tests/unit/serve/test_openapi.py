@@ -33,7 +33,7 @@ def test_every_reference_leads_to_a_schema():
     assert references(document) <= document["components"]["schemas"].keys()
 
 
-def test_every_saga_has_its_input():
+def test_every_saga_has_an_input_schema():
     document = openapi_document(newest(shop.sagas))
     for saga in shop.sagas:
         operation = document["paths"][f"/v1/sagas/{saga.name}/transactions"]["post"]
@@ -64,14 +64,14 @@ def saga(name, model):
     return Saga(name=name, input=model, steps=[step])
 
 
-def test_models_of_any_name_and_kind():
+def test_models_of_any_name_and_kind_get_a_schema():
     sagas = {"one": saga("one", Transaction), "two": saga("two", Strange)}
     document = openapi_document(sagas)
     assert references(document) <= document["components"]["schemas"].keys()
     assert {"Transaction", "raytx.Transaction"} <= document["components"]["schemas"].keys()
 
 
-async def test_the_page_needs_no_token_and_shows_every_address(client):
+async def test_the_docs_page_needs_no_token_and_lists_every_route(client):
     async with caller(client, token="t" * 32) as http:
         start = await http.get("/")
         assert (start.status_code, start.headers["location"]) == (307, "docs")

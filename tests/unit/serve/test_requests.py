@@ -42,7 +42,7 @@ async def test_a_missing_key_says_what_to_send(client):
         ("Bühl".encode(), "Bühl"),
     ],
 )
-async def test_keys_are_text_or_quoted_text(client, given, key):
+async def test_a_key_may_be_plain_or_quoted_text(client, given, key):
     headers = [(b"idempotency-key", given)]
     answer = await caller(client).post(ORDERS, json=order(), headers=headers)
     assert answer.status_code == 201
@@ -122,7 +122,7 @@ async def test_a_wrong_input_names_the_field(client, data, field):
         ("DELETE", f"/v1/transactions/{ID}", 405, "", ""),
     ],
 )
-async def test_wrong_addresses_and_parameters(client, method, path, status, code, field):  # noqa: PLR0917
+async def test_wrong_urls_and_parameters_are_refused(client, method, path, status, code, field):  # noqa: PLR0917
     found, problem = await refused(
         client, method, path, content=json.dumps(order()), headers=KEY | JSON
     )
@@ -142,7 +142,7 @@ async def test_wrong_addresses_and_parameters(client, method, path, status, code
         ("", "wait=soon", 10),
     ],
 )
-def test_how_long_a_request_waits(query, prefer, wait_s):
+def test_the_wait_parameter_sets_how_long_a_request_waits(query, prefer, wait_s):
     scope = {
         "type": "http",
         "query_string": query.removeprefix("?").encode(),
@@ -188,7 +188,7 @@ async def test_without_a_token_other_web_sites_are_refused(client, headers, stat
 
 
 @pytest.mark.parametrize("host", ["localhost:1", "127.0.0.1", "[::1]:8400", "shop.example"])
-async def test_own_host_names_need_no_token(client, host):
+async def test_the_servers_own_host_names_need_no_token(client, host):
     answer = await caller(client, allowed_hosts=["Shop.example"]).get(
         f"/v1/transactions/{ID}", headers={"Host": host, "Origin": f"http://{host}"}
     )

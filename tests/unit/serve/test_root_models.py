@@ -91,7 +91,7 @@ async def test_a_query_takes_a_root_model_and_its_answer_fits_the_document(http,
     )
 
 
-async def test_an_event_takes_a_root_model_and_an_item_that_is_not_ambiguous(http):
+async def test_an_event_takes_a_root_model_and_an_unambiguous_item(http):
     await http.post("/v1/sagas/ship/transactions", json={}, headers={"Idempotency-Key": "k"})
     for item in ("ann+%C3%A9%20@shop", "ann%2B%E9%20@shop", "100%"):
         refused = await http.post(SIGNAL + item, json=["a"])

@@ -47,7 +47,7 @@ async def test_a_key_that_an_earlier_release_stored_without_trailing_zeros_gets_
     assert (await pay(client, '{"amount": 19.900000000000000001}')).status_code == 409
 
 
-async def test_a_lookup_finds_the_saga_whose_model_the_result_has(client):
+async def test_a_lookup_formats_the_result_with_the_model_of_its_saga(client):
     client.deployment.app = till.APP
     results = (StepResult("step", encode_plain(till.Refunded(amount=Decimal(5)))),)
     client.answer = Outcome(OPEN_ORDER.transaction, "", OutcomeKind.COMMITTED, encoded=results)
@@ -95,7 +95,7 @@ async def test_an_outcome_has_no_path_and_no_source_line(client, code, message):
     assert ".py" not in answer.text
 
 
-async def test_the_refusal_of_a_service_keeps_its_words(client):
+async def test_the_refusal_of_a_service_keeps_its_message(client):
     message = "order 2026/7, line 3, is short by 2"
     client.answer = Outcome(ID, "k", OutcomeKind.ABORTED, "OUT_OF_STOCK", message)
     assert (await caller(client).get(f"/v1/transactions/{ID}")).json()["message"] == message
@@ -108,7 +108,9 @@ async def test_the_refusal_of_a_service_keeps_its_words(client):
         IndefiniteError(ErrorCode.UNREACHABLE, "the deployment on /srv/wholesale has ended"),
     ],
 )
-async def test_a_problem_leaves_paths_and_source_lines_to_the_log(client, error, caplog):
+async def test_paths_and_source_lines_go_to_the_log_and_not_into_the_response(
+    client, error, caplog
+):
     client.answer = error
     answer = await caller(client).post(ORDERS, json=order(), headers=HEADERS)
     assert answer.json()["code"] == error.code

@@ -146,7 +146,7 @@ async def nothing_waits(log):
             await asyncio.sleep(0.002)
 
 
-async def test_outcomes_are_sent_from_the_first_start_on(log, receiver):
+async def test_outcomes_are_sent_beginning_with_the_first_start(log, receiver):
     log.decide(0)
     async with sender(log, {"*": receiver.url}):
         while not (log.directory.path / "webhooks.json").exists():
@@ -166,7 +166,7 @@ async def test_outcomes_are_sent_from_the_first_start_on(log, receiver):
     assert signed.items() <= headers.items()
 
 
-async def test_an_outcome_is_repeated_until_it_is_accepted(log, receiver, caplog):
+async def test_an_outcome_is_resent_until_it_is_accepted(log, receiver, caplog):
     receiver.statuses = [500, 302, 404]
     async with sender(log, {"*": receiver.url}) as webhooks:
         while not webhooks._log:
@@ -207,7 +207,7 @@ async def test_a_backlog_is_read_in_parts(log, receiver, monkeypatch):
     assert sorted(receiver.transactions()) == [transaction_id(number) for number in range(1, 21)]
 
 
-async def test_the_lifespan_of_the_application_sends(log, receiver):
+async def test_webhooks_are_sent_during_the_applications_lifespan(log, receiver):
     api = create_app(Client(log.directory), webhooks={"*": receiver.url}, webhook_secret=SECRET)
     async with api.router.lifespan_context(api):
         while not log.directory.webhooks_path.exists():
@@ -217,7 +217,7 @@ async def test_the_lifespan_of_the_application_sends(log, receiver):
     assert receiver.transactions() == [transaction_id(1)]
 
 
-async def test_each_saga_may_have_its_url(log, receiver):
+async def test_each_saga_may_have_its_own_url(log, receiver):
     urls = {"open_books": f"{receiver.url}/books"}
     async with sender(log, urls) as webhooks:
         while not webhooks._log:
@@ -242,7 +242,7 @@ async def test_one_process_sends_and_the_next_takes_over(log, receiver):
             assert not first._log
 
 
-async def test_what_the_log_has_forgotten_is_given_up(log, receiver):
+async def test_outcomes_purged_from_the_log_are_skipped(log, receiver):
     state = module.WebhookState(1, "", 0, [transaction_id(9)])
     async with sender(log, {"*": receiver.url}) as webhooks:
         while not webhooks._log:
@@ -268,7 +268,7 @@ async def test_what_the_log_has_forgotten_is_given_up(log, receiver):
         ({"nothing": "https://shop.example"}, SECRET, ErrorCode.UNKNOWN_SAGA),
     ],
 )
-def test_what_cannot_be_used_is_refused(directory, urls, secret, code):
+def test_an_unusable_webhook_setting_is_refused(directory, urls, secret, code):
     with pytest.raises(DefiniteError) as refused:
         Webhooks(FakeClient(directory), urls, secret)
     assert refused.value.code == code

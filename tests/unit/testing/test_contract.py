@@ -65,7 +65,7 @@ def test_the_shipped_services_keep_the_contract(service):
 @pytest.mark.parametrize(
     "value", [(1, 2), Decimal("9.90"), date(2024, 2, 29), UUID(int=7), SecretStr("open sesame")]
 )
-def test_a_result_that_comes_back_with_its_types_is_no_finding(value):
+def test_a_result_that_keeps_its_types_causes_no_finding(value):
     assert check(wrong.KeepsAValue(value)).findings == ()
 
 
@@ -162,7 +162,7 @@ def test_a_wrong_service_is_found(service, rules, says):
     assert finding.replay == "seed=0"
 
 
-def test_queries_that_write_or_know_more_than_the_state_are_found():
+def test_queries_that_write_or_depend_on_more_than_the_state_are_found():
     report = check(wrong.WrongQueries(), cases=0)
     found = {(finding.rule, finding.operation): finding.told for finding in report.findings}
     assert found.keys() == {
@@ -176,7 +176,7 @@ def test_queries_that_write_or_know_more_than_the_state_are_found():
     assert "KeyError: 'nothing'" in found[Rule.QUERIES, "query_fails"]
 
 
-def test_a_query_is_asked_by_hand_where_no_sample_has_its_fields():
+def test_a_query_needs_an_explicit_request_if_no_sample_has_its_fields():
     assert check(wrong.AsksForMore(), cases=0).ok
     requests = {**SAMPLES, "query_shelf": [{"account": "ann", "amount": 1}]}
     (finding,) = check(wrong.AsksForMore(), requests=requests, cases=0).findings
@@ -206,7 +206,7 @@ def test_a_finding_shows_the_state_and_the_messages():
     ]
 
 
-def test_random_cases_find_what_one_pair_does_not_and_each_replays_alone():
+def test_random_cases_find_bugs_that_one_pair_misses_and_each_can_be_replayed():
     report = check(wrong.RestoresASnapshot(), requests={"take": [{"quantity": 3}]}, cases=15)
     finding = next((f for f in report.findings if f.rule is Rule.OWN_SHARE), None)
     assert finding is not None
@@ -222,7 +222,7 @@ def test_random_cases_find_what_one_pair_does_not_and_each_replays_alone():
     assert len({line.partition(":")[0] for line in finding.sent}) == 3
 
 
-def test_requests_about_the_same_things_are_paired():
+def test_requests_about_the_same_keys_are_paired():
     requests = {
         "hold": [
             {"account": account, "amount": 1}
@@ -245,13 +245,13 @@ def test_the_same_seed_gives_the_same_report():
     )
 
 
-def test_what_may_differ_can_be_declared():
+def test_expected_differences_can_be_declared():
     assert check(wrong.LeaksOnRefusal(), ignore_attributes=["open"]).ok
     assert check(wrong.ForgetsToRelease(), ignore_keys=["held", "rollbacks"]).ok
     assert not check(wrong.ForgetsToRelease(), ignore_keys=["rollbacks"]).ok
 
 
-def test_requests_given_by_hand_and_an_opening():
+def test_explicit_requests_and_an_opening_are_used():
     requests = {
         "receive": [{"lines": [{"sku": "A", "quantity": 1}]}],
         "reserve": [{"order_id": "o2", "lines": [("A", 1)]}],

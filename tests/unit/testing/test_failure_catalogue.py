@@ -54,7 +54,7 @@ def test_tests_cover_the_rows_that_the_catalogue_assigns_to_them() -> None:
     assert rows_of_tests() == {row.name for row in ROWS.values() if Made.TEST in row.made}
 
 
-def test_marks_add_up_and_know_their_rows(tmp_path: Path) -> None:
+def test_marks_add_up_and_reject_unknown_failures(tmp_path: Path) -> None:
     marks = Marks({"1": 2})
     marks.fire("shard_crash_before_begun")
     marks.add({"10b": 4})
@@ -102,7 +102,7 @@ def test_a_row_that_never_occurred_fails_the_command(
     assert "never occurred: 42" in capsys.readouterr().out
 
 
-def test_rows_of_chaos_runs_are_left_out_only_on_request(
+def test_failures_of_chaos_runs_are_skipped_only_on_request(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path, report = tmp_path / "marks", tmp_path / "report"
@@ -126,7 +126,7 @@ def test_rows_of_chaos_runs_are_left_out_only_on_request(
         assert command.main([*asked, "--chaos", str(report)]) == expected
 
 
-def test_a_test_marks_what_it_made_once_it_has_passed(tmp_path: Path) -> None:
+def test_a_test_records_its_failures_only_once_it_has_passed(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text((TESTS / "conftest.py").read_text())
     (tmp_path / "test_some.py").write_text("""
 def test_passes(occurred): occurred("database_lost_or_older", "corrupt_message")

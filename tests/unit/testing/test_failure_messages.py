@@ -45,7 +45,7 @@ async def waits_with_a_lock(tx: Tx, parcel: Parcel) -> None:
         (waits_with_a_lock, False, "wait first"),
     ],
 )
-def test_a_failed_scenario_leads_with_the_error_of_its_flow(run, is_signalled, advice) -> None:
+def test_a_failed_scenario_reports_the_error_of_its_flow_first(run, is_signalled, advice) -> None:
     scenario = given(app_of(run, Register(), events=[approval])).submitted("send", PARCEL)
     with pytest.raises(AssertionError) as raised:
         (scenario.signalled(approval, {}) if is_signalled else scenario).expect("COMMITTED")
@@ -56,7 +56,7 @@ def test_a_failed_scenario_leads_with_the_error_of_its_flow(run, is_signalled, a
     assert len(others) < 100
 
 
-def test_the_sweep_leads_with_the_error_of_a_parked_flow(monkeypatch) -> None:
+def test_the_sweep_reports_the_error_of_a_parked_flow_first(monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     workload = Workload(
         app_of(forgets_an_await_after_a_wait, Register(), events=[approval]), "send"
@@ -65,7 +65,7 @@ def test_the_sweep_leads_with_the_error_of_a_parked_flow(monkeypatch) -> None:
     assert text.startswith("E_FLOW_FAILED: this call was never awaited")
 
 
-def test_a_random_schedule_leads_with_the_error_of_a_parked_flow() -> None:
+def test_a_random_schedule_reports_the_error_of_a_parked_flow_first() -> None:
     app = app_of(forgets_an_await_after_a_wait, Register(), events=[approval])
     letter, text = Simulator(Workload(app, "send")).run(0, Options(signal=1.0)).violation
     assert letter == Guarantee.LIVE
@@ -85,7 +85,7 @@ class Printer(Service):
     def rollback_label(self, state: State, request: Parcel, result: Parcel) -> None: ...
 
 
-def test_a_random_schedule_leads_with_the_error_of_a_parked_step() -> None:
+def test_a_random_schedule_reports_the_error_of_a_parked_step_first() -> None:
     step = Step(
         name="label",
         service="printer",
@@ -121,7 +121,7 @@ RAISED_AT = (
 
 
 @pytest.mark.parametrize("run", [opens, opens_after_a_wait])
-def test_a_failed_scenario_leads_with_the_exception_of_a_handler(run) -> None:
+def test_a_failed_scenario_reports_the_exception_of_a_handler_first(run) -> None:
     scenario = given(app_of(run, BrokenRegister(), events=[approval])).submitted("send", PARCEL)
     with pytest.raises(AssertionError) as raised:
         scenario.signalled(approval, {}, early=True).expect("COMMITTED")

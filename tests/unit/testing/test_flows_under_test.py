@@ -32,7 +32,7 @@ def findings_of(checked) -> list:
 
 
 @pytest.mark.parametrize("when", [{}, {"early": True}, {"after": timedelta(days=29)}])
-def test_an_event_in_time_commits(when) -> None:
+def test_a_timely_event_commits(when) -> None:
     ended = SENT.signalled(approval, YES, **when).expect("COMMITTED", book="COMMITTED")
     assert ended.value() == Parcel(to="Cork by courier")
     assert (ended.signals, ended.stored("courier")) == (["ACCEPTED"], {"sent": 1})
@@ -118,7 +118,7 @@ def test_a_refused_step_leads_to_the_fallback() -> None:
     SENT.refused_at("book").refused_at("book.2", "FULL").expect("ABORTED", "FULL")
 
 
-def test_a_refused_locking_step_leaves_nothing() -> None:
+def test_a_refused_locking_step_leaves_no_writes() -> None:
     scenario = given(parcels.locking).submitted("send", PARCEL)
     assert scenario.expect("COMMITTED").stored("register") == {"Cork": "closed"}
     ended = scenario.refused_at("close").expect("ABORTED", open="ROLLED_BACK")
@@ -170,7 +170,7 @@ def test_a_mistake_in_a_flow_is_reported_with_its_line_and_a_remedy(run, advice)
     assert advice in finding.told
 
 
-def test_iteration_over_a_set_shows_under_another_hash_seed(monkeypatch) -> None:
+def test_iteration_over_a_set_is_detected_under_another_hash_seed(monkeypatch) -> None:
     monkeypatch.setattr(flows, "HASH_SEEDS", (1,))
     (finding,) = findings_of(parcels.unordered)
     assert finding.rule is Rule.DETERMINISTIC
@@ -208,7 +208,7 @@ def test_a_wrong_rollback_on_a_side_path_is_found(reached) -> None:
     assert [one.rule for one in post.findings] == [Rule.RESTORES]
 
 
-def test_what_no_example_reaches_is_noted_and_is_no_failure() -> None:
+def test_code_that_no_example_reaches_causes_a_note_and_not_a_failure() -> None:
     unused = app_of(parcels.file, Register(), Carrier("post"), events=[approval])
     _, post, flow = check_app(unused, examples=1)
     assert (post.ok, flow.ok) == (True, True)
@@ -217,7 +217,7 @@ def test_what_no_example_reaches_is_noted_and_is_no_failure() -> None:
     assert "another process cannot import the app" in flow.notes[1]
 
 
-def test_a_serializable_service_must_be_deterministic_and_keep_nothing() -> None:
+def test_a_serializable_service_must_be_deterministic_and_stateless() -> None:
     class Wrong(Register):
         calls = 0
 
@@ -244,7 +244,7 @@ class Coded(BaseModel):
     code: str = Field(pattern=r"^\d{3}$")
 
 
-def test_sample_bodies_take_every_choice() -> None:
+def test_sample_bodies_cover_every_choice() -> None:
     event = Event("review", Review)
     bodies = [event.read(body) for body in bodies_of(event)]
     assert {one.verdict.approved for one in bodies} == {True, False}
@@ -252,7 +252,7 @@ def test_sample_bodies_take_every_choice() -> None:
     assert {one.tone for one in bodies} == {"kind", "plain", "harsh"}
 
 
-def test_an_event_that_cannot_be_made_up_asks_for_examples(monkeypatch) -> None:
+def test_an_event_that_cannot_be_generated_needs_examples(monkeypatch) -> None:
     coded = app_of(parcels.file, Register(), events=[Event("coded", Coded)])
     monkeypatch.setattr(parcels, "coded", coded, raising=False)
     with pytest.raises(DefiniteError, match=r"cannot generate a valid Coded.*json_schema_extra"):

@@ -76,7 +76,7 @@ def test_deterministic_calls_are_not_reported(code):
     assert check_calls.first_use() == ""
 
 
-def test_a_profiler_that_was_there_stays():
+def test_an_existing_profiler_is_kept():
     def other(*_):
         return None
 
@@ -121,7 +121,7 @@ class Owner:
         (lambda o: delattr(o, "cache"), "cache"),
     ],
 )
-def test_a_change_of_an_attribute_is_seen(change, name):
+def test_a_change_of_an_attribute_is_detected(change, name):
     owner = Owner()
     seen = HiddenStateCheck(owner, ignored=["itself"])
     assert seen.changed() == []
@@ -131,7 +131,7 @@ def test_a_change_of_an_attribute_is_seen(change, name):
     Owner.shared.clear()
 
 
-def test_ignored_attributes_and_cycles():
+def test_ignored_attributes_and_reference_cycles_are_skipped():
     owner = Owner()
     seen = HiddenStateCheck(owner, ignored=["cache"])
     owner.cache["a"] = 1

@@ -38,7 +38,7 @@ def read(disk: SimulatedDisk) -> bytes | None:
     return disk.contents().get(str(FILE))
 
 
-def test_synced_data_survives_and_unsynced_data_may() -> None:
+def test_synced_data_survives_and_unsynced_data_may_be_lost() -> None:
     found = set()
     for seed in SEEDS:
         disk = durable_file(seed, b"old")
@@ -130,7 +130,7 @@ def test_a_failed_sync_marks_the_pages_clean() -> None:
 
 
 @pytest.mark.parametrize("applied", [True, False])
-def test_a_failed_write_is_applied_or_not(applied: bool) -> None:
+def test_a_failed_write_may_or_may_not_be_applied(applied: bool) -> None:
     disk = durable_file(1, b"old")
     disk.fail("write", errno.EIO, after=1, times=1, applied=applied)
     file = disk.files.open(FILE)
@@ -189,7 +189,7 @@ def items(disk: SimulatedDisk) -> list[str]:
     return found
 
 
-def test_a_reader_beside_the_owner_sees_what_is_committed() -> None:
+def test_a_concurrent_reader_sees_committed_data() -> None:
     disk, owned = database()
     put(owned, "pen")
     owned.begin()
@@ -233,7 +233,7 @@ def test_a_crash_during_a_call_ends_the_call() -> None:
     assert items(disk) == ["pen"]
 
 
-def test_a_successor_ends_the_owner_that_is_still_alive() -> None:
+def test_a_successor_kills_an_owner_that_is_still_alive() -> None:
     disk, first = database()
     second = OwnedDatabase(PATH, "shop", "run", files=disk.files)
     with pytest.raises(Crashed):
@@ -264,7 +264,7 @@ def test_sqlite_gets_the_errors_of_the_disk() -> None:
     owned.close()
 
 
-def test_a_fork_is_independent() -> None:
+def test_a_forked_disk_is_independent() -> None:
     disk, owned = database()
     put(owned, "pen")
     fork = disk.fork(2)

@@ -35,7 +35,7 @@ def command(kind: Kind, operation: str, step: str, request=None) -> Command:
     )
 
 
-def test_every_call_is_seen() -> None:
+def test_every_handler_call_is_watched() -> None:
     seen = []
 
     def watch(call, run):
@@ -64,7 +64,7 @@ def test_every_call_is_seen() -> None:
     assert set(participant.values) == {"sku/A"}
 
 
-def test_an_exception_of_the_watch_function_counts_as_one_of_the_handler() -> None:
+def test_an_exception_in_the_watch_function_counts_as_a_handler_error() -> None:
     def watch(call, run):
         run()
         raise OSError("unplugged")

@@ -43,7 +43,7 @@ def money(bench, account="ada"):
     )
 
 
-def test_what_leaves_is_held_at_prepare_and_gone_at_commit(bench):
+def test_a_debit_is_held_at_prepare_and_taken_at_commit(bench):
     assert bench.prepare("t1", "withdraw", move(600)) == Promised(amount_minor=600)
     assert money(bench) == (1_000, 600, 0, 0, 0)
     bench.commit("t1", "withdraw")
@@ -51,7 +51,7 @@ def test_what_leaves_is_held_at_prepare_and_gone_at_commit(bench):
     assert bench.audit().violations == []
 
 
-def test_what_arrives_can_be_spent_at_commit_and_no_sooner(bench):
+def test_a_credit_can_be_spent_only_after_commit(bench):
     bench.prepare("t1", "deposit", move(600, "bob"))
     assert money(bench, "bob") == (0, 0, 600, 0, 0)
     refused = bench.prepare("t2", "withdraw", move(1, "bob"))
@@ -98,7 +98,7 @@ def test_unknown_and_blocked_accounts_neither_pay_nor_are_paid(bench, operation)
 
 
 @pytest.mark.parametrize("amount", [0, -1, True, 1.5, "1"])
-def test_amounts_are_whole_and_above_nothing(amount):
+def test_amounts_are_positive_integers(amount):
     with pytest.raises(DefiniteError, match="amount_minor"):
         transfer.validate_input({**sample_transfer(0), "amount_minor": amount})
 
@@ -130,7 +130,7 @@ def test_the_audit_sees_an_overdraft_and_an_account_that_is_gone(bench):
     ]
 
 
-def test_samples_meet_each_refusal_and_commit_else():
+def test_samples_cause_each_refusal_and_otherwise_commit():
     numbers = range(16)
     odd = [
         n
@@ -197,7 +197,7 @@ def judge(books, values, open_ones=()):
     return report
 
 
-def test_the_checker_is_content_with_what_the_decisions_make(books):
+def test_the_checker_accepts_balances_that_match_the_decisions(books):
     assert books.amounts == {"t": 30, "u": 7, "v": 9}
     assert judge(books, states()).findings == {}
 
@@ -243,14 +243,14 @@ def test_the_checker_is_content_with_what_the_decisions_make(books):
         ),
     ],
 )
-def test_the_checker_sees_money_that_is_lost_made_or_kept(books, spoil, invariant, told):
+def test_the_checker_finds_money_that_is_lost_created_or_still_held(books, spoil, invariant, told):
     values = states()
     spoil(values)
     report = judge(books, values)
     assert told in report.findings[invariant].first.text + report.findings[invariant].worst.text
 
 
-def test_what_is_open_may_be_there_or_not(books):
+def test_an_open_transfer_may_or_may_not_be_applied(books):
     values = states()
     values[NORTH]["account/n"]["held_minor"] = 5
     report = judge(

@@ -122,7 +122,7 @@ async def test_a_hold_is_released_once(shop: Shop) -> None:
         (PENCE, "ta_visa", "PAYMENT_REFUSED", "No such token"),
     ],
 )
-async def test_the_provider_says_no(shop: Shop, amount, card, code, words) -> None:
+async def test_a_declined_card_is_refused(shop: Shop, amount, card, code, words) -> None:
     refused = await shop.prepare(call(), amount, card)
     assert refused.code == code
     assert words in refused.message
@@ -139,7 +139,7 @@ async def test_an_order_that_costs_nothing_needs_no_provider(shop: Shop) -> None
 
 @pytest.mark.parametrize("fault", ["lost", "html", "500", "busy"])
 @pytest.mark.parametrize("request_number", [0, 1, 2])
-async def test_a_prepare_without_an_answer_is_repeated_or_undone(
+async def test_an_unanswered_prepare_is_retried_or_undone(
     shop: Shop, fault: str, request_number: int
 ) -> None:
     shop.faults = [NO_FAULT] * request_number + [fault]
@@ -168,7 +168,7 @@ async def test_a_stored_500_is_marked_and_its_payment_is_never_confirmed(shop: S
     assert shop.provider.held_minor == 0
 
 
-async def test_a_500_that_is_not_stored_ends_no_rollback(shop: Shop) -> None:
+async def test_a_rollback_continues_after_a_500_that_is_not_stored(shop: Shop) -> None:
     await shop.prepare(call())
     shop.faults, shop.provider.search_lags = ["down"], True
     with pytest.raises(UnknownEffectError, match="answered 500"):
@@ -177,7 +177,7 @@ async def test_a_500_that_is_not_stored_ends_no_rollback(shop: Shop) -> None:
     assert shop.provider.held_minor == 0
 
 
-async def test_without_the_providers_headers_the_search_decides() -> None:
+async def test_without_the_providers_headers_a_search_finds_the_payment() -> None:
     paths = []
 
     def gateway(request: httpx2.Request) -> httpx2.Response:
@@ -254,13 +254,15 @@ async def test_lists_and_searches_are_read_to_their_last_page(shop: Shop) -> Non
     assert (provider.refunded_minor, provider.held_minor) == (130, 0)
 
 
-async def test_the_accounts_default_version_would_refuse_a_payment(shop: Shop, monkeypatch) -> None:
+async def test_the_accounts_default_api_version_would_refuse_a_payment(
+    shop: Shop, monkeypatch
+) -> None:
     monkeypatch.setattr(payment_intents, "API_VERSION", VERSIONS[-1])
     assert "payment_method_types_no_longer_supported" in (await shop.prepare(call())).message
 
 
 @pytest.mark.parametrize("fault", ["late", "twice"])
-async def test_odd_answers_change_nothing(shop: Shop, fault: str) -> None:
+async def test_unexpected_answers_change_nothing(shop: Shop, fault: str) -> None:
     shop.faults = [fault] * 4
     assert await shop.commit(call(), await shop.prepare(call())) is None
     assert shop.provider.captured_minor == PENCE
@@ -274,7 +276,7 @@ async def test_a_confirmation_that_comes_after_the_cancel_holds_nothing(shop: Sh
     assert shop.provider.held_minor == 0
 
 
-async def test_what_is_older_than_the_keys_is_searched(shop: Shop) -> None:
+async def test_a_payment_older_than_its_idempotency_key_is_found_by_search(shop: Shop) -> None:
     old = call(age_ms=KEYS_KEPT_MS + 1)
     held = await shop.prepare(old)
     shop.provider.forget_keys()
@@ -290,7 +292,7 @@ async def test_what_is_older_than_the_keys_is_searched(shop: Shop) -> None:
     assert held.authorization != other.authorization
 
 
-async def test_a_wrong_key_is_no_refusal(shop: Shop) -> None:
+async def test_a_wrong_api_key_is_an_error_and_not_a_refusal(shop: Shop) -> None:
     wrong = PaymentIntents(shop.service.provider._url, SecretStr("sk_other"))
     with pytest.raises(UnknownEffectError, match="401: check RAYTX_PAYMENT_SECRET") as raised:
         await wrong.authorize("key", PENCE, "GBP", SecretStr("tok_visa"))

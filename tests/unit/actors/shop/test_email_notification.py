@@ -56,7 +56,7 @@ async def test_a_confirmation_is_sent_with_the_same_id_each_time() -> None:
     assert first.get_content().strip() == TEXT
 
 
-def test_what_was_not_sent_is_in_the_outbox() -> None:
+def test_unsent_messages_stay_in_the_outbox() -> None:
     bench = ServiceBench(service(""))
     delivered = bench.perform("t1", "send", REQUEST)
     assert (delivered.channels, delivered.emailed) == (["email", "sms"], False)
@@ -69,7 +69,7 @@ def test_what_was_not_sent_is_in_the_outbox() -> None:
     assert bench.audit().violations == []
 
 
-async def test_a_refusal_for_good_parks_the_step_and_others_are_repeated() -> None:
+async def test_a_permanent_refusal_parks_the_step_and_other_failures_are_retried() -> None:
     mailbox = Mailbox()
     async with receiving(mailbox) as port:
         sends = service(f"smtp://127.0.0.1:{port}?starttls=no")
@@ -141,12 +141,12 @@ async def delivered(*, sender="orders@example.org", smtputf8=False, goodbye="221
 @pytest.mark.parametrize(
     "goodbye", ["421 closing", "221-the connection ends here", "x" * 9_000], ids=len
 )
-async def test_a_message_that_was_accepted_is_sent_whatever_quit_says(goodbye: str) -> None:
+async def test_an_accepted_message_counts_as_sent_even_if_quit_fails(goodbye: str) -> None:
     answer, mailbox = await delivered(goodbye=goodbye)
     assert (answer, len(mailbox.messages)) == ("0a1b", 1)
 
 
-async def test_repeats_wait_for_a_slow_send_and_other_messages_do_not() -> None:
+async def test_retries_wait_for_a_slow_send_but_other_messages_do_not() -> None:
     mailbox = Mailbox()
     mailbox.may_answer.clear()
     async with receiving(mailbox) as port, asyncio.timeout(30):
@@ -163,7 +163,9 @@ async def test_repeats_wait_for_a_slow_send_and_other_messages_do_not() -> None:
     assert [one["Message-ID"][1:5] for one in mailbox.messages] == ["0a1b", "2c3d"]
 
 
-async def test_the_reply_to_the_data_may_take_ten_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_reply_to_the_data_command_may_take_ten_minutes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     limits_s, data = [], smtplib.SMTP.data
 
     def watched(server: smtplib.SMTP, message: bytes):
@@ -180,7 +182,7 @@ async def test_the_reply_to_the_data_may_take_ten_minutes(monkeypatch: pytest.Mo
     ["=?utf-8?q?1=0D=0AX-Extra:_1?=", "=?utf-8?b?QQ==?=", "注文-1", "é " * 120 + "1", "7" * 255],
     ids=lambda text: text[:12],
 )
-async def test_an_order_id_arrives_as_text_in_seven_bits(order_id: str) -> None:
+async def test_an_order_id_arrives_intact_in_a_7_bit_message(order_id: str) -> None:
     _, mailbox = await delivered(order_id=order_id, message_id="a> <é")
     (message,), (envelope,) = mailbox.messages, mailbox.envelopes
     assert message["Subject"] == f"Order {order_id} is confirmed"

@@ -20,7 +20,7 @@ def saga(**more) -> Saga:
     return Saga(name="sample", input=Input, steps=steps, **more)
 
 
-def test_an_example_is_plain_data_or_the_model() -> None:
+def test_an_example_can_be_plain_data_or_a_model() -> None:
     assert saga(example=lambda n: {"amount": n}).sample(3) == Input(amount=3)
     assert saga(example=lambda n: Input(amount=n)).sample(3) == Input(amount=3)
 
@@ -33,7 +33,7 @@ def test_an_example_is_plain_data_or_the_model() -> None:
         (saga(example=lambda n: 1 // 0), "its example 5 raised ZeroDivisionError"),
     ],
 )
-def test_a_wrong_example_is_told_at_first_use(made: Saga, says: str) -> None:
+def test_a_wrong_example_is_reported_at_first_use(made: Saga, says: str) -> None:
     with pytest.raises(DefiniteError, match=says) as caught:
         made.sample(5)
     assert caught.value.code == "E_SAGA_DEFINITION"
@@ -47,14 +47,14 @@ def test_a_wrong_example_is_told_at_first_use(made: Saga, says: str) -> None:
         ([{"stock": []}], r"opening 0 of the app: write \(saga name, input\)"),
     ],
 )
-def test_wrong_opening_books_are_told_at_first_use(opening, says: str) -> None:
+def test_wrong_opening_books_are_reported_at_first_use(opening, says: str) -> None:
     made = App(app.services, app.sagas, opening)
     with pytest.raises(DefiniteError, match=says) as caught:
         made.opening_inputs()
     assert caught.value.code == "E_SAGA_DEFINITION"
 
 
-def test_the_shipped_examples_are_inputs_and_no_two_alike() -> None:
+def test_the_shipped_examples_are_valid_and_distinct_inputs() -> None:
     assert [made.name for made, _ in app.opening_inputs()] == ["open_books", "place_order"]
     for made in app.sagas:
         encoded = [made.encode_input(made.sample(number)) for number in range(64)]

@@ -52,14 +52,14 @@ def test_lines_of_one_sku_are_summed(bench):
     assert refused == Refused(RefusalCode.OUT_OF_STOCK, "A is short by 1 (ordered 4, available 3)")
 
 
-def test_all_lines_or_none_and_the_refusal_says_what_is_short(bench):
+def test_a_reservation_takes_all_lines_or_none_and_names_the_shortage(bench):
     before = bench.state.snapshot()
     refused = bench.prepare("t1", "reserve", reserve("o1", ("A", 1), ("B", 8)))
     assert refused == Refused(RefusalCode.OUT_OF_STOCK, "B is short by 3 (ordered 8, available 5)")
     assert bench.state.snapshot() == before
 
 
-def test_what_is_held_is_not_available_to_another_order(bench):
+def test_held_stock_is_not_available_to_another_order(bench):
     bench.prepare("t1", "reserve", reserve("o1", ("A", 8)))
     assert bench.prepare("t2", "reserve", reserve("o2", ("A", 3))).code == RefusalCode.OUT_OF_STOCK
 
@@ -105,12 +105,12 @@ def test_an_order_has_1_to_10000_lines(bench, lines):
 @pytest.mark.parametrize(
     "order", ["", " a", "a ", "a  b", "a\n", "a\tb", "a\u200b", "a\u00a0b", "x" * 256, 7, b"o1"]
 )
-def test_an_order_id_has_nothing_that_cannot_be_seen(bench, order):
+def test_an_order_id_has_no_invisible_characters(bench, order):
     with pytest.raises(DefiniteError, match="order_id"):
         bench.prepare("t1", "reserve", reserve(order, ("A", 1)))
 
 
-def test_goods_in_give_at_commit_only(bench):
+def test_received_goods_are_available_only_after_commit(bench):
     bench.prepare(
         "t1", "receive", {"lines": [{"sku": "C", "quantity": 3}, {"sku": "C", "quantity": 4}]}
     )
@@ -122,7 +122,7 @@ def test_goods_in_give_at_commit_only(bench):
     assert bench.audit().violations == []
 
 
-def test_a_return_gives_the_stock_at_commit(bench):
+def test_a_return_restocks_at_commit(bench):
     bench.done("t1", "reserve", reserve("o1", ("A", 10)))
     bench.prepare("t2", "restock", restock("o1", "r1", ("A", 4)))
     assert bench.state["sku/A"] == [0, 0, 10, 0, 10]
@@ -139,7 +139,7 @@ def test_a_return_gives_the_stock_at_commit(bench):
     }
 
 
-def test_a_claim_that_is_dropped_leaves_nothing_in_the_order(bench):
+def test_a_rolled_back_return_leaves_no_claim_on_the_order(bench):
     bench.done("t1", "reserve", reserve("o1", ("A", 4)))
     before = bench.state.snapshot()
     bench.prepare("t2", "restock", restock("o1", "r1", ("A", 1)))
@@ -159,7 +159,7 @@ def test_a_return_waits_for_the_sale_and_needs_the_order(bench):
     )
 
 
-def test_no_more_comes_back_than_was_sold_also_with_returns_in_flight(bench):
+def test_returns_never_exceed_the_sale_even_while_others_are_open(bench):
     bench.done("t1", "reserve", reserve("o1", ("A", 5)))
     bench.prepare("t2", "restock", restock("o1", "r1", ("A", 3)))
     refused = bench.prepare("t3", "restock", restock("o1", "r2", ("A", 2), ("A", 1), ("B", 1)))
@@ -230,12 +230,12 @@ def test_the_audit_finds_a_lost_row_unless_rows_were_purged(books, row):
     assert books.audit(purged=True).violations == []
 
 
-def test_the_audit_finds_a_row_too_many_even_when_rows_were_purged(books):
+def test_the_audit_finds_an_extra_row_even_after_a_purge(books):
     books.rows["t7", "reserve"] = books.rows["t1", "reserve"]
     assert any("units sold" in text for text in books.audit(purged=True).violations)
 
 
-def test_the_audit_caps_what_it_reports():
+def test_the_audit_limits_the_size_of_its_report():
     bench = ServiceBench(Inventory())
     for i in range(300):
         bench.state[f"sku/{i}"] = [1, 0, 0, 0, 1]
@@ -244,7 +244,7 @@ def test_the_audit_caps_what_it_reports():
     assert violations[-1] == "and 200 more violations"
 
 
-def test_queries_tell_stock_and_what_an_order_bought_and_returned(bench):
+def test_queries_return_the_stock_and_an_orders_purchases_and_returns(bench):
     bench.prepare("t1", "reserve", reserve("o1", ("A", 4), ("B", 1)))
     assert bench.query("stock", {"sku": "A"}) == Stock(on_hand=10, reserved=4, available=6)
     assert bench.query("order", {"order_id": "o1"}) == SoldOrder(sold={}, returned={})

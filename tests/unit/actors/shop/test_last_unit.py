@@ -48,7 +48,9 @@ class Seats(Service):
         state["left"] += 1
 
 
-def test_the_synchronous_part_decides_on_the_state_of_now(occurred: Callable[..., None]) -> None:
+def test_the_synchronous_handler_decides_on_the_current_state(
+    occurred: Callable[..., None],
+) -> None:
     store = Store(MemoryServiceTables(Journal("seats")))
     runner = BatchRunner("seats", Seats().bound, store)
     both = [

@@ -52,13 +52,13 @@ def refused(saga, data, match):
     return str(raised.value)
 
 
-def test_an_order_survives_the_wire():
+def test_an_order_survives_encoding():
     payload = place_order.encode_input(order())
     assert place_order.encode_input(place_order.decode_input(payload)) == payload
     assert place_order.business_key(place_order.decode_input(payload)) == "o1"
 
 
-def test_what_nobody_gives_is_stored_as_before_there_was_a_field_for_it():
+def test_omitted_optional_fields_do_not_change_the_stored_form():
     stored = decode_plain(place_order.encode_input(order()))
     assert (len(stored), stored["address"]) == (9, ADDRESS)
     assert "restock" not in decode_plain(return_items.encode_input(returned()))
@@ -66,7 +66,7 @@ def test_what_nobody_gives_is_stored_as_before_there_was_a_field_for_it():
     assert given.items() <= decode_plain(place_order.encode_input(order(**given))).items()
 
 
-def test_one_sku_may_stand_on_several_lines_at_several_prices():
+def test_one_sku_may_appear_on_several_lines_at_different_prices():
     place_order.validate_input(order(lines=[line(), line(unit_price_minor=1)], amount_minor=302))
 
 
@@ -91,7 +91,7 @@ def test_an_amount_is_whole_minor_units(amount):
     refused(place_order, order(amount_minor=amount), "amount_minor")
 
 
-def test_the_amount_is_at_most_what_the_lines_add_up_to():
+def test_the_amount_cannot_exceed_the_sum_of_the_lines():
     refused(
         place_order,
         order(amount_minor=400),
@@ -107,7 +107,7 @@ def test_the_amount_is_at_most_what_the_lines_add_up_to():
     )
 
 
-def test_an_order_has_goods():
+def test_an_order_must_contain_goods():
     refused(
         place_order,
         order(lines=[line("SHIPPING", 1, 500)], amount_minor=500),
@@ -151,7 +151,7 @@ def test_an_order_has_1_to_10000_lines():
         ("lines", [None]),
     ],
 )
-def test_a_field_out_of_shape_is_named(field, value):
+def test_a_malformed_field_is_named(field, value):
     refused(place_order, order(**{field: value}), field)
 
 
@@ -186,13 +186,13 @@ def test_an_error_says_what_to_write_and_shows_no_regular_expression(field, valu
         None,
     ],
 )
-def test_a_card_is_a_token_and_what_was_sent_is_not_echoed(token):
+def test_a_card_must_be_a_token_and_the_error_does_not_echo_it(token):
     message = refused(place_order, order(card_token=token), "card_token")
     if isinstance(token, str) and len(token) > 4:
         assert token not in message
 
 
-def test_a_card_number_is_told_to_send_a_token():
+def test_a_card_number_is_refused_with_advice_to_send_a_token():
     refused(
         place_order,
         order(card_token="tok_4111111111111111"),
@@ -205,12 +205,12 @@ def test_the_token_does_not_show_in_a_repr():
 
 
 @pytest.mark.parametrize("data", [None, [], "order", 7, {}])
-def test_an_input_that_is_no_order(data):
+def test_an_input_that_is_not_an_order_is_refused(data):
     refused(place_order, data, "place_order")
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x81", msgspec.msgpack.encode([1, 2])])
-def test_bytes_that_are_no_order(payload):
+def test_bytes_that_are_not_an_order_are_refused(payload):
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
         place_order.decode_input(payload)
 
@@ -220,7 +220,7 @@ def test_opening_books_need_a_line(data):
     refused(open_books, data, "give at least one line of stock or accounts")
 
 
-def test_opening_books_take_one_kind_alone_and_no_negative_amounts():
+def test_opening_books_may_have_only_stock_or_money_but_no_negative_amounts():
     open_books.encode_input({"stock": [{"sku": "A", "quantity": 0}]})
     open_books.encode_input({"accounts": [{"account": "ada", "amount_minor": 0}]})
     refused(open_books, {"stock": [{"sku": "A", "quantity": -1}]}, r"stock\.0\.quantity")
@@ -258,7 +258,7 @@ RESULTS = {
         ),
     ],
 )
-def test_a_builder_makes_what_its_service_takes_the_same_each_time(saga, data, step, model):
+def test_a_builder_always_makes_the_same_valid_request(saga, data, step, model):
     build = saga.by_name[step].request
     payloads = [
         encode_plain(build(Context("0" * 32, saga.decode_input(saga.encode_input(data)), RESULTS)))
@@ -290,5 +290,5 @@ def test_the_app_ships_four_services_and_three_sagas():
     assert place_order.layers == (("reserve", "authorize"), ("ship",), ("notify",))
 
 
-def test_every_refusal_has_its_meaning():
+def test_every_refusal_code_has_an_explanation():
     assert set(REFUSALS) == set(RefusalCode)

@@ -23,7 +23,7 @@ def bench():
     return ServiceBench(Notification())
 
 
-def test_an_email_always_and_an_sms_where_there_is_a_phone(bench):
+def test_an_email_is_always_sent_and_an_sms_if_there_is_a_phone_number(bench):
     assert bench.perform("t1", "send", send("o1")) == Sent(channels=["email"])
     assert bench.perform("t2", "send", send("o2", phone="+44 20 7946 0000")) == Sent(
         channels=["email", "sms"]
@@ -35,7 +35,7 @@ def test_an_email_always_and_an_sms_where_there_is_a_phone(bench):
     ]
 
 
-def test_an_order_gets_each_message_once_whoever_asks(bench):
+def test_an_order_gets_each_message_once_even_from_different_transactions(bench):
     bench.perform("t1", "send", send("o1"))
     before = bench.state["outbox/o1/email"]
     assert bench.perform("t2", "send", send("o1", email="eve@example.org", phone="123")) == Sent(
@@ -54,7 +54,7 @@ def test_a_request_that_cannot_be_sent_is_invalid(bench, extra):
         bench.perform("t1", "send", send("o1", **extra))
 
 
-def test_the_audit_finds_a_message_too_many_and_one_too_few(bench):
+def test_the_audit_finds_an_extra_and_a_missing_message(bench):
     bench.perform("t1", "send", send("o1"))
     bench.perform("t2", "send", send("o2"))
     bench.state["outbox/o3/email"] = ["eve@example.org", "hello"]
@@ -69,7 +69,7 @@ def test_the_audit_finds_a_message_too_many_and_one_too_few(bench):
     ]
 
 
-def test_a_query_tells_the_messages_of_an_order(bench):
+def test_a_query_returns_the_messages_of_an_order(bench):
     bench.perform("t1", "send", send("o1", phone="+44 20 7946 0000"))
     messages = bench.query("outbox", {"order_id": "o1"}).messages
     assert [(one.channel, one.address) for one in messages] == [

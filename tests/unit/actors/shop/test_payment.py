@@ -56,7 +56,7 @@ def money(bench, account="ada"):
     )
 
 
-def test_a_hold_at_prepare_a_capture_at_commit(bench):
+def test_prepare_holds_the_money_and_commit_captures_it(bench):
     result = bench.prepare("t1", "authorize", authorize("o1", 600))
     assert isinstance(result, Authorized)
     assert (result.amount_minor, result.currency) == (600, "GBP")
@@ -110,7 +110,7 @@ def test_a_blocked_account_does_not_pay_until_it_is_unblocked(bench):
     assert isinstance(bench.prepare("t5", "authorize", authorize("o1", 1)), Authorized)
 
 
-def test_one_payment_an_order(bench):
+def test_an_order_has_at_most_one_payment(bench):
     bench.done("t1", "authorize", authorize("o1", 1))
     assert (
         bench.prepare("t2", "authorize", authorize("o1", 1)).code == RefusalCode.DUPLICATE_PAYMENT
@@ -125,12 +125,12 @@ def test_money_is_whole_minor_units(bench, amount, occurred):
 
 
 @pytest.mark.parametrize("currency", ["gbp", "GB", "GBPX", "", 826])
-def test_a_currency_is_three_capitals(bench, currency):
+def test_a_currency_is_three_capital_letters(bench, currency):
     with pytest.raises(DefiniteError, match="currency"):
         bench.prepare("t1", "authorize", authorize("o1", 1, currency=currency))
 
 
-def test_a_card_token_is_no_part_of_the_request(bench):
+def test_a_card_token_is_not_part_of_the_request(bench):
     with pytest.raises(DefiniteError, match="card_token"):
         bench.prepare("t1", "authorize", authorize("o1", 1, card_token="tok_x"))
     with pytest.raises(DefiniteError, match="card_fingerprint") as raised:
@@ -138,7 +138,7 @@ def test_a_card_token_is_no_part_of_the_request(bench):
     assert "tok_secret" not in str(raised.value)
 
 
-def test_a_deposit_gives_at_commit_and_opens_the_account(bench):
+def test_a_deposit_opens_and_credits_the_account_at_commit(bench):
     bench.prepare("t1", "deposit", deposit(("eve", 70), ("eve", 30)))
     assert (
         bench.prepare("t2", "authorize", authorize("o1", 1, account="eve")).code
@@ -172,7 +172,7 @@ def test_two_deposits_cannot_open_an_account_in_two_currencies(bench):
     assert "account/fay" not in bench.state
 
 
-def test_a_refund_gives_at_commit(bench):
+def test_a_refund_is_credited_at_commit(bench):
     bench.done("t1", "authorize", authorize("o1", 600))
     bench.prepare("t2", "refund", refund("o1", "r1", 250))
     assert money(bench) == (400, 0, 600, 0)
@@ -195,7 +195,7 @@ def test_a_refund_waits_for_the_capture(bench):
     assert bench.prepare("t2", "refund", refund("o1", "r1", 1)).amount_minor == 1
 
 
-def test_no_more_is_refunded_than_was_captured_also_with_refunds_in_flight(bench):
+def test_refunds_never_exceed_the_capture_even_while_others_are_open(bench):
     bench.done("t1", "authorize", authorize("o1", 600))
     bench.prepare("t2", "refund", refund("o1", "r1", 500))
     assert bench.prepare("t3", "refund", refund("o1", "r2", 101)) == Refused(
@@ -298,7 +298,7 @@ def test_the_audit_finds_a_lost_row_unless_rows_were_purged(books, row):
     assert books.audit(purged=True).violations == []
 
 
-def test_the_balance_tells_what_is_held_and_what_can_be_spent(bench):
+def test_the_balance_shows_held_and_available_money(bench):
     bench.prepare("t1", "authorize", authorize("o1", 300))
     assert bench.query("balance", {"account": "ada"}) == Balance(
         balance_minor=1_000, held_minor=300, available_minor=700, currency="GBP"

@@ -48,7 +48,7 @@ def test_a_line_costs_whole_minor_units(quantity, price, minor):
         ([("A", 1, 1000)], 0, 495, [0], 0),
     ],
 )
-def test_what_is_taken_off_comes_off_the_goods(given_, amount, fees, minor, fees_paid):
+def test_a_discount_reduces_the_price_of_the_goods(given_, amount, fees, minor, fees_paid):
     costs = divide_amount(lines(*given_), amount, fees)
     assert (costs.minor, costs.fees_minor) == (minor, fees_paid)
 
@@ -81,7 +81,7 @@ def test_nothing_is_lost_in_rounding(goods, fees, data):
         ([[2, 0]], 2, 0),
     ],
 )
-def test_the_dearest_units_come_back_first(sold, units, minor):
+def test_the_most_expensive_units_are_returned_first(sold, units, minor):
     assert highest_cost(sold, units) == minor
 
 

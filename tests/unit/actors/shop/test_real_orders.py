@@ -81,7 +81,7 @@ def back(number, order_id, *given, amount=None, **more):
         "/",
     ],
 )
-def test_names_are_those_of_the_shop(shop, name):
+def test_real_customer_names_are_accepted(shop, name):
     opened(shop, name)
     assert placed(shop, "place_order", order(name, (name, 1, 100))) == "COMMITTED"
     assert placed(shop, "return_items", back(name, name, (name, 1, 100))) == "COMMITTED"
@@ -100,7 +100,7 @@ def test_names_are_those_of_the_shop(shop, name):
         "",
     ],
 )
-def test_phones_are_as_people_write_them(shop, phone):
+def test_phone_numbers_are_accepted_as_people_write_them(shop, phone):
     opened(shop, "A")
     assert placed(shop, "place_order", order("o", ("A", 1, 100), phone=phone)) == "COMMITTED"
 
@@ -133,7 +133,7 @@ def test_a_parcel_has_the_whole_address():
         {"currency": "KWD"},
     ],
 )
-def test_money_is_that_of_the_shop(shop, changes):
+def test_real_amounts_and_currencies_are_accepted(shop, changes):
     opened(shop, "A", currency=changes.get("currency", "GBP"))
     assert placed(shop, "place_order", order("o", ("A", 2, 100), **changes)) == "COMMITTED"
 
@@ -225,7 +225,7 @@ DONE, TOO_MUCH = "COMMITTED", "REFUND_EXCEEDS"
         ),
     ],
 )
-def test_a_return_pays_back_what_its_line_cost_at_most(shop, given, amount, returns):
+def test_a_return_refunds_at_most_the_price_of_its_line(shop, given, amount, returns):
     opened(shop, "BED", "PEN")
     assert placed(shop, "place_order", order("o", *given, amount=amount)) == "COMMITTED"
     for number, (line, refund, expected) in enumerate(returns):
@@ -234,7 +234,7 @@ def test_a_return_pays_back_what_its_line_cost_at_most(shop, given, amount, retu
         ), (number, line)
 
 
-def test_a_refund_may_come_without_goods_and_broken_goods_without_stock(shop):
+def test_a_refund_needs_no_goods_and_broken_goods_are_not_restocked(shop):
     opened(shop, "PEN")
     assert placed(shop, "place_order", order("o", ("PEN", 3, 100))) == "COMMITTED"
     assert placed(shop, "return_items", back("r1", "o", amount=50)) == "COMMITTED"

@@ -24,7 +24,7 @@ def bench():
     return ServiceBench(Shipping())
 
 
-def test_created_at_prepare_dispatched_at_commit(bench):
+def test_a_shipment_is_created_at_prepare_and_dispatched_at_commit(bench):
     result = bench.prepare("t1", "create", create("o1"))
     assert result.units == 3
     assert bench.state["shipment/o1"]["phase"] == "CREATED"
@@ -37,7 +37,7 @@ def test_created_at_prepare_dispatched_at_commit(bench):
     }
 
 
-def test_a_cancelled_shipment_is_gone_and_its_tracking_number_the_same_next_time(bench):
+def test_a_cancelled_shipment_is_removed_and_keeps_its_tracking_number_on_retry(bench):
     first = bench.prepare("t1", "create", create("o1"))
     bench.rollback("t1", "create")
     assert len(bench.state) == 0
@@ -59,7 +59,7 @@ def test_the_countries_not_served_are_configured():
     assert bench.prepare("t2", "create", create("o1", "Antarctica")).units == 3
 
 
-def test_one_shipment_an_order(bench):
+def test_an_order_has_at_most_one_shipment(bench):
     bench.done("t1", "create", create("o1"))
     assert bench.prepare("t2", "create", create("o1")).code == RefusalCode.DUPLICATE_SHIPMENT
 
@@ -116,7 +116,7 @@ def test_the_audit_finds_a_lost_row_unless_rows_were_purged(books):
     assert books.audit(purged=True).violations == []
 
 
-def test_a_query_tells_where_the_shipment_is(bench):
+def test_a_query_returns_the_status_of_a_shipment(bench):
     created = bench.prepare("t1", "create", create("o1"))
     shipment = Shipment(phase="CREATED", tracking=created.tracking, units=3)
     assert bench.query("shipment", {"order_id": "o1"}) == shipment

@@ -43,7 +43,7 @@ def ordinary():
 
 
 @pytest.mark.parametrize("app", VARIANTS, ids=NAMES)
-def test_results_and_totals_are_the_same(app, ordinary):
+def test_all_shop_variants_give_the_same_results_and_totals(app, ordinary):
     results, totals = books(app)
     assert (results, totals) == ordinary
     assert [key for key, result in results.items() if not result] == ["order-7", "order-11"]

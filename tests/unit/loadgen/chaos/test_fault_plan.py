@@ -22,12 +22,12 @@ from raytx.orchestrator.errors import DefiniteError
 ACTORS = ["log", "inventory", "payment", "shipping", "notification", "shard-0", "shard-1"]
 
 
-def test_the_same_seed_gives_the_same_plan_and_another_one_another():
+def test_the_plan_depends_only_on_the_seed():
     assert make_plan(7, 600, ACTORS) == make_plan(7, 600, ACTORS)
     assert make_plan(7, 600, ACTORS).steps != make_plan(8, 600, ACTORS).steps
 
 
-def test_ten_minutes_hold_every_kind_and_enough_kills():
+def test_a_ten_minute_plan_has_every_kind_of_fault_and_enough_kills():
     plan = make_plan(3, 600, ACTORS)
     kinds = plan.kinds()
     assert set(kinds) == USUAL
@@ -47,7 +47,7 @@ def test_ten_minutes_hold_every_kind_and_enough_kills():
     assert set(killed) == set(ACTORS)
 
 
-def test_a_step_says_what_its_kind_needs():
+def test_each_planned_fault_has_the_parameters_of_its_kind():
     for step in make_plan(5, 3_000, ACTORS, PLANNED).steps:
         assert (len(step.actors) == 1) == (step.kind in ONE_ACTOR)
         assert (len(step.actors) > 1) == (step.kind is FaultKind.TOGETHER)
@@ -68,7 +68,7 @@ def test_rare_kinds_are_spread_over_the_run():
     assert max(places) > len(steps) * 2 / 3
 
 
-def test_only_what_was_asked_for():
+def test_a_plan_has_only_the_requested_faults():
     assert {step.kind for step in make_plan(1, 60, ACTORS, {FaultKind.STOP}).steps} == {
         FaultKind.STOP
     }
@@ -79,12 +79,12 @@ def test_only_what_was_asked_for():
     assert not {step.kind for step in make_plan(1, 60, ACTORS, ON_ACTORS).steps} - ON_ACTORS
 
 
-def test_no_time_for_anything_is_refused():
+def test_a_run_too_short_for_any_fault_is_refused():
     with pytest.raises(DefiniteError, match="no fault fits"):
         make_plan(1, 0.5, ACTORS, {FaultKind.KILL})
 
 
-def test_kinds_are_named_as_they_are_shown():
+def test_fault_kinds_are_parsed_by_their_displayed_names():
     assert parse_kinds("kill, all", PLANNED) == {FaultKind.KILL, FaultKind.ALL}
     assert parse_kinds(None, PLANNED) is None
     with pytest.raises(DefiniteError, match=r"'gcs'.*kill"):

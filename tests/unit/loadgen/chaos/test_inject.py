@@ -105,7 +105,7 @@ def test_an_actor_is_the_youngest_process_that_has_its_log_open(tmp_path):
     assert targets.successor("shard-1", first, 0.05) is None
 
 
-def test_kill_stop_and_wake_exactly_that_process(tmp_path):
+def test_kill_stop_and_resume_affect_only_the_chosen_process(tmp_path):
     load = Load(silent=("payment",))
     injector = injector_on(tmp_path, load)
     with actor(tmp_path, "log") as log, actor(tmp_path, "payment") as payment:
@@ -123,7 +123,7 @@ def test_kill_stop_and_wake_exactly_that_process(tmp_path):
     assert injector.faults[-1] is fault
 
 
-def test_an_actor_with_two_processes_loses_both(tmp_path):
+def test_killing_an_actor_with_two_processes_kills_both(tmp_path):
     injector = injector_on(tmp_path, Load())
     with actor(tmp_path, "log") as first, actor(tmp_path, "log") as second:
         [fault] = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("log",)))
@@ -151,13 +151,13 @@ def test_a_nested_kill_waits_for_the_successor(tmp_path):
     ]
 
 
-def test_a_driver_is_started_again_after_its_kill(tmp_path):
+def test_a_killed_driver_is_restarted(tmp_path):
     load = Load()
     [fault] = injector_on(tmp_path, load).inject(PlannedFault(1, FaultKind.DRIVER, 0))
     assert (load.lives, load.marked, fault.took_ms) == (2, ["log"], 1.0)
 
 
-def test_what_is_stopped_is_woken_up_when_it_is_healed(tmp_path):
+def test_healing_resumes_stopped_processes(tmp_path):
     injector = injector_on(tmp_path, Load())
     with actor(tmp_path, "log") as log:
         injector.heal()
@@ -169,7 +169,7 @@ def test_what_is_stopped_is_woken_up_when_it_is_healed(tmp_path):
         assert not send(log, signal.SIGKILL)
 
 
-def test_nobody_is_waited_for_whom_nobody_waits_for(tmp_path):
+def test_recovery_skips_after_commit_services(tmp_path):
     injector, load = injector_on(tmp_path, Load()), Load()
     with actor(tmp_path, "notification"):
         faults = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("notification",)))
@@ -178,7 +178,7 @@ def test_nobody_is_waited_for_whom_nobody_waits_for(tmp_path):
 
 
 @strace
-def test_a_process_dies_at_the_sync_that_was_named(tmp_path):
+def test_a_process_dies_at_the_chosen_sync(tmp_path):
     with child(SYNC, tmp_path / "file") as process:
         victim = identify(process.pid)
         with injected(victim, ("fsync", "fdatasync"), "signal=SIGKILL:when=5"):
@@ -191,7 +191,7 @@ def test_a_process_dies_at_the_sync_that_was_named(tmp_path):
 
 
 @root
-def test_a_disk_is_full_and_has_room_again():
+def test_a_disk_is_filled_and_freed_again():
     with small_disk(8) as disk:
         with full_disk(disk) as taken:
             assert taken > 7 << 20
@@ -201,7 +201,7 @@ def test_a_disk_is_full_and_has_room_again():
         assert [path.name for path in disk.iterdir()] == ["more"]
 
 
-def test_a_disk_that_was_not_made_for_it_is_not_filled(monkeypatch, tmp_path):
+def test_only_a_dedicated_test_disk_is_filled(monkeypatch, tmp_path):
     monkeypatch.setattr("raytx.loadgen.chaos.inject.FULL_BYTES_MAX", 1)
     with pytest.raises(DefiniteError, match="refusing to fill"), full_disk(tmp_path):
         pass

@@ -99,7 +99,7 @@ def key_with(one_in, rest):
     )
 
 
-def test_every_life_of_a_driver_places_the_same_orders_under_the_same_keys(workload):
+def test_a_restarted_driver_places_the_same_orders_under_the_same_keys(workload):
     again = ChaosWorkload(LOAD)
     assert [workload.work(n) for n in range(50)] == [again.work(n) for n in range(50)]
     feed = EndlessFeed(workload, 48)
@@ -107,7 +107,7 @@ def test_every_life_of_a_driver_places_the_same_orders_under_the_same_keys(workl
     assert [feed.take().number, feed.take().number, feed.take()] == [48, 49, None]
 
 
-def test_a_feed_that_drains_gives_nothing_more(workload):
+def test_a_draining_feed_yields_no_more_orders(workload):
     feed = EndlessFeed(workload, 0)
     assert feed.take() == feed.work(0)
     feed.draining = True
@@ -125,7 +125,7 @@ def test_an_order_that_a_restarted_driver_repeats_counts_once():
     assert counts.aborted_by_code == {"CODE": 1}
 
 
-def test_a_probe_is_an_order_that_nobody_else_places_and_fits_the_shard(workload):
+def test_a_probe_is_a_unique_order_for_the_chosen_shard(workload):
     probes = Probes(workload, 0, 2)
     taken = [probes.take(actor) for actor in ("log", "shard-0", "shard-1", "payment")]
     assert len({work.key for work in taken}) == 4
@@ -135,7 +135,7 @@ def test_a_probe_is_an_order_that_nobody_else_places_and_fits_the_shard(workload
     assert after.key not in {work.key for work in taken}
 
 
-def test_the_books_leave_too_little_of_some_goods(workload):
+def test_the_opening_stock_of_some_goods_is_deliberately_short(workload):
     enough = {
         line["sku"]: line["quantity"]
         for books in workload.shop.seed_inputs()
@@ -150,7 +150,7 @@ def test_the_books_leave_too_little_of_some_goods(workload):
     assert 0 < len(short) < len(enough) / 4
 
 
-def test_everything_that_is_asked_is_recorded(tmp_path):
+def test_every_request_is_recorded(tmp_path):
     client, path = Client(), tmp_path / "driver.jsonl"
     plain, twice, cancelled = "key-0", key_with(TWICE_ONE_IN, 0), key_with(CANCELLED_ONE_IN, 1)
     with HistoryWriter(path, "driver-1") as history:
@@ -210,7 +210,7 @@ def test_events_are_sent_at_once_later_or_never(tmp_path, monkeypatch):
         ("seed=7,seconds=30,faults=kill+stop", PlanText(7, 30.0, "kill,stop")),
     ],
 )
-def test_a_plan_as_text(text, parsed):
+def test_a_plan_is_printed_as_text(text, parsed):
     assert PlanText.parse(text) == parsed
     kinds = {step.kind for step in parsed.plan(["log", "payment", "shard-0"]).steps}
     assert kinds <= ({FaultKind.KILL, FaultKind.STOP} if parsed.faults else ON_ACTORS)
@@ -252,7 +252,7 @@ ASKED = {
         ({"nodes": 4, "minutes": 2}, KilledNodes),
     ],
 )
-def test_a_run_tells_the_command_that_repeats_it(more, kind):
+def test_a_run_prints_the_command_that_repeats_it(more, kind):
     chosen = choose_fault(ChaosOptions(**ASKED | more))
     assert isinstance(chosen, kind)
     words = chosen.options.replay().split()
@@ -278,7 +278,7 @@ def test_a_run_tells_the_command_that_repeats_it(more, kind):
         {"zombies": 1, "rpc_percent": 1},
     ],
 )
-def test_options_that_do_not_go_together_are_refused(more):
+def test_incompatible_options_are_refused(more):
     with pytest.raises(DefiniteError, match=r"cannot be combined|separate runs"):
         choose_fault(ChaosOptions(**ASKED | more))
 
@@ -290,7 +290,7 @@ def test_the_command_that_repeats_a_run_has_its_workload():
     )
 
 
-def test_failing_calls_are_asked_for_in_the_environment():
+def test_rpc_failures_are_configured_through_the_environment():
     calm, failing = (
         PlannedFaults(ChaosOptions(app=SHOP)).environment(),
         PlannedFaults(ChaosOptions(app=SHOP, rpc_percent=3)).environment(),

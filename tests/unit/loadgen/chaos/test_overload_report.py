@@ -39,7 +39,7 @@ def test_a_good_run_is_accepted():
         ({"audit_ok": False}, "audit"),
     ],
 )
-def test_a_bad_run_is_not(bad, named):
+def test_a_bad_run_is_rejected(bad, named):
     (wrong,) = judge(report(**bad))
     assert named in wrong
 
@@ -48,14 +48,14 @@ def test_a_bad_run_is_not(bad, named):
     ("shares", "expected"),
     [([100, 100], 0), ([0, 94, 95], 2), ([100, 0, 100], 2), ([100, 0], None), ([], None)],
 )
-def test_recovery_is_over_when_nothing_bad_follows(shares, expected):
+def test_recovery_ends_after_the_last_bad_second(shares, expected):
     assert recovered_after_s([second(100, share) for share in shares]) == expected
 
 
-def test_percentiles():
+def test_percentiles_are_computed():
     assert percentiles([float(n) for n in range(100)]) == {"p50": 50.0, "p99": 99.0, "max": 99.0}
     assert percentiles([])["max"] == 0.0
 
 
-def test_growth_is_from_the_start_to_the_most():
+def test_growth_is_measured_from_the_start_to_the_peak():
     assert Memory({"a": 1.0}, {"a": 5.0}, {"a": 2.0}).grown() == {"a": 4.0}

@@ -50,7 +50,7 @@ GOOD = ChaosReport(
 )
 
 
-def test_a_good_run():
+def test_a_good_run_is_accepted():
     plain = GOOD.to_json()
     assert GOOD.ok, plain["failures"]
     assert plain["kills_by_role"] == {"log": 1, "deployment": 1}
@@ -80,14 +80,14 @@ def test_the_time_to_end_includes_the_wait_for_an_unknown_effect():
         ({"failures": ["the load driver ended by itself"]}, "by itself"),
     ],
 )
-def test_a_run_that_is_not_good(change, why):
+def test_a_bad_run_is_rejected(change, why):
     report = replace(GOOD, **change)
     assert not report.ok
     assert any(why in failure for failure in report.all_failures())
     assert "FAILED" in str(report.render().renderables[-1])
 
 
-def test_what_a_run_must_have_contained():
+def test_a_run_must_contain_enough_faults_and_outcomes():
     options = ChaosOptions(app="raytx.actors.shop:app", minutes=10)
     usual = PlannedFaults(options)
     assert usual.required == RequiredFaults(kills=150, deployments=5)
@@ -95,13 +95,13 @@ def test_what_a_run_must_have_contained():
     assert PlannedFaults(replace(options, faults="all")).required.deployments == 3
 
 
-def test_faults_that_cannot_be_had_are_refused():
+def test_unavailable_faults_are_refused():
     with pytest.raises(DefiniteError, match="--disk-mb"):
         possible_kinds(ChaosOptions(app="", faults="full-disk"))
     assert FaultKind.FULL_DISK in possible_kinds(ChaosOptions(app="", disk_mb=128))
 
 
-def test_spread():
+def test_the_spread_of_recovery_times_is_summarized():
     assert spread([]) == {"n": 0}
     assert spread(range(1, 101)) == {"n": 100, "median": 51, "p99": 100, "max": 100}
 
@@ -121,7 +121,7 @@ def key_of_shard(shard):
         ("notification", "any", True, False),
     ],
 )
-def test_whose_outcome_proves_a_recovery(actor, key, committed, proves):
+def test_only_outcomes_that_need_the_actor_prove_its_recovery(actor, key, committed, proves):
     resolved = []
     recoveries = RecoveryTimer(2, lambda mark, took_ms: resolved.append((mark.number, took_ms)))
     recoveries.add(Kill(1, actor, 1_000_000))

@@ -45,18 +45,18 @@ def test_a_good_run_is_accepted() -> None:
         ({"audit_ok": False}, "audit failed"),
     ],
 )
-def test_a_bad_run_is_not(bad: dict[str, Any], named: str) -> None:
+def test_a_bad_run_is_rejected(bad: dict[str, Any], named: str) -> None:
     (wrong,) = judge(report(**bad))
     assert named in wrong
 
 
-def test_the_exit_code_follows_the_judge(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_exit_code_follows_the_verdict(capsys: pytest.CaptureFixture[str]) -> None:
     assert conclude(report(), judge) == 0
     assert conclude(report(audit_ok=False), judge) == 1
     assert '"opened_after_s": 5.2' in capsys.readouterr().out
 
 
-def test_a_moment_is_one_line() -> None:
+def test_each_sample_is_printed_on_one_line() -> None:
     moment = Moment(
         7.0, ["half_open"], ["bad: payment is down"], 12, {"committed": 3}, {"E_UNAVAILABLE": 57}
     )

@@ -477,7 +477,7 @@ def found(monkeypatch):
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_bad_run_is_bad(run, found, name):
+def test_a_bad_run_is_rejected(run, found, name):
     letter, message, spoil = BAD[name]
     spoil(run)
     report = run.check()
@@ -487,7 +487,7 @@ def test_a_bad_run_is_bad(run, found, name):
 
 
 @pytest.mark.parametrize("name", [name for name in BAD if not name.startswith("answers: ")])
-def test_what_is_bad_of_an_earlier_run_is_found_after_a_later_one(run, found, name):
+def test_a_violation_of_an_earlier_run_is_found_after_a_later_one(run, found, name):
     letter, message, spoil = BAD[name]
     spoil(run)
     run.history.operations.clear()
@@ -497,7 +497,7 @@ def test_what_is_bad_of_an_earlier_run_is_found_after_a_later_one(run, found, na
 
 
 @pytest.mark.parametrize("name", [name for name in ANSWERS if "amount" not in name])
-def test_what_was_told_of_a_key_is_held_against_an_earlier_run_that_had_bound_it(run, found, name):
+def test_an_outcome_is_checked_against_the_earlier_run_that_bound_its_key(run, found, name):
     letter, message, spoil = ANSWERS[name]
     run.log.stored = [
         msgspec.structs.replace(one, at_ms=1_000 + one.sequence) for one in run.log.stored
@@ -542,7 +542,7 @@ BEHIND = {
 
 
 @pytest.mark.parametrize("name", BEHIND)
-def test_what_a_shard_began_whose_clock_is_behind_is_judged_as_any_other(run, found, name):
+def test_transactions_of_a_shard_with_a_slow_clock_are_checked_like_others(run, found, name):
     run.begin_long_ago("k-2")
     assert run.check().ok
     letter, message, spoil = BEHIND[name]
@@ -551,7 +551,7 @@ def test_what_a_shard_began_whose_clock_is_behind_is_judged_as_any_other(run, fo
     assert any(one == letter and message in text for one, text in found), found
 
 
-def test_what_an_operator_resolved_may_be_acknowledged_after_the_end(run):
+def test_a_resolved_step_may_be_acknowledged_after_the_end(run):
     resolved(run, "k-0", "reserve", Decision.COMMIT)
     run.log.append(Parked(run.id_of["k-0"], "reserve", "", "", 0))
     assert run.check().ok

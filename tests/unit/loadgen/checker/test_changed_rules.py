@@ -114,7 +114,7 @@ def judged(path, app, earlier=NO_STATES):
 
 
 @pytest.mark.parametrize("rules", [Dearer, Renamed, InWords, Strict, CountsTwice, Forgets])
-def test_a_changed_rule_breaks_no_history(tmp_path, rules):
+def test_a_changed_business_rule_does_not_invalidate_earlier_runs(tmp_path, rules):
     visits(tmp_path, app_of(Pool), ("ann", 90), ("bob", 20))
     now = app_of(rules)
     earlier = read_state_before(tmp_path, now, 1_000)
@@ -128,7 +128,7 @@ def test_a_changed_rule_breaks_no_history(tmp_path, rules):
 
 
 @pytest.mark.parametrize("rules", [Dearer, Renamed, InWords, CountsTwice, Forgets])
-def test_what_the_run_itself_did_by_no_rule_of_the_app_is_found(tmp_path, rules):
+def test_an_effect_of_this_run_that_no_rule_explains_is_found(tmp_path, rules):
     visits(tmp_path, app_of(Pool), ("ann", 90), ("bob", 20))
     earlier = read_state_before(tmp_path, app_of(Pool), 1_000)
     # Something else than the app did this
@@ -136,7 +136,7 @@ def test_what_the_run_itself_did_by_no_rule_of_the_app_is_found(tmp_path, rules)
     assert not judged(tmp_path, app_of(Pool), earlier).ok
 
 
-def test_an_unchanged_app_is_judged_from_its_first_row_on(tmp_path):
+def test_an_unchanged_app_is_checked_from_its_first_row(tmp_path):
     app = app_of(Pool)
     visits(tmp_path, app, ("ann", 90))
     earlier = read_state_before(tmp_path, app, 1_000)

@@ -41,7 +41,7 @@ def broken(report: CheckReport) -> set[str]:
     return {invariant.value for invariant in report.findings}
 
 
-def test_a_good_run_is_good(made):
+def test_a_good_run_is_accepted(made):
     path, run = made
     report = check(run.history, path, app, Limits(commits_min=4, aborts_min=2, settle_ms=1_000))
     assert report.findings == {}
@@ -54,7 +54,7 @@ def test_a_good_run_is_good(made):
     assert run.check().findings == {}
 
 
-def test_whatever_the_unknowns_allow_is_good(run):
+def test_any_result_that_unknown_outcomes_allow_is_accepted(run):
     for one in run.history.operations:
         one.outcome, one.transaction, one.code = Answer.UNKNOWN, "", ""
     run.ask("never-arrived", Answer.UNKNOWN)
@@ -73,7 +73,7 @@ def test_whatever_the_unknowns_allow_is_good(run):
     assert report.counts["duplicates"] == 3
 
 
-def test_what_does_not_end_in_time_is_not_live(run):
+def test_a_transaction_that_ends_late_violates_liveness(run):
     run.history.notes.append(Note(0, run.log.stored[0].at_ms - 1, what="healed"))
     took_ms = run.check().counts["longest_to_end_ms"]
     assert run.check(settle_ms=took_ms).findings == {}
@@ -83,7 +83,7 @@ def test_what_does_not_end_in_time_is_not_live(run):
     assert run.check(settle_ms=0).findings == {}
 
 
-def test_what_does_not_end_at_all_is_not_live(run):
+def test_a_transaction_that_never_ends_violates_liveness(run):
     run.log.drop(Ended, run.id_of["k-0"])
     assert broken(run.check(settle_ms=1_000_000)) == {Invariant.LIVE}
     # Nothing was asked
@@ -112,7 +112,7 @@ def test_open_transactions_are_given_the_benefit_of_the_doubt(tmp_path):
     assert report.left_out == ["audit: the holds and outcomes of 1 open transaction"]
 
 
-def test_what_went_on_while_the_stores_were_opened_is_not_judged_by_its_state(run):
+def test_transactions_that_advanced_while_the_stores_were_opened_are_skipped(run):
     """Inventory is read before the last commit of k-2, the log after its transaction ended."""
     row = run.ledger("inventory").replace(
         lambda row: row.transaction == run.id_of["k-2"], state="PREPARED", finished_ms=0
@@ -149,7 +149,7 @@ class EarlierOrders(MemoryLog):
 
 
 @pytest.mark.slow
-def test_little_is_kept_of_each_order_that_a_directory_held_before():
+def test_earlier_orders_in_a_directory_take_little_memory():
     log, report = EarlierOrders(2_000), CheckReport()
     tracemalloc.start(10)
     books = Expected(SERVICES, {"run-7-0"})
@@ -165,7 +165,7 @@ def test_little_is_kept_of_each_order_that_a_directory_held_before():
     assert 100 < kept / 2_000 < 650
 
 
-def test_a_process_that_was_killed_may_have_asked_before(run):
+def test_a_killed_process_may_have_sent_unrecorded_requests(run):
     run.lie("k-3", Answer.REJECTED)
     run.history.killed.append("driver")
     report = run.check()
@@ -173,7 +173,7 @@ def test_a_process_that_was_killed_may_have_asked_before(run):
     assert "driver" in report.left_out[0]
 
 
-def test_purged_rows_are_no_violation(run):
+def test_purged_rows_are_not_a_violation(run):
     for name in ("inventory", "payment", "shipping", "notification"):
         ledger = run.ledger(name)
         ledger.let_go = True
@@ -188,7 +188,7 @@ def test_purged_rows_are_no_violation(run):
     assert len(report.left_out) > 3
 
 
-def test_the_audit_counts_too():
+def test_audit_violations_also_fail_the_check():
     audited = AuditReport()
     for _ in range(12):
         audited.add(Violation(Check.ATOMICITY, "t", "torn"))
@@ -202,7 +202,7 @@ def test_the_audit_counts_too():
     assert str(report.worst) == "A t: audit, atomicity: torn"
 
 
-def test_an_app_that_is_not_the_shop_is_judged_without_its_books(run):
+def test_an_app_other_than_the_shop_is_checked_without_shop_totals(run):
     del run.stores.ledgers["notification"]
     report = run.check()
     assert "stock and money: the app is not the shop" in report.left_out

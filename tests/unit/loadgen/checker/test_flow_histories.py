@@ -65,7 +65,7 @@ def as_flow(original, script="first wait event by_event last", commits=COMMITS, 
         "first wait by_timeout last",
     ],
 )
-def test_a_good_flow(original, script):
+def test_a_correct_flow_history_is_accepted(original, script):
     report = as_flow(original, script).check()
     assert report.findings == {}
     assert report.counts["woken_by_event"] == ("by_event" in script)

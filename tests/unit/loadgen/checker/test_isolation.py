@@ -107,7 +107,7 @@ def last(reads, service, fits):
     return first(reads[::-1], service, fits)
 
 
-def test_a_reader_sees_orders_come_and_go(reads, judged):
+def test_a_reader_sees_holds_appear_and_disappear(reads, judged):
     report = judged(reads)
     assert report.findings == {}
     assert report.counts["reads"] == len(reads)
@@ -201,7 +201,7 @@ def unknown_order(reads):
         (unknown_order, "the log does not know it"),
     ],
 )
-def test_what_nobody_may_see_is_found(reads, judged, spoil, message):
+def test_a_read_of_a_forbidden_state_is_found(reads, judged, spoil, message):
     spoil(reads)
     report = judged(reads)
     assert Invariant.ISOLATED in broken(report)
@@ -239,7 +239,7 @@ def impossible_value(reads):
         (impossible_value, "the ledger never gives"),
     ],
 )
-def test_what_no_order_explains_is_found(reads, judged, spoil, message):
+def test_reads_that_no_serial_order_explains_are_found(reads, judged, spoil, message):
     spoil(reads)
     report = judged(reads)
     assert Invariant.ACYCLIC in broken(report)
@@ -249,7 +249,7 @@ def test_what_no_order_explains_is_found(reads, judged, spoil, message):
     assert message in found.first.text or message in found.worst.text
 
 
-def test_transitions_of_one_millisecond_have_no_order(made, reads):
+def test_transitions_in_the_same_millisecond_are_unordered(made, reads):
     """Reads between transitions of one millisecond are accepted; reads outside of them are not."""
     stores = copy.deepcopy(made[1])
     for ledger in stores.ledgers.values():
@@ -279,7 +279,7 @@ def test_purged_ledgers_have_no_versions(made, reads):
     assert "dependencies at inventory: rows were purged" in report.left_out
 
 
-def test_a_view_follows_so_many_orders_and_no_longer_than_it_must(made):
+def test_a_view_tracks_a_limited_number_of_orders_until_they_settle(made):
     ledger = copy.deepcopy(made[1].ledgers["inventory"])
     sample = next(
         row for row in ledger.all_rows if row.operation == "reserve" and row.state == "COMMITTED"

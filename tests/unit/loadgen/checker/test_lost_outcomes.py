@@ -25,11 +25,11 @@ def settle(*losses):
     return found, [one.key for one in operations if one.outcome is Answer.UNKNOWN]
 
 
-def test_only_what_a_failover_lost_is_excused():
+def test_only_outcomes_lost_in_a_failover_are_excused():
     assert settle(RIGHT) == ((2, 2, ""), ["gone", "decided again"])
 
 
-def test_a_decision_may_be_lost_before_its_caller_has_it():
+def test_a_decision_may_be_lost_before_its_caller_receives_it():
     assert not settle(RIGHT._replace(decisions=3))[0].problem
 
 

@@ -35,7 +35,7 @@ def test_a_read_after_an_outcome_must_see_it(tmp_path, values, text):
     assert anomaly_in(tmp_path / "h").partition(":")[0] == text
 
 
-def test_a_transaction_begins_with_its_first_submit_although_the_driver_was_killed(tmp_path):
+def test_a_transaction_begins_at_its_first_submit_even_if_the_driver_was_killed(tmp_path):
     killed = HistoryWriter(tmp_path / "1", "driver-1")
     killed.invoke("a", data=APPEND)
     with HistoryWriter(tmp_path / "2", "driver-2") as history:

@@ -18,7 +18,7 @@ def notes():
     ]
 
 
-def test_gauges_are_the_highest_values():
+def test_gauges_keep_their_highest_values():
     assert gauges(notes()) == {"shard-0.rss_bytes": 8, "log.rss_bytes": 9}
 
 
@@ -32,7 +32,7 @@ def test_gauges_are_the_highest_values():
         ({"log.rss_bytes": 8, "shard-0.*": 8}, "it reached 9"),
     ],
 )
-def test_a_cap_is_kept_or_not(caps, message):
+def test_an_exceeded_cap_is_a_violation(caps, message):
     report = CheckReport()
     check_caps(Limits(caps=caps), gauges(notes()), report)
     assert report.ok is not bool(message)
@@ -41,7 +41,7 @@ def test_a_cap_is_kept_or_not(caps, message):
 
 
 @pytest.mark.parametrize("name", ["commits", "aborts", "duplicates"])
-def test_too_little_proves_nothing(name):
+def test_a_run_with_too_little_activity_is_rejected(name):
     report = CheckReport()
     report.counts.update(told_committed=5, told_aborted=5, duplicates=5)
     check_enough(Limits(**{f"{name}_min": 5}), report)
@@ -50,7 +50,7 @@ def test_too_little_proves_nothing(name):
     assert "at least 6" in report.findings[Invariant.ENOUGH].first.text
 
 
-def test_the_first_and_the_worst_are_told():
+def test_the_first_and_the_worst_violation_are_reported():
     report = CheckReport()
     assert (report.worst, report.violations, report.ok) == (None, 0, True)
     report.add(Invariant.BOUNDED, "a", "some", weight=5, times=3)
@@ -69,7 +69,7 @@ def test_the_first_and_the_worst_are_told():
     )
 
 
-def test_a_report_reads_well():
+def test_a_report_is_printed_as_readable_text():
     console = Console(width=200)
     report = CheckReport()
     report.counts["reads"] = 1_234

@@ -270,7 +270,7 @@ def test_the_report_as_json_carries_totals_and_counts(history: History) -> None:
     assert set(plain["by_check"]) == {check.value for check in Check}
 
 
-def test_an_empty_history_is_right() -> None:
+def test_an_empty_history_passes() -> None:
     report = History().audit()
     assert report.ok
     assert (report.open, report.left_out) == (0, [])
@@ -291,7 +291,9 @@ def test_an_empty_history_is_right() -> None:
         ("aborted", {"hold": "NONSENSE"}),
     ],
 )
-def test_atomicity(history: History, log_state: str, states: dict[str, str]) -> None:
+def test_atomicity_violations_are_found(
+    history: History, log_state: str, states: dict[str, str]
+) -> None:
     history.begin(9, log_state)
     history.rows(9, **states)
     report = history.audit()
@@ -309,7 +311,7 @@ def test_atomicity(history: History, log_state: str, states: dict[str, str]) -> 
         {"hold": "PREPARED", "charge": "COMMITTED"},
     ],
 )
-def test_durability_a_row_that_acts_on_a_decision_the_log_lacks(
+def test_a_row_that_acts_on_a_decision_missing_from_the_log_is_found(
     history: History, states: dict[str, str]
 ) -> None:
     history.begin(9, "preparing")
@@ -318,7 +320,7 @@ def test_durability_a_row_that_acts_on_a_decision_the_log_lacks(
 
 
 @pytest.mark.parametrize("service", ["stock", "bank"])
-def test_exactly_once_a_step_with_two_rows(history: History, service: str) -> None:
+def test_a_step_with_two_rows_is_found(history: History, service: str) -> None:
     history.begin(9, "committed")
     history.rows(9, hold="COMMITTED", charge="COMMITTED", tell="DONE")
     history.row(9, "hold", "COMMITTED", service=service)
@@ -336,7 +338,7 @@ def test_violations_of_the_services_own_checks_are_reported(history: History) ->
     ("state", "decided_ms"),
     [("committed", 0), ("aborted", 0), ("committing", 0), ("preparing", BEGAN_MS)],
 )
-def test_one_decision(history: History, state: str, decided_ms: int) -> None:
+def test_a_second_decision_is_found(history: History, state: str, decided_ms: int) -> None:
     history.begin(9, state, saga="give", decided_ms=decided_ms)
     history.rows(
         9,
@@ -354,7 +356,7 @@ def test_the_logs_own_problems_are_violations(history: History) -> None:
 
 # Before, between and after what the log knows
 @pytest.mark.parametrize("number", [0, 8, 99])
-def test_a_row_of_an_unknown_transaction(history: History, number: int) -> None:
+def test_a_row_of_an_unknown_transaction_is_found(history: History, number: int) -> None:
     history.begin(50, "aborted")
     history.ledgers["bank"].stored.insert(
         0 if number == 0 else len(history.ledgers["bank"].stored),
@@ -388,13 +390,13 @@ def test_rows_below_the_watermark_may_be_gone_but_not_those_of_open_transactions
 
 
 @pytest.mark.parametrize("state", ["committed", "aborted"])
-def test_an_orphan_hold_of_an_ended_transaction(history: History, state: str) -> None:
+def test_an_orphan_hold_of_an_ended_transaction_is_found(history: History, state: str) -> None:
     history.begin(9, state, saga="give")
     history.rows(9, charge="PREPARED")
     assert found(history.audit()) == {"orphan_hold": 1}
 
 
-def test_an_orphan_hold_of_no_transaction_even_below_the_watermark(history: History) -> None:
+def test_a_hold_without_a_transaction_is_found_even_below_the_watermark(history: History) -> None:
     history.log.watermark_ms = BEGAN_MS + 100
     history.rows(9, hold="PREPARED")
     assert found(history.audit()) == {"orphan_hold": 1}
@@ -418,7 +420,7 @@ def test_keys_are_unique(history: History) -> None:
         ("hold", "stock", "charge"),
     ],
 )
-def test_a_row_fits_its_sagas_definition(
+def test_a_row_must_match_its_sagas_definition(
     history: History, name: str, service: str, operation: str
 ) -> None:
     history.begin(9, "aborted")
@@ -432,7 +434,7 @@ def test_a_key_cancelled_before_its_submit_has_no_rows(history: History) -> None
     assert found(history.audit()) == {"definition": 1}
 
 
-def test_an_unknown_version_is_reported_and_its_rows_are_still_judged(history: History) -> None:
+def test_an_unknown_version_is_reported_and_its_rows_are_still_checked(history: History) -> None:
     history.begin(9, "committed", version=2)
     history.rows(9, hold="COMMITTED")
     report = history.audit()
@@ -443,17 +445,17 @@ def test_an_unknown_version_is_reported_and_its_rows_are_still_judged(history: H
     assert found(history.audit()) == {"atomicity": 1}
 
 
-def test_a_ledger_out_of_order(history: History) -> None:
+def test_a_ledger_out_of_order_is_found(history: History) -> None:
     history.ledgers["bank"].stored.reverse()
     assert found(history.audit())["order"] > 0
 
 
-def test_a_log_out_of_order(history: History) -> None:
+def test_a_log_out_of_order_is_found(history: History) -> None:
     history.begin(0, "aborted")
     assert found(history.audit()) == {"order": 1}
 
 
-def test_first_and_worst_violation(history: History) -> None:
+def test_the_first_and_the_worst_violation_are_reported(history: History) -> None:
     history.begin(9, "aborted", key="key-1")
     history.row(9, "wrap", "ROLLED_BACK", service="mail")
     history.begin(10, "committed")
@@ -486,7 +488,7 @@ def test_examples_and_parked_lists_are_capped(history: History) -> None:
         ("aborting", "aborted", {"hold": "PREPARED", "charge": "ROLLED_BACK"}),
     ],
 )
-def test_a_log_ahead_of_the_ledgers_is_no_violation(
+def test_a_log_ahead_of_the_ledgers_is_not_a_violation(
     history: History, before: str | None, after: str, states: dict[str, str]
 ) -> None:
     history.earlier = FakeLog(list(history.log.summaries))
@@ -523,7 +525,7 @@ def test_a_log_ahead_of_the_ledgers_is_no_violation(
         (None, "preparing", {"hold": "COMMITTED"}, "durability"),
     ],
 )
-def test_a_row_that_no_state_in_between_explains_is_a_violation(
+def test_a_row_that_no_intermediate_state_explains_is_a_violation(
     history: History, before: str | None, after: str, states: dict[str, str], check: str
 ) -> None:
     history.earlier = FakeLog(list(history.log.summaries))
@@ -534,7 +536,7 @@ def test_a_row_that_no_state_in_between_explains_is_a_violation(
     assert found(history.audit()) == {check: 1}
 
 
-def test_states_between() -> None:
+def test_the_intermediate_states_between_two_readings_are_listed() -> None:
     assert states_between(None, TransactionState.COMMITTED) == (
         TransactionState.PREPARING,
         TransactionState.COMMITTING,

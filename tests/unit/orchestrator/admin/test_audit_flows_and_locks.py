@@ -148,7 +148,7 @@ class Case:
         ("ship", "aborted", "van:book.2=ROLLED_BACK north:add=ROLLED_BACK post:sorry=DONE"),
     ],
 )
-def test_correct_rows(saga: str, state: str, rows: str) -> None:
+def test_correct_rows_pass(saga: str, state: str, rows: str) -> None:
     report = Case(saga, state, rows).audit()
     assert (report.examples, report.stale_locks) == ([], 0)
     assert report.locks == rows.count("LOCKED") + rows.count("OLD")
@@ -202,13 +202,13 @@ def test_correct_rows(saga: str, state: str, rows: str) -> None:
         ("ship", "aborted", "post:sorry=DONE", "atomicity", "'book.2' at van has no row"),
     ],
 )
-def test_broken_rows(saga: str, state: str, rows: str, check: str, text: str) -> None:
+def test_broken_rows_are_found(saga: str, state: str, rows: str, check: str, text: str) -> None:
     report = Case(saga, state, rows).audit()
     assert found(report) == {check: 1}
     assert text in report.examples[0].text
 
 
-def test_a_lock_row_without_a_transaction() -> None:
+def test_a_lock_row_without_a_transaction_is_found() -> None:
     case = Case("transfer", "aborted", "")
     case.add("north:take=LOCKED", number=2)
     (violation,) = case.audit().examples
@@ -247,7 +247,7 @@ def test_a_vote_logged_after_the_ledgers_were_opened_needs_no_row() -> None:
     assert case.audit().ok
 
 
-def test_a_sleeper_that_ended_and_was_purged_while_the_audit_started() -> None:
+def test_a_sleeper_that_was_purged_while_the_audit_started_is_not_a_violation() -> None:
     case = Case("ship", "preparing", "van:book.2=PREPARED")
     case.log = FakeLog(watermark_ms=BEGAN_MS + 10**9)
     assert case.audit().ok

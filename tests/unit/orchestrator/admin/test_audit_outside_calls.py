@@ -38,7 +38,7 @@ ROW = [Found("cards", StepState("t", "pay", "hold", "ASKED"))]
     ],
 )
 @pytest.mark.parametrize("purged", [False, True])
-def test_a_call_to_the_outside_without_a_rollback(
+def test_an_external_call_without_a_rollback_is_found(
     state: TransactionState, checks: list[Check], *, purged: bool
 ) -> None:
     verdict = judge("t", state, PLAN, ROW, earlier=lambda: state, purged=purged)
@@ -46,13 +46,13 @@ def test_a_call_to_the_outside_without_a_rollback(
 
 
 @pytest.mark.parametrize("purged", [False, True])
-def test_a_call_of_a_transaction_that_the_log_does_not_know(*, purged: bool) -> None:
+def test_an_external_call_of_an_unknown_transaction_is_found(*, purged: bool) -> None:
     assert [violation.check for violation in judge_unknown("t", ROW, purged=purged)] == [
         Check.ORPHAN_HOLD
     ]
 
 
-def test_show_prints_a_call_to_the_outside() -> None:
+def test_show_prints_an_external_call() -> None:
     row = LedgerRow("t", "pay", "hold", "ASKED", {}, None, "", "", 2, 1_000, 0)
     assert [
         (event.at_ms, event.what, event.attempts) for _, event in _row_events("cards", row)

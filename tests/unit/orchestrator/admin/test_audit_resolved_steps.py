@@ -13,7 +13,7 @@ def assert_resolved(history: History, number: int, step: str, decision: Decision
     history.log.assertions.setdefault(id_of(number), []).append(one)
 
 
-def test_a_resolved_step_is_listed_and_no_finding() -> None:
+def test_a_resolved_step_is_listed_but_is_not_a_violation() -> None:
     history = History()
     history.begin(90, "aborted")
     history.row(90, "charge", "PREPARED")
@@ -34,7 +34,7 @@ def test_a_resolved_step_is_listed_and_no_finding() -> None:
         ("committed", Decision.COMMIT, ""),
     ],
 )
-def test_a_resolution_excuses_no_row_that_contradicts_the_decision(
+def test_a_resolution_does_not_excuse_a_row_that_contradicts_the_decision(
     state: str, decision: Decision, row: str
 ) -> None:
     history = History()
@@ -76,7 +76,7 @@ def test_a_resolution_excuses_its_own_step_only() -> None:
     assert history.audit().violations == 1
 
 
-def test_a_ledger_that_agreed_while_it_was_audited_is_no_finding() -> None:
+def test_a_ledger_that_caught_up_during_the_audit_is_not_a_violation() -> None:
     history = History()
     history.begin(90, "aborted")
     history.row(90, "charge", "PREPARED")

@@ -74,7 +74,7 @@ def damage(path: Path, sql: str) -> None:
     connection.close()
 
 
-def test_a_run_is_right_beside_its_owners_and_after_them(shop: Shop) -> None:
+def test_the_audit_passes_while_the_actors_run_and_after_they_stop(shop: Shop) -> None:
     beside = audit(shop.path, app)
     shop.close()
     after = audit(shop.path, app)
@@ -118,7 +118,7 @@ def test_an_oversell_is_found_after_a_purge(shop: Shop) -> None:
     )
 
 
-def test_an_open_transaction_is_left_out_not_a_violation(shop: Shop) -> None:
+def test_an_open_transaction_is_skipped_and_is_not_a_violation(shop: Shop) -> None:
     assert shop.submit("k-9", "place_order", order(9), until="shipping") is None
     report = audit(shop.path, app)
     assert (report.ok, report.open) == (True, 1)
@@ -182,7 +182,9 @@ def test_damage_that_makes_a_services_checks_fail_is_reported(shop: Shop) -> Non
     assert "inventory: its checks failed with ValueError" in texts[2]
 
 
-def test_a_service_restored_from_an_older_copy(shop: Shop, tmp_path: Path, occurred) -> None:
+def test_a_service_restored_from_an_older_copy_is_found(
+    shop: Shop, tmp_path: Path, occurred
+) -> None:
     path = DataDirectory(shop.path).service_path("payment")
     shop.stores["payment"].close()
     shutil.copy(path, tmp_path / "older.sqlite")

@@ -37,7 +37,7 @@ def printed(sagas: dict[str, tuple[int, int, int]], first: str) -> list[str]:
         ),
     ],
 )
-def test_the_counts_are_of_every_saga(sagas, total) -> None:
+def test_the_counts_cover_every_saga(sagas, total) -> None:
     assert printed(sagas, first="rent")[1] == total
 
 
@@ -51,7 +51,7 @@ def test_each_of_several_sagas_has_a_line() -> None:
     ]
 
 
-def test_one_saga_needs_no_line_of_its_own() -> None:
+def test_a_single_saga_gets_no_separate_line() -> None:
     assert printed({"rent": (2, 1, 0)}, first="rent") == [
         "audit ok",
         "2 committed, 1 aborted, 0 open, 0 parked",

@@ -86,7 +86,7 @@ def copied(sales: Sales, to: Path) -> AuditReport:
 
 
 @pytest.mark.slow
-def test_every_backup_of_a_shop_that_sells_passes_the_audit(
+def test_every_backup_of_a_running_shop_passes_the_audit(
     sales: Sales, sell_between, tmp_path: Path
 ) -> None:
     for times in range(1, 40, 3):
@@ -96,7 +96,7 @@ def test_every_backup_of_a_shop_that_sells_passes_the_audit(
         assert report.open + report.committed == sales.orders
 
 
-def test_a_backup_without_a_common_moment_does_not(
+def test_a_backup_without_a_common_point_in_time_fails_the_audit(
     sales: Sales, sell_between, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "_align", lambda _: None)
@@ -122,7 +122,7 @@ def test_a_deployment_continues_from_a_backup(sales: Sales, tmp_path: Path) -> N
     assert (report.ok, report.open) == (True, 0)
 
 
-def test_a_backup_is_private_and_says_what_it_is(sales: Sales, tmp_path: Path) -> None:
+def test_a_backup_is_private_and_describes_itself(sales: Sales, tmp_path: Path) -> None:
     (sales.shop.path / "next_sample").write_text("7")
     (sales.shop.path / "console.token").write_text("secret")
     to = tmp_path / "copy"
@@ -146,7 +146,7 @@ def test_a_backup_is_private_and_says_what_it_is(sales: Sales, tmp_path: Path) -
     assert list(tmp_path.glob("*.unfinished-*")) == []
 
 
-def test_a_backup_says_how_far_outcomes_were_sent_before_it(
+def test_a_backup_records_how_far_webhooks_had_been_delivered(
     sales: Sales, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = DataDirectory(sales.shop.path).webhooks_path
@@ -171,7 +171,7 @@ def refusal(sales: Sales, to: Path) -> str:
     return caught.value.message
 
 
-def test_a_place_that_cannot_be_used_is_refused(
+def test_an_unusable_backup_location_is_refused(
     sales: Sales, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     full = tmp_path / "full"

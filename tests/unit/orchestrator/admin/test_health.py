@@ -204,7 +204,7 @@ def test_every_rule_reports_its_problem(
     assert do in remedy
 
 
-def test_every_rule_has_a_case_above() -> None:
+def test_every_rule_has_a_test_case() -> None:
     cases = next(
         mark
         for mark in test_every_rule_reports_its_problem.pytestmark
@@ -218,12 +218,12 @@ def test_every_rule_has_a_case_above() -> None:
     ] == []
 
 
-def test_old_refusals_and_mistakes_of_callers_are_no_problem() -> None:
+def test_old_refusals_and_caller_errors_cause_no_advice() -> None:
     refusals = {"E_OVERLOADED": [7, NOW_MS - 60_000, "full"], "E_KEY_CONFLICT": [1, NOW_MS, ""]}
     assert told(actors=[actor("shard-0", refusals=refusals)]) == []
 
 
-def test_every_code_of_raytx_that_parks_has_a_remedy_of_its_own() -> None:
+def test_every_built_in_code_that_parks_has_its_own_remedy() -> None:
     remedies = {
         told(backlog=Backlog(parked={("s", code): 1}))[0][2]
         for code in (
@@ -240,7 +240,7 @@ def test_every_code_of_raytx_that_parks_has_a_remedy_of_its_own() -> None:
     assert len(remedies) == 8
 
 
-def test_several_shards_make_one_line_of_a_service() -> None:
+def test_reports_from_several_shards_give_one_line_per_service() -> None:
     assert (
         len(
             told(
@@ -287,7 +287,7 @@ def test_a_database_without_its_reserved_space_is_reported(tmp_path: Path) -> No
     assert directory.without_reserve(["payment", "elsewhere"]) == ["services/payment.sqlite"]
 
 
-def test_a_pause_is_described_with_who_and_why() -> None:
+def test_a_pause_is_described_with_its_operator_and_reason() -> None:
     assert (
         describe_pause(Pause("", "payment", "ann", "bank is down", 1))
         == "service payment (by ann since 1970-01-01T00:00:00.001Z: bank is down)"

@@ -46,7 +46,7 @@ def drawn(*events: TimelineEvent, width: int = 80) -> list[str]:
         ),
     ],
 )
-def test_a_long_message_is_below_its_event_in_full_width(message: str) -> None:
+def test_a_long_message_is_printed_below_its_event_at_full_width(message: str) -> None:
     event = TimelineEvent(
         NOW + 30, "kitchen", "cook: REFUSED", "cook", "kitchen", 3, "E_SERVICE_ERROR", message
     )
@@ -102,7 +102,7 @@ def test_outcomes_of_a_submit_are_readable(width: int) -> None:
     assert told["message"].strip() in " ".join(" ".join(text).split())
 
 
-def test_a_submit_calls_a_waiting_flow_sleeping_and_has_no_value_under_code() -> None:
+def test_submit_shows_a_waiting_flow_as_sleeping_without_a_code() -> None:
     sheet, common = io.StringIO(), {"transaction": "0a", "key": "k", "code": "", "service": ""}
     outcomes = [
         {**common, "status": "WAITING", "message": "waits"},

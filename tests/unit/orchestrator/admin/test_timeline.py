@@ -207,7 +207,7 @@ def test_events_of_one_millisecond_are_in_the_order_of_the_protocol() -> None:
     ]
 
 
-def test_state_steps_and_attempts() -> None:
+def test_the_timeline_shows_state_steps_and_attempts() -> None:
     view = committed()
     assert (view.state, view.decision, view.key, view.business_key) == (
         "COMMITTED",
@@ -240,7 +240,7 @@ def test_secrets_are_redacted_in_json_and_on_the_terminal() -> None:
     assert view.input["card_token"] == "[redacted]"
 
 
-def test_an_abort_says_where_and_why_with_its_tombstone() -> None:
+def test_an_abort_shows_its_step_its_reason_and_its_tombstone() -> None:
     refusal = "stock holds 2, asked for 3"
     log = MemoryLog(
         TransactionState.ABORTED,
@@ -296,13 +296,13 @@ def test_bytes_and_undecodable_input_do_not_break_the_view() -> None:
     json.dumps(view.to_json())
 
 
-def test_a_step_that_the_definition_does_not_have_is_shown() -> None:
+def test_a_step_missing_from_the_definition_is_shown() -> None:
     ledgers = {"stock": MemoryLedger(row("wrap", "PREPARED", 1, 0))}
     view = join_timeline(APP, MemoryLog(TransactionState.PREPARING, (BEGAN_MS, BEGUN)), ledgers, ID)
     assert [one.step for one in view.steps] == ["hold", "charge", "tell", "wrap"]
 
 
-def test_an_unknown_transaction() -> None:
+def test_an_unknown_transaction_is_an_error() -> None:
     with pytest.raises(DefiniteError, match="retention period") as caught:
         join_timeline(APP, MemoryLog(TransactionState.PREPARING), {}, ID)
     assert caught.value.code == ErrorCode.UNKNOWN

@@ -102,7 +102,7 @@ def drawn(found: Timeline, width: int = 80, encoding: str = "utf-8") -> str:
     return "\n".join(line.rstrip() for line in sheet.read().splitlines())
 
 
-def test_a_commit() -> None:
+def test_the_waterfall_of_a_commit() -> None:
     assert spans(view(HOLD, SHIP, TELL)) == {
         "hold": [("PREPARE", 0, 10), ("HELD", 10, 40), ("COMMIT", 40, 50)],
         "ship": [("WAIT", 0, 10), ("PREPARE", 10, 30), ("HELD", 30, 40), ("COMMIT", 40, 60)],
@@ -110,7 +110,7 @@ def test_a_commit() -> None:
     }
 
 
-def test_an_abort_with_a_refusal_a_rollback_and_a_tombstone() -> None:
+def test_the_waterfall_of_an_abort_with_a_refusal_a_rollback_and_a_tombstone() -> None:
     refused = StepView(
         "hold",
         "stock",
@@ -177,7 +177,7 @@ def test_unfinished_spans_end_now() -> None:
     ]
 
 
-def test_clocks_that_disagree_make_no_overlap() -> None:
+def test_clock_skew_causes_no_overlapping_bars() -> None:
     early = msgspec.structs.replace(HOLD, prepared_ms=BEGAN + 45, finished_ms=BEGAN + 39)
     (lane,) = lanes(view(early), BEGAN + 1_000)
     assert all(
@@ -186,7 +186,7 @@ def test_clocks_that_disagree_make_no_overlap() -> None:
     )
 
 
-def test_bars_in_80_columns() -> None:
+def test_the_bars_fit_in_80_columns() -> None:
     assert (
         drawn(view(HOLD, SHIP, TELL))
         == """\
@@ -214,7 +214,7 @@ def test_no_line_is_wider_than_the_console(width: int) -> None:
     assert max(map(len, text.splitlines())) <= width
 
 
-def test_a_console_without_unicode() -> None:
+def test_the_waterfall_works_on_a_console_without_unicode() -> None:
     text = drawn(view(HOLD, SHIP, TELL), encoding="ascii")
     assert "--" in text
     assert "==" in text
@@ -232,7 +232,7 @@ def test_a_parked_step_is_marked() -> None:
     assert "! parked" in text
 
 
-def test_long_gaps_are_shortened_only_where_one_is_much_longer_than_all_others() -> None:
+def test_a_gap_is_shortened_only_if_it_is_much_longer_than_all_others() -> None:
     even = Scale([0, 25, 100], 40)
     assert ([even.column(at) for at in (0, 25, 100)], even.compressed) == ([0, 10, 40], False)
     skewed = Scale([0, 10, 20, 3_600_000], 40)
@@ -253,5 +253,5 @@ def test_long_gaps_are_shortened_only_where_one_is_much_longer_than_all_others()
         (273_600_000, "3d04h"),
     ],
 )
-def test_durations(duration_ms: int, told: str) -> None:
+def test_durations_are_formatted_with_units(duration_ms: int, told: str) -> None:
     assert format_duration(duration_ms) == told

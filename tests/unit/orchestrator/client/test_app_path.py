@@ -51,26 +51,28 @@ def told(where: Path, *arguments: str, given: str | None = None) -> str:
         ("App(services=[], sagas=[])", ""),
     ],
 )
-def test_an_app_in_the_script_that_runs(tmp_path: Path, app: str, attribute: str) -> None:
+def test_an_app_is_found_in_the_running_script(tmp_path: Path, app: str, attribute: str) -> None:
     (tmp_path / "shop.py").write_text(SHOP + TELL.format(app=app))
     assert told(tmp_path, "shop.py") == (
         f"shop:{attribute} True" if attribute else "E_CONFIG False"
     )
 
 
-def test_an_app_in_a_module_that_is_run(tmp_path: Path) -> None:
+def test_an_app_is_found_in_a_module_run_with_dash_m(tmp_path: Path) -> None:
     (tmp_path / "stores").mkdir()
     (tmp_path / "stores" / "shop.py").write_text(SHOP + TELL.format(app="app"))
     assert told(tmp_path, "-m", "stores.shop") == "stores.shop:app True"
 
 
 @pytest.mark.parametrize("way", ["-c", "-"])
-def test_an_app_without_a_file_cannot_be_imported_by_others(tmp_path: Path, way: str) -> None:
+def test_an_app_without_a_file_cannot_be_imported_by_other_processes(
+    tmp_path: Path, way: str
+) -> None:
     text = SHOP + TELL.format(app="app")
     assert told(tmp_path, *((way, text) if way == "-c" else (way,)), given=text) == "E_CONFIG True"
 
 
-def test_an_app_of_another_module_is_named_by_the_one_that_made_it(tmp_path: Path) -> None:
+def test_an_imported_app_is_named_by_the_module_that_defines_it(tmp_path: Path) -> None:
     assert named_app(bank) == ("raytx.actors.bank:app", bank)
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "driver.py").write_text(
@@ -80,12 +82,12 @@ def test_an_app_of_another_module_is_named_by_the_one_that_made_it(tmp_path: Pat
 
 
 @pytest.mark.parametrize("app", [7, ["shop:app"], bank.services])
-def test_what_is_no_app_is_refused(app: object) -> None:
+def test_an_object_that_is_not_an_app_is_refused(app: object) -> None:
     with pytest.raises(DefiniteError, match="E_CONFIG: app: must be an App or a string"):
         connect("nowhere", app=app)  # type: ignore[arg-type]
 
 
-def test_a_module_that_drives_its_app_when_it_is_imported_is_told_to_guard_it(
+def test_a_module_that_connects_on_import_gets_advice_to_add_a_main_guard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "unguarded.py").write_text(

@@ -44,19 +44,19 @@ def client_of(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Client]
 
 
 @pytest.mark.parametrize("saga", ["nothing", "", None, 7, ["place_order"], {"name": "place_order"}])
-def test_a_saga_that_is_none_of_the_apps_is_named(client_of, saga: Any) -> None:
+def test_a_saga_that_is_not_in_the_app_is_named_in_the_error(client_of, saga: Any) -> None:
     with pytest.raises(DefiniteError, match=r"E_UNKNOWN_SAGA.*it has open_books, place_order"):
         client_of(Shard(silent)).submit(saga, {})
 
 
 @pytest.mark.parametrize("wait_ms", [-1, 1.5, True, "10", None, 10**9])
-def test_a_wait_that_is_none_is_refused_by_its_name(client_of, wait_ms: Any) -> None:
+def test_an_invalid_wait_argument_is_refused_by_name(client_of, wait_ms: Any) -> None:
     with pytest.raises(DefiniteError, match=r"E_INVALID_INPUT: wait_ms: must be a whole"):
         client_of(Shard(silent)).submit("place_order", {}, wait_ms=wait_ms)
 
 
 @pytest.mark.parametrize("refusals", [1, 4])
-def test_a_submit_with_a_wait_is_repeated_until_a_full_shard_takes_it(client_of, refusals) -> None:
+def test_a_submit_with_a_wait_is_retried_until_a_full_shard_accepts_it(client_of, refusals) -> None:
     shard = Shard(lambda one: committed(one) if len(shard.submits) > refusals else full(1)(one))
     handle = client_of(shard).submit("open_books", BOOKS, key="k", wait_ms=LONG_MS)
     assert handle.outcome(20).committed
@@ -78,7 +78,7 @@ def test_a_submit_with_a_wait_is_sent_when_a_full_client_has_room(client_of) -> 
     assert [one.key for one in shard.submits if one.key != "slow"] == ["patient"]
 
 
-def test_a_refusal_that_the_client_remembers_ends_only_a_submit_without_a_wait(client_of) -> None:
+def test_a_cached_refusal_fails_only_a_submit_without_a_wait(client_of) -> None:
     shard = Shard(full(LONG_MS))
     client = client_of(shard)
     with pytest.raises(OverloadedError, match="full"):
@@ -92,7 +92,7 @@ def test_a_refusal_that_the_client_remembers_ends_only_a_submit_without_a_wait(c
     assert [one.key for one in shard.submits] == ["first"]
 
 
-def test_a_wait_is_for_room_and_not_for_a_service_that_is_down(client_of) -> None:
+def test_a_submit_waits_for_capacity_but_not_for_a_service_that_is_down(client_of) -> None:
     def down(one: SubmitRequest) -> OutcomeMessage:
         return OutcomeMessage(
             one.number, "", OutcomeStatus.REJECTED, [], "E_UNAVAILABLE", retry_after_ms=LONG_MS

@@ -53,7 +53,7 @@ def submit(connection: Connection, key: str) -> Handle:
     )
 
 
-def test_a_full_shard_is_not_asked_before_the_time_it_named(talk) -> None:
+def test_a_full_shard_gets_no_submit_before_its_retry_delay(talk) -> None:
     shard = Shard(full())
     connection = talk(shard)
     assert connection.refusal("k", "s") is None
@@ -64,7 +64,7 @@ def test_a_full_shard_is_not_asked_before_the_time_it_named(talk) -> None:
     assert 59_000 < refusal.retry_after_ms <= 60_001
 
 
-def test_it_is_asked_again_after_that_time(talk) -> None:
+def test_a_full_shard_gets_submits_again_after_its_retry_delay(talk) -> None:
     shard = Shard(full(retry_after_ms=1))
     connection = talk(shard)
     with pytest.raises(OverloadedError):
@@ -75,7 +75,7 @@ def test_it_is_asked_again_after_that_time(talk) -> None:
     assert submit(connection, "k").outcome(5).committed
 
 
-def test_one_full_shard_does_not_close_the_others(talk) -> None:
+def test_one_full_shard_does_not_block_the_others(talk) -> None:
     keys = {partition_of_key(f"k{n}") % 2: f"k{n}" for n in range(20)}
     connection = talk(Shard(full()), Shard(committed))
     with pytest.raises(OverloadedError):
@@ -85,7 +85,7 @@ def test_one_full_shard_does_not_close_the_others(talk) -> None:
     assert submit(connection, keys[1]).outcome(5).committed
 
 
-def test_a_shard_that_is_full_for_one_saga_is_asked_for_another(talk) -> None:
+def test_a_shard_that_is_full_for_one_saga_still_gets_other_sagas(talk) -> None:
     connection = talk(Shard(full()))
     with pytest.raises(OverloadedError):
         submit(connection, "k").outcome(5)
@@ -93,7 +93,7 @@ def test_a_shard_that_is_full_for_one_saga_is_asked_for_another(talk) -> None:
     assert connection.refusal("k", "t") is None
 
 
-def test_a_shard_where_a_service_is_down_is_left_alone_by_the_sagas_that_need_it(talk) -> None:
+def test_a_shard_that_reports_a_service_as_down_gets_no_sagas_that_need_it(talk) -> None:
     shard = Shard(
         lambda submit: OutcomeMessage(
             submit.number,
@@ -120,7 +120,7 @@ def test_a_shard_where_a_service_is_down_is_left_alone_by_the_sagas_that_need_it
     assert connection.refusal("k2", "t") is None
 
 
-def test_a_shard_that_says_it_is_full_need_not_refuse_first(talk) -> None:
+def test_a_shard_can_report_that_it_is_full_before_it_refuses_a_submit(talk) -> None:
     shard = Shard(committed)
     connection = talk(shard)
     shard.full_ms = {"s": 60_000}
@@ -131,7 +131,7 @@ def test_a_shard_that_says_it_is_full_need_not_refuse_first(talk) -> None:
     assert connection.refusal("k2", "t") is None
 
 
-def test_what_waits_is_bounded_and_questions_still_go_through(talk) -> None:
+def test_pending_submits_are_bounded_and_lookups_still_go_through(talk) -> None:
     connection = talk(Shard(silent), waiting_max=3)
     for number in range(3):
         assert connection.refusal(f"k{number}", "s") is None
@@ -144,7 +144,7 @@ def test_what_waits_is_bounded_and_questions_still_go_through(talk) -> None:
     assert connection.waiting == 4
 
 
-def test_what_was_given_up_is_not_sent_again(talk) -> None:
+def test_an_abandoned_submit_is_not_sent_again(talk) -> None:
     shard = Shard(silent)
     shard.breaks = True
     connection = talk(shard)
@@ -160,7 +160,7 @@ def test_what_was_given_up_is_not_sent_again(talk) -> None:
     assert [one.key for one in shard.submits].count("given up") == 1
 
 
-def test_an_answer_that_nobody_can_read_leaves_nobody_waiting(talk) -> None:
+def test_an_unreadable_answer_leaves_no_caller_waiting(talk) -> None:
     class Newer(Shard):
         async def call(self, payload: bytes) -> bytes:
             return b"\xc1"
@@ -213,7 +213,7 @@ def test_submits_that_may_wait_are_all_placed_once(talk, shards) -> None:
     assert connection.waiting == 0
 
 
-def test_one_that_has_waited_long_enough_is_told_so_and_was_not_begun(talk) -> None:
+def test_a_submit_whose_wait_times_out_fails_without_beginning(talk) -> None:
     shard = Shard(full())
     connection = talk(shard)
     handles = [patient(connection, f"k{number}", 20) for number in range(3)]
@@ -225,7 +225,7 @@ def test_one_that_has_waited_long_enough_is_told_so_and_was_not_begun(talk) -> N
     assert len(shard.submits) <= 3
 
 
-def test_one_that_waits_for_room_keeps_out_nobody_else(talk) -> None:
+def test_a_submit_that_waits_for_capacity_does_not_block_others(talk) -> None:
     shard = Shard(lambda submit: full()(submit) if submit.saga == "s" else committed(submit))
     connection = talk(shard, waiting_max=2)
     waiting = [patient(connection, f"k{number}", 60_000) for number in range(10)]
@@ -234,7 +234,7 @@ def test_one_that_waits_for_room_keeps_out_nobody_else(talk) -> None:
     assert not any(handle.done() for handle in waiting)
 
 
-def test_one_that_waits_for_room_can_be_given_up(talk) -> None:
+def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
     shard = Shard(full(retry_after_ms=30))
     connection = talk(shard)
     given_up, kept = (patient(connection, "given up", 60_000), patient(connection, "kept", 60_000))
@@ -247,7 +247,7 @@ def test_one_that_waits_for_room_can_be_given_up(talk) -> None:
     assert [one.key for one in shard.submits].count("given up") == 1
 
 
-def test_a_refusal_for_another_reason_is_told_at_once(talk) -> None:
+def test_a_refusal_for_another_reason_is_reported_at_once(talk) -> None:
     connection = talk(
         Shard(
             lambda submit: OutcomeMessage(
@@ -266,7 +266,7 @@ def test_a_refusal_for_another_reason_is_told_at_once(talk) -> None:
     assert connection.waiting == 0
 
 
-def test_closing_tells_those_that_wait_for_room(talk) -> None:
+def test_closing_fails_the_submits_that_wait_for_capacity(talk) -> None:
     connection = talk(Shard(full()))
     handles = [patient(connection, f"k{number}", 60_000) for number in range(3)]
     connection.close()
@@ -279,7 +279,7 @@ def away(submit: SubmitRequest) -> OutcomeMessage:
     return database_away(submit.number, "the database")
 
 
-def test_a_submit_that_was_sent_once_is_refused_while_the_database_is_away(talk) -> None:
+def test_a_submit_that_was_sent_once_is_refused_while_the_database_is_unavailable(talk) -> None:
     with pytest.raises(RefusedForNowError, match=r"E_UNAVAILABLE.*an earlier one"):
         submit(talk(Shard(away)), "k").outcome(5)
 
@@ -344,7 +344,9 @@ def test_the_refusal_of_one_of_two_copies_is_not_definite(talk, fate, code, retr
         submit(connection, "k").outcome(10)
 
 
-def test_the_end_of_a_wait_for_room_is_not_definite_after_two_copies(talk, monkeypatch) -> None:
+def test_a_wait_for_capacity_that_times_out_after_two_copies_is_not_definite(
+    talk, monkeypatch
+) -> None:
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr(connection_module, "time", clock)
     connection = after_a_first_copy(talk, "moved", full())

@@ -50,7 +50,9 @@ def in_a_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., N
         (".", "driver"),
     ],
 )
-def test_a_relative_path_is_the_drivers(in_a_job, tmp_path: Path, data: Any, named: str) -> None:
+def test_a_relative_path_is_resolved_against_the_drivers_directory(
+    in_a_job, tmp_path: Path, data: Any, named: str
+) -> None:
     in_a_job("scripts", "driver", runtime_env={"env_vars": {"REGION": "north"}})
     assert named_directory(data).resolve() == tmp_path / named
 
@@ -75,7 +77,7 @@ def test_a_relative_path_is_refused_where_the_drivers_directory_is_unknown(
     assert not list(tmp_path.rglob("books"))
 
 
-def test_other_paths_need_no_driver(in_a_job, tmp_path: Path) -> None:
+def test_absolute_paths_need_no_driver(in_a_job, tmp_path: Path) -> None:
     paths = [str(tmp_path / "books"), "~/books", URL]
     outside = [named_directory(data) for data in paths]
     assert outside[:2] == [tmp_path / "books", tmp_path / "home" / "books"]
@@ -83,6 +85,6 @@ def test_other_paths_need_no_driver(in_a_job, tmp_path: Path) -> None:
     assert [named_directory(data) for data in paths] == outside
 
 
-def test_a_driver_names_its_present_directory(in_a_job, tmp_path: Path) -> None:
+def test_a_driver_reports_its_current_directory(in_a_job, tmp_path: Path) -> None:
     in_a_job("driver", mode=ray.SCRIPT_MODE)
     assert named_directory("books") == tmp_path / "node/worker/books"

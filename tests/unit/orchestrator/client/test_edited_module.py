@@ -200,7 +200,7 @@ def appended(stays: Any) -> Any:
     ],
     ids=["model in a list", "deque", "values", "appended", "dataclass", "own __iter__"],
 )
-def test_a_field_is_found_in_whatever_holds_it(edited, room: str, make) -> None:
+def test_a_dropped_field_is_found_in_any_container(edited, room: str, make) -> None:
     client, _ = edited(here=WITH_COTS.replace(PLAIN_ROOM, room), deployed=MODULE)
     with pytest.raises(DefiniteError, match=f"'rooms.cots' {ONLY_HERE}"):
         client.submit("stay", make(sys.modules["stays"]))
@@ -214,12 +214,12 @@ def test_an_input_that_contains_itself_is_invalid(edited) -> None:
         client.submit("stay", data)
 
 
-def test_a_key_of_a_dict_is_no_field(edited) -> None:
+def test_a_dict_key_is_not_treated_as_a_field(edited) -> None:
     client, _ = edited(here=MODULE, deployed=WITH_PETS)
     assert is_placed(client, {"by_floor": {"pets": {}}})
 
 
-def test_models_that_all_contain_each_other_are_compared(edited) -> None:
+def test_mutually_recursive_models_are_compared(edited) -> None:
     union = " | ".join(f"Rule{number}" for number in range(14))
     rules = "".join(
         f"class Rule{number}(BaseModel):\n    part{number}: '{union} | None' = None\n"
@@ -256,7 +256,7 @@ def test_a_forked_process_learns_of_a_reload_before_its_first_use(edited, reload
 
 
 @pytest.mark.parametrize("tries_meanwhile", [False, True])
-def test_a_refused_field_is_taken_after_the_reload_that_the_refusal_asks_for(
+def test_a_refused_field_is_accepted_after_the_recommended_reload(
     edited, reload, tries_meanwhile: bool
 ) -> None:
     client, deployment = edited(here=WITH_PETS, deployed=MODULE)
@@ -270,7 +270,7 @@ def test_a_refused_field_is_taken_after_the_reload_that_the_refusal_asks_for(
     assert is_placed(client, {"pets": 2})
 
 
-def test_a_check_that_another_thread_makes_during_a_reload_is_not_kept(
+def test_a_check_made_by_another_thread_during_a_reload_is_not_cached(
     edited, reload, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, deployment = edited(here=WITH_PETS, deployed=MODULE)
@@ -286,7 +286,7 @@ def test_a_check_that_another_thread_makes_during_a_reload_is_not_kept(
     assert is_placed(client, {"pets": 2})
 
 
-def test_while_the_database_is_away_the_last_run_counts(edited) -> None:
+def test_while_the_database_is_unavailable_the_last_known_run_is_used(edited) -> None:
     client, deployment = edited(here=MODULE, deployed=MODULE)
     back = threading.Event()
     place: Any = SimpleNamespace(is_shared=True, path=Path(), running=back.wait)

@@ -82,7 +82,7 @@ def test_a_saga_is_accepted_before_its_outcome(market: Market) -> None:
 
 
 @pytest.mark.parametrize("method", ["accepted", "waiting", "applied"])
-def test_a_refused_submit_fails_every_question_about_it(market: Market, method: str) -> None:
+def test_every_method_of_a_refused_submits_handle_raises(market: Market, method: str) -> None:
     asleep(market)
     handle = market.client.submit(place_order, Order(amount=2), key="k")
     for _ in ("before the refusal", "after it"):
@@ -91,7 +91,7 @@ def test_a_refused_submit_fails_every_question_about_it(market: Market, method: 
     assert handle.transaction is None
 
 
-def test_accepted_waits_with_a_submit_that_waits_for_room(market: Market) -> None:
+def test_accepted_blocks_while_its_submit_waits_for_capacity(market: Market) -> None:
     market.cut = {(f"shard-{index}", "exchange") for index in range(market.cluster.shards)}
     for _ in range(8):
         market.client.submit(transfer, Change())
@@ -177,7 +177,7 @@ def test_closing_fails_the_handles_of_sleepers(market: Market) -> None:
             ask()
 
 
-def test_a_sleeper_is_cancelled(market: Market) -> None:
+def test_a_sleeper_can_be_cancelled(market: Market) -> None:
     handle = asleep(market)
     assert market.wait(handle.cancel()).code == market.wait(handle).code == "E_CANCELLED"
 

@@ -59,7 +59,7 @@ def test_a_client_needs_no_ray(deploy: Callable[..., SmallDeployment], transport
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 3), (4, 2), (2, 1), (3, 3)])
-def test_what_waits_is_placed_once_the_deployment_is_up_again(
+def test_pending_submits_are_sent_once_the_deployment_is_up_again(
     deploy: Callable[..., SmallDeployment], tmp_path: Path, before: int, after: int
 ) -> None:
     with in_a_process(tmp_path / "data", before) as process:
@@ -78,7 +78,7 @@ def test_what_waits_is_placed_once_the_deployment_is_up_again(
     }
 
 
-def test_an_absence_is_logged_and_a_restart_is_not(
+def test_an_outage_is_logged_but_a_restart_is_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     attempts = threading.Semaphore(0)
@@ -106,7 +106,7 @@ def test_an_absence_is_logged_and_a_restart_is_not(
         assert "no deployment runs" in caplog.text
 
 
-def test_connecting_during_a_restart_waits_for_its_end(
+def test_connecting_during_a_restart_waits_until_it_is_over(
     deploy: Callable[..., SmallDeployment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deployment = deploy()
@@ -136,7 +136,7 @@ def test_a_deployment_that_does_not_answer_is_reported_at_once(
     deployment.end_restart()
 
 
-def test_a_program_ends_though_its_deployment_is_gone(tmp_path: Path) -> None:
+def test_a_program_exits_although_its_deployment_is_gone(tmp_path: Path) -> None:
     deployment = SmallDeployment(tmp_path / "data")
     client = connect(tmp_path / "data")
     deployment.stop()
@@ -150,7 +150,7 @@ def test_a_program_ends_though_its_deployment_is_gone(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("keeper", [True, False], ids=["brought up", "embedded"])
 @pytest.mark.parametrize("turns", range(12))
-def test_close_returns_in_any_turn_of_connecting_again(
+def test_close_returns_at_any_point_of_a_reconnection(
     deploy: Callable[..., SmallDeployment], keeper: bool, turns: int
 ) -> None:
     deployment = deploy()
@@ -186,7 +186,7 @@ def test_close_returns_in_any_turn_of_connecting_again(
     assert None not in gateway_client.ask(again.gateway.address, [("users", 0)], 20)
 
 
-def test_close_returns_beside_a_task_that_outlives_its_cancellation(
+def test_close_returns_even_if_a_task_ignores_its_cancellation(
     deploy: Callable[..., SmallDeployment], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raytx.orchestrator.client.connection.CANCEL_S_MAX", 0.01, raising=False)
@@ -208,7 +208,7 @@ def test_close_returns_beside_a_task_that_outlives_its_cancellation(
     assert (closer.is_alive(), task.cancelling()) == (False, 1)
 
 
-def test_an_embedded_deployment_is_there_until_its_last_user_has_left(
+def test_an_embedded_deployment_runs_until_its_last_user_has_left(
     deploy: Callable[..., SmallDeployment],
 ) -> None:
     deployment = deploy(keeper=False)
@@ -224,7 +224,7 @@ def test_an_embedded_deployment_is_there_until_its_last_user_has_left(
     looking.close()
 
 
-async def test_nobody_is_let_in_once_the_last_user_was_told_that_it_ends(
+async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(
     deploy: Callable[..., SmallDeployment],
 ) -> None:
     """The last user waits for the end; a new one would delay it for as long as it stays."""
@@ -249,7 +249,7 @@ async def test_nobody_is_let_in_once_the_last_user_was_told_that_it_ends(
     await asyncio.sleep(0)
 
 
-def test_whoever_uses_an_embedded_deployment_is_told_when_its_process_was_killed(
+def test_users_of_an_embedded_deployment_are_notified_when_its_process_is_killed(
     tmp_path: Path,
 ) -> None:
     with in_a_process(tmp_path / "data") as process:
@@ -264,20 +264,20 @@ def test_whoever_uses_an_embedded_deployment_is_told_when_its_process_was_killed
         client.close()
 
 
-def test_another_version_is_named(deploy: Callable[..., SmallDeployment]) -> None:
+def test_a_version_mismatch_is_reported(deploy: Callable[..., SmallDeployment]) -> None:
     deployment = deploy(protocol=99)
     with pytest.raises(DefiniteError, match=r"E_CONFIG: another version.*protocol 99"):
         connect(deployment.directory.path)
 
 
-def test_nothing_runs_there(tmp_path: Path) -> None:
+def test_connecting_fails_if_no_deployment_is_running(tmp_path: Path) -> None:
     with pytest.raises(IndefiniteError, match="no deployment runs"):
         attach(tmp_path / "data")
     with pytest.raises(DefiniteError, match="nothing ever ran"):
         connect(tmp_path / "data")
 
 
-def test_down_names_no_program_before_one_uses_an_embedded_deployment(deploy) -> None:
+def test_down_lists_no_program_until_one_uses_the_embedded_deployment(deploy) -> None:
     deployment = deploy()
     record = msgspec.structs.replace(deployment.record, keeper=False)
     with pytest.raises(DefiniteError, match=r"end these programs$"):

@@ -47,11 +47,11 @@ AT = datetime.fromisoformat("2025-03-08T12:00:00.123456")
         ({"more": (np.str_("x"), np.uint8(1))}, {"more": ["x", 1]}),
     ],
 )
-def test_numpy(data: dict[str, Any], plain: dict[str, Any]) -> None:
+def test_numpy_values_become_python_values(data: dict[str, Any], plain: dict[str, Any]) -> None:
     assert _Used(SAGA, {}, None).encode(data) == SAGA.encode_input(plain)
 
 
-def test_pandas_by_what_its_values_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pandas_objects_are_converted_by_their_values(monkeypatch: pytest.MonkeyPatch) -> None:
     pandas = ModuleType("pandas")
     monkeypatch.setitem(sys.modules, "pandas", pandas)
     missing = type("NaTType", (), {"__module__": "pandas._libs.tslibs.nattype"})()
@@ -62,11 +62,11 @@ def test_pandas_by_what_its_values_are(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("value", [{"a": [1, "b", None]}, date(2025, 3, 8), [], {}, "text", object])
-def test_python_s_own_data_is_not_copied(value: Any) -> None:
+def test_plain_python_data_is_not_copied(value: Any) -> None:
     assert as_python(value) is value
 
 
-def test_data_that_holds_itself_is_refused_as_before() -> None:
+def test_self_referential_data_is_refused() -> None:
     endless: list[Any] = []
     endless += [endless, endless, np.int64(1)]
     for data in ({"more": endless}, {"count": "many"}):

@@ -39,7 +39,7 @@ class Silent:
         return b""
 
 
-def test_a_client_holds_no_more_than_it_may(occurred) -> None:
+def test_a_client_limits_its_pending_submits(occurred) -> None:
     connection = Connection(1, lambda _: Silent(), waiting_max=OPEN_MAX)
     tracemalloc.start()
     refused = 0
@@ -63,9 +63,7 @@ def test_a_client_holds_no_more_than_it_may(occurred) -> None:
     occurred("overload")
 
 
-def test_a_shard_takes_as_many_as_it_may_and_refuses_the_rest_without_a_record_or_command(
-    occurred,
-) -> None:
+def test_a_shard_refuses_submits_beyond_its_limit_without_a_record_or_command(occurred) -> None:
     core = Coordinator({("s", 1): SAGA}, open_max=OPEN_MAX)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
     refused = logged = 0

@@ -79,13 +79,13 @@ def test_an_answer_is_plain_data(client: Client) -> None:
     assert handle.done()
 
 
-async def test_it_can_be_awaited(client: Client) -> None:
+async def test_a_query_can_be_awaited(client: Client) -> None:
     handles = [client.query("payment", f"q{number}") for number in range(9)]
     answers = await asyncio.gather(*handles)
     assert answers == [{"of": f"q{number}"} for number in range(9)]
 
 
-def test_queries_that_wait_travel_together(client: Client, payment: Payment) -> None:
+def test_pending_queries_are_sent_in_one_batch(client: Client, payment: Payment) -> None:
     payment.open.clear()
     handles = [client.query("payment", "balance", {"number": number}) for number in range(400)]
     client._connection.queries._loop.call_soon_threadsafe(payment.open.set)
@@ -110,7 +110,7 @@ def test_a_query_is_repeated_while_the_service_restarts(client: Client, payment:
     assert not refusals
 
 
-def test_without_an_answer_it_ends_in_time_and_says_why(client: Client, payment: Payment) -> None:
+def test_an_unanswered_query_times_out_with_the_reason(client: Client, payment: Payment) -> None:
     payment.failures = 1_000_000
     with pytest.raises(IndefiniteError) as caught:
         client.query("payment", "balance", timeout_s=0.2).answer()
@@ -121,7 +121,7 @@ def test_without_an_answer_it_ends_in_time_and_says_why(client: Client, payment:
     assert client.query("payment", "balance").answer() == {"of": "balance"}
 
 
-def test_errors_are_those_of_other_calls(client: Client, payment: Payment) -> None:
+def test_queries_raise_the_same_errors_as_other_calls(client: Client, payment: Payment) -> None:
     payment.answer = lambda query: QueryReply(query.number, b"", "UNKNOWN_ACCOUNT", "no ann")
     with pytest.raises(DefiniteError, match="UNKNOWN_ACCOUNT: no ann"):
         client.query("payment", "balance").answer()
@@ -131,7 +131,7 @@ def test_errors_are_those_of_other_calls(client: Client, payment: Payment) -> No
     assert caught.value.retry_after_ms == 70
 
 
-def test_what_waits_is_bounded(
+def test_pending_queries_are_bounded(
     client: Client, payment: Payment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(query_sender, "WAITING_MAX", 2)
@@ -161,12 +161,12 @@ def test_bad_input_is_refused_at_once(client: Client, arguments: Any, says: str)
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, "1", None, float("nan"), 1e9, True])
-def test_a_timeout_that_is_none_is_refused_by_its_name(client: Client, timeout_s: Any) -> None:
+def test_an_invalid_timeout_is_refused_by_name(client: Client, timeout_s: Any) -> None:
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT: timeout_s: must be"):
         client.query("payment", "balance", timeout_s=timeout_s)
 
 
-def test_a_closed_client_answers_nothing(client: Client, payment: Payment) -> None:
+def test_a_closed_client_refuses_queries(client: Client, payment: Payment) -> None:
     payment.open.clear()
     handle = client.query("payment", "balance")
     client.close()
@@ -175,7 +175,7 @@ def test_a_closed_client_answers_nothing(client: Client, payment: Payment) -> No
             ask()
 
 
-def test_a_forked_process_asks_for_itself(client: Client, payment: Payment) -> None:
+def test_a_forked_process_sends_its_own_queries(client: Client, payment: Payment) -> None:
     payment.open.clear()
     handle = client.query("payment", "balance")
     if not (pid := os.fork()):

@@ -101,7 +101,7 @@ def ends(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int, str]]
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_a_script_ends_after_its_last_line(ends: dict[str, tuple[int, str]], script: str) -> None:
+def test_a_script_exits_after_its_last_line(ends: dict[str, tuple[int, str]], script: str) -> None:
     code, errors = ends[script]
     if script == "uncaught exception":
         assert (code, errors.count("Traceback")) == (1, 1)

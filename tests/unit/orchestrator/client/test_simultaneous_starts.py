@@ -92,7 +92,7 @@ def last_record(data: Path) -> DeploymentRecord:
     ],
     ids=["two", "four", "two names of one app", "an old directory", "after a crash"],
 )
-def test_one_starts_the_deployment_and_all_use_it(
+def test_one_program_starts_the_deployment_and_all_use_it(
     supervisors: Supervisors, tmp_path: Path, before: str, apps: list[str | None]
 ) -> None:
     if before != "nothing":
@@ -116,7 +116,7 @@ def test_one_starts_the_deployment_and_all_use_it(
     assert deployment.directory.running() is None
 
 
-def test_a_program_that_loses_to_up_uses_that_deployment_and_leaves_it_running(
+def test_a_program_that_loses_the_race_to_up_uses_that_deployment_and_leaves_it_running(
     supervisors: Supervisors, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
@@ -126,7 +126,7 @@ def test_a_program_that_loses_to_up_uses_that_deployment_and_leaves_it_running(
         assert (client.deployment.owned, client.deployment.serves()) == (False, True)
 
 
-def test_a_program_that_loses_to_another_app_is_told_which(
+def test_a_program_that_loses_the_race_to_another_app_gets_that_apps_name(
     supervisors: Supervisors, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
@@ -136,7 +136,7 @@ def test_a_program_that_loses_to_another_app_is_told_which(
 
 
 @pytest.mark.parametrize("has_record", [False, True], ids=["with the lock", "with a record"])
-def test_a_program_starts_the_deployment_itself_when_the_winner_dies_while_it_starts(
+def test_a_program_starts_the_deployment_itself_if_the_winner_dies_while_starting(
     supervisors: Supervisors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_record: bool
 ) -> None:
     directory, record = DataDirectory(tmp_path), starting_again(last_record(tmp_path))
@@ -158,7 +158,7 @@ def test_a_program_starts_the_deployment_itself_when_the_winner_dies_while_it_st
             assert places_an_order(client)
 
 
-def test_the_winner_starts_again_when_the_loser_has_come_and_gone_before_it_connects(
+def test_the_winner_restarts_the_deployment_if_the_loser_stops_it_before_it_connects(
     supervisors: Supervisors, tmp_path: Path
 ) -> None:
     def comes_and_goes() -> None:

@@ -41,13 +41,13 @@ def test_a_transfer_is_seen_completely_or_not_at_all(market: Market) -> None:
     assert len(set(balances)) > 3
 
 
-def test_it_has_every_reported_commit_and_no_hold(market: Market) -> None:
+def test_a_snapshot_has_every_reported_commit_and_no_hold(market: Market) -> None:
     market.wait(market.client.submit(place_order, Order(amount=100)).waiting())
     market.wait(market.client.submit(transfer, Change(amount=5)))
     assert market.wait(market.client.snapshot(BOTH)) == {"n": {"balance": -5}, "s": {"balance": 5}}
 
 
-def test_a_refusal_is_an_answer(market: Market) -> None:
+def test_a_refused_query_is_returned_as_an_answer(market: Market) -> None:
     queries = BOTH | {"hidden": ("north", "balance", {"account": "secret"})}
     found = market.wait(market.client.snapshot(queries))
     assert list(found) == ["n", "s", "hidden"]
@@ -55,7 +55,7 @@ def test_a_refusal_is_an_answer(market: Market) -> None:
 
 
 @pytest.mark.parametrize("role", ["log", "south"])
-def test_it_waits_for_a_restart(market: Market, role: str) -> None:
+def test_a_snapshot_waits_for_a_restart(market: Market, role: str) -> None:
     market.wait(market.client.submit(transfer, Change()))
     handle = market.client.snapshot(BOTH)
     market.cluster.crash(market.cluster.roles[role])
@@ -75,14 +75,14 @@ def test_a_snapshot_in_parts_has_one_state(market: Market, monkeypatch) -> None:
     assert len({one["balance"] for one in found.values()}) == 1
 
 
-def test_a_snapshot_that_outlasts_its_timeout_says_to_ask_less(market: Market, monkeypatch) -> None:
+def test_a_snapshot_that_times_out_advises_fewer_queries(market: Market, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 1)
     queries = {str(n): ("south", "balance") for n in range(200)}
     with pytest.raises(DefiniteError, match=r"E_TOO_LARGE.* of 200 were answered within 0.2 s"):
         market.wait(market.client.snapshot(queries, timeout_s=0.2))
 
 
-def test_a_timeout_says_who_did_not_answer(market: Market) -> None:
+def test_a_timeout_names_the_service_that_did_not_answer(market: Market) -> None:
     market.cut = {("service-south", "query")}
     with pytest.raises(IndefiniteError, match="no snapshot within 2 s: service-south is cut off"):
         market.wait(market.client.snapshot(BOTH, timeout_s=2))

@@ -41,7 +41,7 @@ ORDER = saga(
 )
 
 
-def test_it_follows_the_rollbacks_with_the_reason_and_the_outcome_does_not_wait_for_it() -> None:
+def test_after_abort_runs_after_the_rollbacks_and_does_not_delay_the_outcome() -> None:
     bench = CoreBench(ORDER)
     a, b = commands(bench.begun(data={"amount": 7}))
     bench.reply(a, Status.YES, result=encode_plain(1))
@@ -61,14 +61,14 @@ def test_it_follows_the_rollbacks_with_the_reason_and_the_outcome_does_not_wait_
     assert codes(bench.acknowledged(rolled_back)) == [("Ended", "")]
 
 
-def test_a_commit_never_performs_it() -> None:
+def test_a_commit_never_runs_after_abort_steps() -> None:
     bench = CoreBench(ORDER)
     committed = bench.committed()
     assert [name for name, _, _ in sent(committed)] == ["a", "b", "mail"]
     assert codes(bench.acknowledged(committed)) == [("Ended", "")]
 
 
-def test_a_parked_rollback_does_not_hold_it_up() -> None:
+def test_a_parked_rollback_does_not_delay_after_abort_steps() -> None:
     bench = CoreBench(ORDER)
     a, _ = commands(bench.begun())
     undo_a, undo_b = commands(bench.stored(bench.reply(a, Status.NO, "FULL")))
@@ -76,7 +76,7 @@ def test_a_parked_rollback_does_not_hold_it_up() -> None:
     assert sent(bench.reply(undo_b, Status.VIOLATION)) == [("sorry", "PERFORM", 1)]
 
 
-def test_it_is_performed_even_if_nothing_was_sent() -> None:
+def test_after_abort_runs_even_if_no_step_was_sent() -> None:
     bench = CoreBench(ORDER)
     submitted = bench.submit()
     bench.core.cancel(OTHER, "k", "", bench.now_ms)
@@ -84,7 +84,9 @@ def test_it_is_performed_even_if_nothing_was_sent() -> None:
 
 
 @pytest.mark.parametrize("decision", [None, Decision.ABORT])
-def test_a_recovered_abort_performs_it_with_the_stored_input(decision: Decision | None) -> None:
+def test_a_recovered_abort_runs_after_abort_with_the_stored_input(
+    decision: Decision | None,
+) -> None:
     bench = CoreBench(ORDER)
     bench.now_ms = 100_000
     stored = stored_transaction(1, decision, input=encode_plain({"amount": 3}))
@@ -93,7 +95,7 @@ def test_a_recovered_abort_performs_it_with_the_stored_input(decision: Decision 
     assert decode_plain(perform.request).items() >= {"amount": 3, "code": "E_TIMEOUT"}.items()
 
 
-def test_a_failing_one_is_parked_and_can_be_resolved_for_good() -> None:
+def test_a_failing_after_abort_step_is_parked_and_can_be_resolved_permanently() -> None:
     definition = saga(step("a"), step("sorry", after_abort=True, request=lambda _: 1 / 0))
     bench = CoreBench(definition, [stored_transaction(1, Decision.ABORT)])
     assert codes(bench.acknowledged(bench.adopted)) == [("Parked", "E_BUILDER_FAILED")]
@@ -113,7 +115,7 @@ def test_a_deadline_may_be_a_timedelta() -> None:
     assert saga(deadline_ms=timedelta(microseconds=1)).deadline_ms == 1
 
 
-def test_a_lookup_until_acceptance_is_answered_when_begun_is_durable() -> None:
+def test_a_lookup_that_waits_for_acceptance_is_answered_when_begun_is_durable() -> None:
     bench, mine = CoreBench(), fingerprint_of("sample", encode_plain({}))
     submitted = bench.submit()
     for number, fingerprint in ((2, mine), (3, b"another")):
@@ -128,7 +130,7 @@ def test_a_lookup_until_acceptance_is_answered_when_begun_is_durable() -> None:
     assert answers(decided) == [(1, "COMMITTED", "")]
 
 
-def test_the_acceptance_of_an_ended_transaction_asks_no_service() -> None:
+def test_checking_the_acceptance_of_an_ended_transaction_contacts_no_service() -> None:
     bench, lookup = CoreBench(), Lookup(Subscriber(CALLER, None, until_accepted=True), "q1", "")
     effects = bench.core.loaded(lookup, stored_transaction(1, Decision.COMMIT, ended=True), 0)
     assert (answers(effects), sent(effects)) == ([(1, "ACCEPTED", "")], [])

@@ -30,7 +30,7 @@ def looked_up(bench: CoreBench, stored: StoredTransaction) -> Effects:
     return bench.core.loaded(Lookup(Subscriber(CALLER, None), "", ID), stored, bench.now_ms)
 
 
-def test_a_commit_is_reported_with_the_last_commit_and_before_the_performs() -> None:
+def test_the_outcome_is_reported_after_the_last_commit_and_before_the_performs() -> None:
     bench = CoreBench(ORDER)
     decided = bench.committed()
     assert (reported(decided), decided.urgent) == ([], {"A", "B"})
@@ -40,7 +40,7 @@ def test_a_commit_is_reported_with_the_last_commit_and_before_the_performs() -> 
     assert reported(bench.reply(b, Status.ACK)) == [("COMMITTED", True)]
 
 
-def test_a_perform_does_not_stand_in_for_a_commit() -> None:
+def test_a_perform_does_not_count_as_a_commit() -> None:
     bench = CoreBench(ORDER)
     a, _b, mail = commands(bench.committed())
     bench.reply(a, Status.ACK)
@@ -55,7 +55,7 @@ def test_an_abort_is_reported_when_the_steps_that_were_sent_are_rolled_back() ->
     assert reported(bench.acknowledged(aborted)) == [("ABORTED", True)]
 
 
-def test_the_wait_ends_and_lookups_say_when_the_ledgers_agree() -> None:
+def test_the_wait_for_the_ledgers_times_out_and_later_lookups_report_when_they_agree() -> None:
     bench = CoreBench(ORDER, apply_wait_ms=300)
     a, b, _mail = commands(bench.committed())
     assert bench.core.next_due_ms == bench.now_ms + 300
@@ -67,7 +67,7 @@ def test_the_wait_ends_and_lookups_say_when_the_ledgers_agree() -> None:
     assert reported(bench.core.lookup(CALLER, "k", "", bench.now_ms)) == [("COMMITTED", True)]
 
 
-def test_the_wait_outlasts_the_retries_of_a_commit() -> None:
+def test_the_wait_for_the_ledgers_outlasts_the_retries_of_a_commit() -> None:
     bench = CoreBench(apply_wait_ms=2_500)
     bench.committed()
     assert [reported(bench.tick(ms)) for ms in (1_000, 1_000, 480, 20)] == [

@@ -48,7 +48,7 @@ class Watched:
                 self.breaker.on_not_serving(f"t{number}", "E_SERVICE_ERROR", now_ms)
 
 
-def test_it_opens_when_several_transactions_time_out_and_no_answer_comes() -> None:
+def test_the_breaker_opens_when_several_transactions_time_out_without_any_answer() -> None:
     watched = Watched()
     watched.silence(until_ms=3_000)
     assert not watched.is_open
@@ -58,7 +58,7 @@ def test_it_opens_when_several_transactions_time_out_and_no_answer_comes() -> No
     assert [opened for opened, _ in watched.turns] == [True]
 
 
-def test_timeouts_of_one_transaction_do_not_open_it() -> None:
+def test_timeouts_of_one_transaction_do_not_open_the_breaker() -> None:
     watched = Watched()
     watched.silence(transactions=2, until_ms=60_000)
     watched.errors(transactions=2, until_ms=60_000)
@@ -66,7 +66,7 @@ def test_timeouts_of_one_transaction_do_not_open_it() -> None:
 
 
 @pytest.mark.parametrize("word", ["on_good_answer", "on_sign_of_life"])
-def test_a_service_that_is_slow_but_answers_does_not_open_it(word: str) -> None:
+def test_a_slow_service_that_answers_does_not_open_the_breaker(word: str) -> None:
     watched = Watched()
     for second in range(60):
         watched.silence(transactions=50, since_ms=second * 1_000, until_ms=second * 1_000)
@@ -76,7 +76,7 @@ def test_a_service_that_is_slow_but_answers_does_not_open_it(word: str) -> None:
     assert not watched.turns
 
 
-def test_it_opens_when_nearly_all_answers_are_errors_and_only_after_more_than_a_batch() -> None:
+def test_the_breaker_opens_when_nearly_all_answers_in_several_batches_are_errors() -> None:
     watched = Watched()
     watched.errors(transactions=100, until_ms=WINDOW_MS_MIN - 100)
     assert not watched.is_open
@@ -84,7 +84,7 @@ def test_it_opens_when_nearly_all_answers_are_errors_and_only_after_more_than_a_
     assert (watched.breaker.cause, watched.breaker.last_error) == (Cause.FAILING, "E_SERVICE_ERROR")
 
 
-def test_three_failures_in_four_answers_do_not_open_it() -> None:
+def test_three_failures_in_four_answers_do_not_open_the_breaker() -> None:
     watched = Watched()
     for number in range(4_000):
         if number % 4:
@@ -102,7 +102,7 @@ def test_acknowledged_commits_do_not_offset_failing_prepares() -> None:
     assert watched.is_open
 
 
-def test_good_answers_before_the_first_failure_do_not_delay_it() -> None:
+def test_good_answers_before_the_first_failure_do_not_delay_the_opening() -> None:
     watched = Watched()
     for now_ms in range(0, 100_000, 10):
         watched.breaker.on_good_answer(now_ms)
@@ -118,7 +118,7 @@ def test_failures_of_an_earlier_window_are_forgotten() -> None:
     assert not watched.turns
 
 
-def test_with_zero_failures_it_never_opens() -> None:
+def test_setting_failures_to_zero_disables_the_breaker() -> None:
     watched = Watched(BreakerPolicy(failures=0))
     watched.silence(transactions=100, until_ms=60_000)
     watched.errors(transactions=100, until_ms=60_000)
@@ -127,7 +127,7 @@ def test_with_zero_failures_it_never_opens() -> None:
     assert watched.breaker.may_begin(0)
 
 
-def test_while_open_a_few_probes_leave_in_each_interval() -> None:
+def test_an_open_breaker_allows_a_few_probes_in_each_interval() -> None:
     watched = Watched()
     watched.silence()
     allowed = [
@@ -170,7 +170,7 @@ def test_a_failing_service_still_gets_commits_and_rollbacks() -> None:
 
 
 @pytest.mark.parametrize("word", ["on_good_answer", "on_sign_of_life"])
-def test_any_answer_closes_it_after_a_silence(word: str) -> None:
+def test_any_answer_closes_the_breaker_of_a_silent_service(word: str) -> None:
     watched = Watched()
     watched.silence()
     getattr(watched.breaker, word)(9_000)
@@ -178,7 +178,7 @@ def test_any_answer_closes_it_after_a_silence(word: str) -> None:
     assert not watched.breaker.has_failures
 
 
-def test_good_answers_in_a_row_close_it_after_failures_but_acknowledgements_do_not() -> None:
+def test_consecutive_good_answers_close_a_failing_breaker_but_acknowledgements_do_not() -> None:
     watched = Watched()
     watched.errors()
     for _ in range(10):
@@ -264,7 +264,7 @@ class Schedule:
     st.integers(0, 10),
     st.lists(st.sampled_from(["good", "silent", "failing"]), max_size=40),
 )
-def test_it_always_closes_again_and_probes_are_few(
+def test_the_breaker_always_closes_again_and_sends_few_probes(
     waiting: int, finishing: int, history: list[str]
 ) -> None:
     schedule = Schedule(waiting, min(waiting, finishing))
@@ -281,7 +281,7 @@ def test_it_always_closes_again_and_probes_are_few(
 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(1, 40), st.integers(0, 10), st.integers(1, 40))
-def test_a_service_that_answers_everything_never_opens_it(
+def test_a_service_that_answers_everything_never_opens_the_breaker(
     waiting: int, finishing: int, seconds: int
 ) -> None:
     schedule = Schedule(waiting, min(waiting, finishing))

@@ -55,7 +55,7 @@ def test_a_service_that_is_down_opens_its_breaker_and_closes_it_when_it_is_back(
 
 
 @pytest.mark.parametrize("answer", [None, Status.NOT_SERVING])
-def test_while_it_is_open_only_probes_leave_and_new_transactions_are_refused(
+def test_an_open_breaker_sends_only_probes_and_refuses_new_transactions(
     answer: Status | None,
 ) -> None:
     world = down(answer)
@@ -87,7 +87,7 @@ def test_undecided_transactions_abort_at_their_deadline_if_the_service_stays_dow
     assert world.core.open_count == 0
 
 
-def test_sagas_that_do_not_need_it_go_on() -> None:
+def test_sagas_that_do_not_need_the_failed_service_continue() -> None:
     world = Deployment()
     world.ill = {"pay"}
     world.run(20, "order", "count")
@@ -111,7 +111,7 @@ def test_a_repeated_submit_is_answered_while_the_breaker_is_open() -> None:
     assert world.outcomes[repeat].status is OutcomeStatus.COMMITTED
 
 
-def test_a_service_that_only_performs_refuses_no_transaction() -> None:
+def test_a_failed_service_with_only_performs_causes_no_refusal() -> None:
     world = down(saga="told", service="mail")
     assert world.core.breakers["mail"].state != "closed"
     assert all(world.committed("told", second) >= 0.98 * OFFERED for second in range(1, 21))
@@ -124,7 +124,7 @@ def test_a_service_that_only_performs_refuses_no_transaction() -> None:
 
 
 @pytest.mark.parametrize("answer", [Status.NO, Status.NOT_YET, Status.ERROR, Status.WORKING])
-def test_answers_about_one_transaction_do_not_open_it(answer: Status) -> None:
+def test_errors_about_one_transaction_do_not_open_the_breaker(answer: Status) -> None:
     world = down(answer, seconds=40)
     assert world.turned() == []
     world.ill = set()
@@ -148,7 +148,7 @@ def test_transactions_whose_handler_always_raises_fail_alone() -> None:
     assert all(world.committed("order", second) >= 0.95 * OFFERED for second in range(1, 40))
 
 
-def test_a_light_load_closes_it_too() -> None:
+def test_a_light_load_also_closes_the_breaker() -> None:
     """Once the last open transaction has ended, a few new ones are the probes."""
     world = Deployment()
     world.only = frozenset({Kind.PREPARE})
@@ -171,7 +171,7 @@ def test_a_restarted_shard_begins_with_closed_breakers() -> None:
     assert Deployment().core.breakers == {}
 
 
-def test_a_slow_service_does_not_open_it() -> None:
+def test_a_slow_service_does_not_open_the_breaker() -> None:
     """Every answer takes 4.5 s, the policy gives an attempt 1 s."""
     world = Deployment()
     late: dict[int, list[Reply]] = {}
@@ -224,7 +224,7 @@ def test_a_paused_service_does_not_count_as_down() -> None:
     assert world.turned() == []
 
 
-def test_services_are_down_if_the_breaker_of_one_of_them_is_open() -> None:
+def test_a_group_of_services_is_down_if_any_of_their_breakers_is_open() -> None:
     deployment = Deployment(open_max=1_000_000)
     service_limits = deployment.core.service_limits
     assert not service_limits.is_down(["stock", "pay"])

@@ -49,7 +49,7 @@ def test_ids_and_records_are_dated_by_the_corrected_clock(bench, step_ms):
 
 
 @STEPS
-def test_a_deadline_is_as_long_before_and_after_a_step(bench, step_ms):
+def test_a_clock_step_does_not_change_the_length_of_a_deadline(bench, step_ms):
     bench.begun(key="before", duration_ms=500)
     bench.core.clock_step_ms = step_ms
     bench.begun(key="after", duration_ms=500)

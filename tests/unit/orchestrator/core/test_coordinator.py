@@ -113,7 +113,7 @@ def test_a_business_key_function_that_raises_is_bad_input() -> None:
     assert refusal(core, submit(core)).code == "E_INVALID_INPUT"
 
 
-def test_a_full_shard_refuses_with_a_time_to_try_again() -> None:
+def test_a_full_shard_refuses_with_a_retry_delay() -> None:
     core = core_of(open_max=1)
     assert not core.full_ms
     submit(core, key="one")
@@ -192,7 +192,7 @@ def done(effects: Effects, core: Coordinator, now_ms: int = 1_001) -> Effects:
     return core.appended([(r, AppendResult(AppendStatus.STORED)) for r in effects.records], now_ms)
 
 
-def test_suspects_are_tried_one_at_a_time_and_harmless_ones_go_on(occurred) -> None:
+def test_suspects_are_tried_one_at_a_time_and_harmless_ones_continue(occurred) -> None:
     core = core_of(quarantine_after=2)
     effects = core.take_partitions(
         {5: 2}, [stored(1, recoveries=2), stored(2, recoveries=2), stored(3, recoveries=1)], 1_000
@@ -292,7 +292,7 @@ def test_callers_of_a_moved_partition_are_asked_to_retry() -> None:
     }
 
 
-def test_a_parked_perform_is_tried_again_after_a_restart() -> None:
+def test_a_parked_perform_is_retried_after_a_restart() -> None:
     tell = Step(name="t", service="t", request=lambda _: {}, after=["a"], after_commit=True)
     core = core_of(
         saga(steps=[Step(name="a", service="s", request=lambda _: {}, compensation="undo"), tell])
@@ -378,7 +378,9 @@ def test_ids_contain_time_partition_epoch_and_counter() -> None:
 
 @pytest.mark.parametrize("state", list(TransactionState))
 @pytest.mark.parametrize("event", list(StateEvent))
-def test_every_cell_of_the_transition_table(state: TransactionState, event: StateEvent) -> None:
+def test_every_cell_of_the_transition_table_gives_its_state(
+    state: TransactionState, event: StateEvent
+) -> None:
     begun = Begun(make_id(1, 2, 1, 1), "k", b"", "sample", 1, b"", 1, 2, 3)
     txn = Transaction(begun, saga(), 1)
     txn.state = state

@@ -70,7 +70,7 @@ def bound(
     return bench.core.appended([(begun, AppendResult(status, None, stored))], NOW_MS)
 
 
-def test_a_key_bound_to_another_transaction_is_answered_with_that_one() -> None:
+def test_a_key_bound_to_another_transaction_gets_that_transactions_outcome() -> None:
     bench = CoreBench()
     ended = stored_transaction(1, Decision.ABORT, ended=True)
     conflict = bound(bench, 1, ended, AppendStatus.CONFLICT)
@@ -181,7 +181,7 @@ def test_a_cancel_by_key_applies_to_the_transaction_that_the_log_has() -> None:
     assert answers(bench.applied(effects)) == [(1, "ABORTED", "E_CANCELLED")]
 
 
-def test_a_cancel_by_key_that_cannot_be_stored() -> None:
+def test_a_cancel_by_key_that_cannot_be_stored_is_refused() -> None:
     bench = CoreBench()
     (record,) = bench.core.cancel(CALLER, "k", "", NOW_MS).records
     assert answers(bench.answered((record, AppendStatus.FULL))) == [(1, "REJECTED", "E_DISK_FULL")]
@@ -260,7 +260,7 @@ def test_the_refusal_of_an_unknown_transaction_names_its_id_or_key() -> None:
     )
 
 
-def test_an_overload_names_its_service_and_other_sagas_go_on() -> None:
+def test_an_overload_names_its_service_and_other_sagas_continue() -> None:
     bench = CoreBench(saga(step("a")), open_max=4)
     first = [bench.begun(number=n, key=f"k{n}") for n in (1, 2)]
     (lookup,) = bench.submit(number=3, key="k3").lookups
@@ -339,7 +339,7 @@ def test_forgetting_a_transaction_keeps_a_key_that_another_one_has() -> None:
     assert not table.holds(make_id(1, 6, 1, 1))
 
 
-def test_service_limits_count_each_step_once_and_measures_first_attempts() -> None:
+def test_service_limits_count_each_step_once_and_measure_first_attempts() -> None:
     service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
     policy = progress.step.prepare_retry
     progress.attempt = 1
@@ -366,7 +366,7 @@ def test_service_limits_count_each_step_once_and_measures_first_attempts() -> No
     assert service_limits.find_overload([("B", "b")], 1, 1) is None
 
 
-def test_only_an_answer_to_the_latest_repeat_allows_more_repeats() -> None:
+def test_only_an_answer_to_the_latest_retry_allows_more_retries() -> None:
     def left(attempt: int) -> int:
         service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
         while service_limits.may_retry(progress, 0):
@@ -450,7 +450,7 @@ def test_a_wrong_key_is_refused_with_a_message(key: object, wrong: str) -> None:
     assert admission.check_key("é" * 128) is None
 
 
-def test_the_time_to_try_again_grows_with_the_open_transactions() -> None:
+def test_the_retry_delay_grows_with_the_number_of_open_transactions() -> None:
     assert [admission.retry_after_ms(count) for count in (0, 50, 51, 1_000)] == [10, 10, 10, 200]
 
 
@@ -471,7 +471,7 @@ def test_rejections_say_what_to_do() -> None:
     assert "same key" in outcomes(effects)[0].message
 
 
-def test_the_transition_table() -> None:
+def test_the_transition_table_has_the_expected_entries() -> None:
     preparing, committing, committed, aborting, aborted = TransactionState
     assert {
         (preparing, StateEvent.COMMIT_DURABLE): committing,

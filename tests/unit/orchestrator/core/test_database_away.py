@@ -5,7 +5,7 @@ from __future__ import annotations
 from unit.orchestrator.core.coordinator_bench import CoreBench, answers
 
 
-def test_a_new_key_is_returned_and_an_open_one_is_joined() -> None:
+def test_a_new_key_is_sent_back_and_an_open_one_joins_its_transaction() -> None:
     bench = CoreBench()
     bench.submit(1, "open")
     bench.core.log_waits_for = "the database"

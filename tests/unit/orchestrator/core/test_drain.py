@@ -60,14 +60,14 @@ def test_open_transactions_end_and_can_be_joined() -> None:
     assert bench.core.open_count == 1
 
 
-def test_a_drain_ends_with_its_lease() -> None:
+def test_a_drain_ends_when_its_lease_expires() -> None:
     bench = draining(lease_ms=500)
     assert bench.submit(1, "early").records == []
     bench.tick(500)
     assert len(bench.submit(2, "late").records) == 1
 
 
-def test_the_client_raises_an_error_with_a_time_to_try_again() -> None:
+def test_the_client_raises_an_error_with_a_retry_delay() -> None:
     message = OutcomeMessage(
         1, "", OutcomeStatus.REJECTED, [], "E_DRAINING", "about to be stopped", retry_after_ms=1_000
     )

@@ -105,7 +105,7 @@ def test_a_commit_of_an_earlier_release_does_not_wait_for_an_added_step():
     ],
     ids=["services removed", "earlier release and version retired", "retention over"],
 )
-def test_results_that_are_gone_are_never_an_empty_mapping(deployed, changed, watermark_ms):
+def test_purged_results_are_never_reported_as_an_empty_mapping(deployed, changed, watermark_ms):
     bench = CoreBench(deployed)
     bench.core.watermark_ms = watermark_ms
     outcome = looked_up(bench, ended(**changed))
@@ -123,7 +123,7 @@ def repeated(data: BaseModel):
     return answer(bench, bench.core.appended([(begun, conflict)], bench.now_ms))
 
 
-def test_a_repeated_submit_fits_after_its_model_has_gained_a_default():
+def test_a_repeated_submit_matches_after_its_model_has_gained_a_default():
     assert repeated(WithNote(amount=3)).results == RESULTS
 
 

@@ -218,7 +218,7 @@ def test_no_locking_step_is_sent_while_the_previous_execution_is_rolled_back() -
     assert [name for name, _, _ in sent(bench.acknowledged(released))] == ["a", "b"]
 
 
-def test_reversed_rollbacks_keep_their_order_but_locks_go_at_once() -> None:
+def test_reversed_rollbacks_keep_their_order_but_locks_are_released_at_once() -> None:
     steps = step("c"), step("a", "c"), step("d", "a")
     bench = bench_of(saga(*steps, rollback_order=RollbackOrder.REVERSED))
     (c,) = commands(bench.begun())
@@ -307,7 +307,7 @@ def test_locks_are_held_for_a_minute_at_most() -> None:
     )
 
 
-def test_the_limit_also_ends_locks_from_before_a_crash() -> None:
+def test_the_lock_time_limit_also_applies_to_locks_from_before_a_crash() -> None:
     stored = stored_transaction()
     stored = replace(stored, begun=replace(stored.begun, deadline_ms=10**7, duration_ms=10**7))
     bench = bench_of(saga(step("c"), step("a", "c")), [stored])

@@ -20,5 +20,7 @@ from raytx.orchestrator.core.fencing import Ownership, ownership_of
         ((-1, 0, ""), Ownership.STALE),
     ],
 )
-def test_ownership_follows_from_the_log(owner: tuple[int, int, str], expected: Ownership) -> None:
+def test_the_log_determines_partition_ownership(
+    owner: tuple[int, int, str], expected: Ownership
+) -> None:
     assert ownership_of(owner, shard=0, incarnation="me", epoch=4) is expected

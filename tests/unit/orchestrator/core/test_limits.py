@@ -133,12 +133,12 @@ def refused(call: Any, *arguments: Any, **named: Any) -> tuple[str, str]:
         ("a\u2028b", "control"),
     ],
 )
-def test_a_key_that_is_refused(key: object, problem: str) -> None:
+def test_an_invalid_key_is_refused(key: object, problem: str) -> None:
     assert problem in str(check_key(key))
 
 
 @pytest.mark.parametrize("key", ["k", "k" * 256, "é" * 128, "order 1", "\u3000 \u00a0", "👩‍👩‍👧"])
-def test_a_valid_key(key: str) -> None:
+def test_a_valid_key_is_accepted(key: str) -> None:
     assert check_key(key) is None
 
 
@@ -189,7 +189,7 @@ def test_a_failing_business_key_function_fails_in_the_caller() -> None:
     assert len(called) == 1
 
 
-def test_a_business_key_is_cut_and_escaped() -> None:
+def test_a_business_key_is_truncated_and_escaped() -> None:
     bench = CoreBench(saga(business_key=lambda _: f"order{ESCAPE}" + "x" * 1_000))
     (begun,) = bench.submit().records
     assert begun.business_key.startswith("order\\x1b[2Jxxx")
@@ -197,16 +197,16 @@ def test_a_business_key_is_cut_and_escaped() -> None:
 
 
 @pytest.mark.parametrize("model", [Loose, Tree, Extra, Untyped, Anything, Called])
-def test_models_that_allow_any_depth(model: type[BaseModel]) -> None:
+def test_models_of_unlimited_depth_are_recognized(model: type[BaseModel]) -> None:
     assert is_open_ended(model)
 
 
 @pytest.mark.parametrize("model", [Typed, Inner, Price])
-def test_models_with_a_limited_depth(model: type[BaseModel]) -> None:
+def test_models_of_limited_depth_are_recognized(model: type[BaseModel]) -> None:
     assert not is_open_ended(model)
 
 
-def test_levels_are_counted() -> None:
+def test_nesting_levels_are_counted() -> None:
     assert [is_deeper(nested(levels), 3) for levels in (0, 3, 4)] == [False, False, True]
     assert is_deeper({"a": {"b": {}}, "c": {"d": {"e": {"f": 1}}}}, 3)
 
@@ -225,23 +225,23 @@ def test_a_deep_input_is_refused_by_client_and_shard(levels: int) -> None:
     assert f"deeper than {NESTING_MAX}" in message
 
 
-def test_an_input_of_the_greatest_allowed_depth() -> None:
+def test_an_input_of_the_greatest_allowed_depth_is_accepted() -> None:
     payload = saga_of(Loose).encode_input({"data": nested(NESTING_MAX - 1)})
     assert saga_of(Loose).decode_input(payload) == Loose(data=nested(NESTING_MAX - 1))
 
 
-def test_an_input_that_contains_itself() -> None:
+def test_an_input_that_contains_itself_is_refused() -> None:
     data: list[Any] = []
     data.append(data)
     assert refused(saga_of(Loose).encode_input, {"data": data})[0] == "E_INVALID_INPUT"
 
 
 @pytest.mark.parametrize("value", [2**64, -(2**63) - 1, "\ud800", object(), {1, 2j}, Exception])
-def test_an_input_that_is_not_plain_data(value: object) -> None:
+def test_an_input_that_is_not_plain_data_is_refused(value: object) -> None:
     assert refused(saga_of(Loose).encode_input, {"data": value})[0] == "E_INVALID_INPUT"
 
 
-def test_an_input_that_is_too_large() -> None:
+def test_an_input_that_is_too_large_is_refused() -> None:
     code, message = refused(saga_of(Loose).encode_input, {"data": "x" * INPUT_BYTES_MAX})
     assert code == "E_TOO_LARGE"
     assert len(message) < 200
@@ -251,7 +251,7 @@ def submissions(text: str, app: App) -> list[Submission]:
     return list(read_submissions(io.BytesIO(text.encode()), app))
 
 
-def test_a_deep_file_of_transactions_is_refused() -> None:
+def test_a_deeply_nested_file_of_transactions_is_refused() -> None:
     app = App([Till()], [saga_of(Loose)])
     for levels in (NESTING_MAX, 100_000):
         text = f'{{"saga": "sample", "input": {{"data": {"[" * levels}1{"]" * levels}}}}}'
@@ -280,7 +280,7 @@ def test_a_refusal_needs_a_plain_code(code: str) -> None:
         Refused(code)
 
 
-def test_the_message_of_a_refusal_is_cut_and_escaped() -> None:
+def test_the_message_of_a_refusal_is_truncated_and_escaped() -> None:
     assert Refused("NO", f"gone{ESCAPE}").message == "gone\\x1b[2J"
     assert len(Refused("NO", "x" * 5_000).message) == MESSAGE_CHARS_MAX
     assert Refused("NO", "x" * 5_000).message.endswith("... (5000 characters)")
@@ -315,7 +315,7 @@ def test_a_result_that_is_too_long_refuses_the_step_and_changes_nothing(tmp_path
         store.close()
 
 
-def test_the_message_of_a_handlers_error_is_cut(tmp_path: Path) -> None:
+def test_the_message_of_a_handlers_error_is_truncated(tmp_path: Path) -> None:
     create_store(tmp_path / "till.sqlite", "till")
     store = Store(SqliteServiceTables(tmp_path / "till.sqlite", "till", "run"))
     try:
@@ -333,7 +333,7 @@ def test_the_message_of_a_handlers_error_is_cut(tmp_path: Path) -> None:
         store.close()
 
 
-def test_texts_are_cut_and_escaped() -> None:
+def test_texts_are_truncated_and_escaped() -> None:
     assert [has_control_characters(text) for text in ("plain é", "a\tb", "\x7f", "\u2066")] == [
         False,
         True,
@@ -345,7 +345,7 @@ def test_texts_are_cut_and_escaped() -> None:
     assert clipped("x" * 50, 10) == "... (50 characters)"
 
 
-def test_shown_data_is_cut_at_a_depth_and_escaped() -> None:
+def test_displayed_data_is_limited_in_depth_and_escaped() -> None:
     assert redact({"a": ESCAPE, ESCAPE: 1}) == {"a": "\\x1b[2J", "\\x1b[2J": 1}
     assert REDACTED in json.dumps(redact(nested(100_000)))
 

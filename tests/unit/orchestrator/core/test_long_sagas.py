@@ -57,7 +57,7 @@ def lines_run(shape, count):
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_ten_times_the_steps_take_about_ten_times_the_lines(shape):
+def test_the_work_of_a_saga_grows_linearly_with_its_steps(shape):
     assert lines_run(shape, 100) < 12 * lines_run(shape, 10)
 
 

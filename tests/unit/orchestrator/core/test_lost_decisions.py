@@ -42,7 +42,7 @@ def vote(bench: CoreBench, effects: Effects) -> Effects:
 
 
 @pytest.mark.parametrize("recoveries", [0, 99])
-def test_it_is_parked_whatever_time_passes_and_callers_ask(recoveries: int) -> None:
+def test_a_possibly_decided_transaction_stays_parked_past_its_deadline(recoveries: int) -> None:
     bench = recovered(recoveries=recoveries)
     assert (codes(bench.adopted), sent(bench.adopted)) == ([PARKED], [])
     for effects in (
@@ -58,7 +58,7 @@ def test_a_perform_is_an_external_step() -> None:
     assert codes(CoreBench(mailing, [stored_transaction(predates_loss=True)]).adopted) == [PARKED]
 
 
-def test_other_transactions_go_on() -> None:
+def test_other_transactions_continue() -> None:
     internal = CoreBench(saga(), [stored_transaction(predates_loss=True)])
     for bench in (internal, recovered(predates_loss=False)):
         assert (codes(bench.adopted), sent(bench.adopted)) == ([], [("a", "PREPARE", 1)])
@@ -66,13 +66,13 @@ def test_other_transactions_go_on() -> None:
     assert (codes(decided), sent(decided)) == ([], [("a", "COMMIT", 1), ("b", "COMMIT", 1)])
 
 
-def test_the_mark_alone_keeps_it_parked_as_in_a_copy_of_the_data() -> None:
+def test_the_stored_mark_alone_keeps_a_transaction_parked() -> None:
     bench = recovered(predates_loss=False, parked=[Parked(ID, "", "E_FAILOVER", "why", 1)])
     assert (sent(bench.adopted), codes(bench.tick(HOUR_MS))) == ([], [])
     assert sent(act(bench, ActKind.RETRY)) == [("a", "PREPARE", 1)]
 
 
-def test_an_operator_lets_it_commit_after_its_deadline() -> None:
+def test_an_operator_can_let_it_commit_after_its_deadline() -> None:
     bench = recovered()
     bench.core.cancel(CALLER, "q1", "", bench.now_ms)
     bench.tick(HOUR_MS)
@@ -85,7 +85,7 @@ def test_an_operator_lets_it_commit_after_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("was_retried", [False, True])
-def test_an_operator_cancels_it(was_retried: bool) -> None:
+def test_an_operator_can_cancel_the_parked_transaction(was_retried: bool) -> None:
     bench = recovered()
     if was_retried:
         act(bench, ActKind.RETRY)
@@ -109,7 +109,7 @@ def test_a_retry_that_cannot_commit_is_parked_again_instead_of_aborted(cause: st
     assert [record.decision for record in again.records] == [Decision.COMMIT]
 
 
-def test_it_stays_parked_after_a_cancel_while_its_saga_is_not_deployed() -> None:
+def test_a_cancelled_transaction_stays_parked_while_its_saga_is_not_deployed() -> None:
     # Nothing can be rolled back yet, and without a mark it would hold up the watermark
     cancelled = act(recovered(version=2), ActKind.CANCEL)
     assert codes(cancelled) == [UNPARKED, ("Parked", "E_UNKNOWN_SAGA"), ("Decided", "E_CANCELLED")]

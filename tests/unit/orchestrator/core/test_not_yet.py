@@ -93,7 +93,7 @@ def test_the_deadline_names_the_reason_and_ends_the_wait():
     assert waits(bench.stored(effects)) == [("a", "", bench.now_ms)]
 
 
-def test_a_wait_is_no_progress_while_another_step_is_under_way():
+def test_a_wait_does_not_count_as_progress_while_another_step_is_running():
     bench = CoreBench(saga(step("a"), step("b"), step("c", "b")))
     first, second = commands(bench.begun())
     assert waits(not_yet(bench, first)) == []
@@ -103,14 +103,14 @@ def test_a_wait_is_no_progress_while_another_step_is_under_way():
 
 
 @pytest.mark.parametrize(("crashes", "recorded"), [(0, []), (1, [("a", "in review", 7)])])
-def test_a_wait_keeps_its_start_and_counts_as_progress_after_a_crash(crashes, recorded):
+def test_a_wait_keeps_its_start_time_and_counts_as_progress_after_a_crash(crashes, recorded):
     wait = Parked(stored_transaction().begun.transaction, "a", "", "in review", 7, "A", True)
     bench = CoreBench(adopted=[stored_transaction(recoveries=crashes, waits=[wait])])
     assert bench.adopted.records == []
     assert waits(not_yet(bench, commands(bench.adopted)[0])) == recorded
 
 
-def test_a_successor_ends_the_wait_that_it_found():
+def test_a_successor_ends_a_wait_that_it_recovered():
     wait = Parked(stored_transaction().begun.transaction, "a", "", "in review", 7, "A", True)
     bench = CoreBench(adopted=[stored_transaction(decision=Decision.ABORT, waits=[wait])])
     assert waits(bench.adopted) == [("a", "", NOW_MS)]
@@ -135,7 +135,7 @@ def test_waiting_orders_leave_room_for_others_and_for_their_approvals():
     assert codes(bench.core.submit([(ReplyTo("c", 1), approval)], NOW_MS)) == [("Begun", "")]
 
 
-def test_the_room_of_a_wait_is_free_again_when_its_partition_moves():
+def test_a_waiting_transaction_frees_its_slot_when_its_partition_moves():
     bench = CoreBench()
     begin_waiting(bench, 40)
     bench.core.drop_partitions(range(256), NOW_MS)
@@ -151,7 +151,7 @@ def test_polls_do_not_use_up_the_retries_of_other_transactions():
     assert lost.transaction in {command.transaction for command in repeated}
 
 
-def test_polls_are_no_failed_attempts():
+def test_polls_do_not_count_as_failed_attempts():
     bench = CoreBench(saga(step("a", prepare_retry=RetryPolicy(attempts_max=2))))
     (poll,) = commands(bench.begun(duration_ms=HOUR_MS))
     for _ in range(5):

@@ -58,7 +58,7 @@ def parked(*steps: str, decision: Decision = Decision.ABORT) -> tuple[CoreBench,
     return bench, stored_transaction(1).begun.transaction
 
 
-def test_an_operator_action_is_durable_before_it_is_done() -> None:
+def test_an_operator_action_is_durable_before_it_takes_effect() -> None:
     bench, txn = parked("a")
     asked = act(bench, ActKind.RETRY, txn)
     assert asked.records == [Act(txn, ActKind.RETRY, "ann", "why", NOW_MS)]
@@ -140,7 +140,7 @@ def test_a_transaction_with_a_resolved_step_waits_for_its_other_steps() -> None:
     assert codes(bench.stored(act(bench, ActKind.RESOLVE, txn, "b"))) == [("Ended", "")]
 
 
-def test_a_resolution_is_kept_at_a_restart() -> None:
+def test_a_resolution_survives_a_restart() -> None:
     before = stored_transaction(1, Decision.ABORT)
     txn = before.begun.transaction
     resolved = Resolved(txn, "a", Decision.ABORT, "ann", "why", 0)
@@ -208,7 +208,7 @@ def test_a_perform_whose_results_stay_unknown_is_parked_and_can_be_resolved() ->
     ]
 
 
-def test_a_perform_that_reads_a_resolved_step_is_sent_once_that_answers() -> None:
+def test_a_perform_that_reads_a_resolved_step_is_sent_once_that_step_answers() -> None:
     definition = saga(step("a", finish_retry=IMPATIENT), step("n", "a", after_commit=True))
     bench = CoreBench(definition, [stored_transaction(1, Decision.COMMIT)])
     (commit,) = commands(bench.adopted)
@@ -325,7 +325,7 @@ def test_a_pause_refuses_new_submits_and_answers_repeated_ones(paused: tuple[str
     assert codes(bench.submit(4, "new")) == [("Begun", "")]
 
 
-def test_a_pause_of_something_else_changes_nothing() -> None:
+def test_a_pause_of_another_saga_or_service_changes_nothing() -> None:
     bench = CoreBench()
     bench.core.pause(pause(("other", ""), ("", "OTHER")), NOW_MS)
     assert codes(bench.submit()) == [("Begun", "")]
@@ -365,7 +365,7 @@ def test_an_abort_because_of_a_pause_names_it() -> None:
     assert "paused" in effects.records[0].message
 
 
-def test_parked_transactions_do_not_keep_new_ones_out() -> None:
+def test_parked_transactions_do_not_block_new_ones() -> None:
     bench = CoreBench(
         saga(step("a", finish_retry=IMPATIENT)),
         [stored_transaction(n, Decision.COMMIT) for n in range(1, 11)],
@@ -379,7 +379,7 @@ def test_parked_transactions_do_not_keep_new_ones_out() -> None:
     assert bench.core.open_count == 19
 
 
-def test_a_parked_transaction_that_goes_on_counts_as_open_again() -> None:
+def test_a_parked_transaction_that_resumes_counts_as_open_again() -> None:
     bench = CoreBench(
         saga(step("a", finish_retry=IMPATIENT), step("n", "a", after_commit=True)),
         [stored_transaction(1, Decision.COMMIT)],
@@ -444,7 +444,7 @@ def test_equal_requests_of_two_operators_are_both_answered() -> None:
     assert answers(bench.stored(first)) == [(9, "ACTED", "")] * 2
 
 
-def test_a_suspect_that_is_not_resumed_yet_cannot_be_resolved_yet() -> None:
+def test_a_suspect_cannot_be_resolved_before_it_is_resumed() -> None:
     bench = CoreBench(adopted=[stored_transaction(1, recoveries=2)], quarantine_after=2)
     asked = act(bench, ActKind.RESOLVE, stored_transaction(1).begun.transaction, "a")
     assert answers(asked) == [(9, "RETRY", "E_NOT_READY")]

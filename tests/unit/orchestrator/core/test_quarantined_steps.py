@@ -17,7 +17,7 @@ from unit.orchestrator.core.test_operator_actions import act
 
 
 @pytest.mark.parametrize("decision", Decision)
-def test_it_is_parked_and_only_an_operators_retry_is_marked_as_one(decision):
+def test_a_quarantined_step_is_parked_and_only_an_operators_retry_is_flagged(decision):
     bench = CoreBench(saga(step("a")), [stored_transaction(1, decision)])
     (first,) = commands(bench.adopted)
     refused = bench.reply(first, Status.NO, ErrorCode.QUARANTINED)

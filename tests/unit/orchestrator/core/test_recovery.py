@@ -100,7 +100,7 @@ def test_a_cancel_of_a_queued_transaction_applies_when_it_is_resumed() -> None:
     assert not commands(effects)
 
 
-def test_a_cancel_counts_before_a_deadline_that_passed_meanwhile() -> None:
+def test_a_cancel_takes_precedence_over_a_deadline_that_passed_meanwhile() -> None:
     bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, BATCH_MAX + 2)])
     last = stored_transaction(BATCH_MAX + 1).begun.transaction
     bench.core.cancel(CALLER, "", last, NOW_MS)
@@ -192,7 +192,7 @@ def test_a_quarantined_commit_is_finished_and_its_performs_are_parked() -> None:
     assert bench.core.open_count == 1
 
 
-def test_a_parked_step_stays_parked_at_a_recovery_until_it_is_acknowledged() -> None:
+def test_a_parked_step_stays_parked_after_a_recovery_until_it_is_acknowledged() -> None:
     mark = Parked(stored_transaction(1).begun.transaction, "a", "E_VIOLATION", "", 1)
     gone = Parked(stored_transaction(1).begun.transaction, "zz", "E_VIOLATION", "", 1)
     bench = CoreBench(adopted=[stored_transaction(1, Decision.COMMIT, parked=[mark, gone])])
@@ -234,7 +234,9 @@ def test_a_trial_ends_with_the_decision() -> None:
 @pytest.mark.parametrize(
     ("decision", "kind"), [(Decision.ABORT, "ROLLBACK"), (Decision.COMMIT, "COMMIT")]
 )
-def test_what_needs_no_user_code_is_finished_without_a_trial(decision, kind, monkeypatch) -> None:
+def test_a_suspect_that_needs_no_user_code_is_finished_without_a_trial(
+    decision, kind, monkeypatch
+) -> None:
     """Hundreds may have waited for a provider through several restarts."""
     monkeypatch.delattr(Saga, "decode_input")
     effects = suspects(1, 2, 3, decision=decision).adopted
@@ -265,7 +267,7 @@ def test_only_the_performs_of_committed_suspects_wait_for_their_trials(monkeypat
     assert codes(marks) == [("Parked", "")]
 
 
-def test_each_builder_of_a_suspect_runs_under_its_mark_however_late_its_result_comes() -> None:
+def test_each_builder_of_a_suspect_runs_only_during_its_trial() -> None:
     bench = CoreBench(
         saga(step("a"), step("t", "a", after_commit=True), step("u", "t", after_commit=True)),
         [stored_transaction(1, Decision.COMMIT, recoveries=2)],
@@ -280,7 +282,7 @@ def test_each_builder_of_a_suspect_runs_under_its_mark_however_late_its_result_c
         assert (codes(effects), sent(effects)) == ([("Parked", "")], [(name, "PERFORM", 1)])
 
 
-def test_a_suspect_whose_partition_came_back_is_not_marked_for_its_earlier_self() -> None:
+def test_a_suspect_whose_partition_returned_ignores_its_earlier_trial_mark() -> None:
     bench = suspects(1, 2)
     bench.stored(bench.adopted)
     bench.core.drop_partitions([5], NOW_MS)
@@ -342,7 +344,7 @@ def test_a_transaction_of_an_undeployed_version_is_parked() -> None:
     assert command.kind is Kind.COMMIT
 
 
-def test_what_was_resolved_is_not_done_again_where_its_saga_is_not_deployed_any_more() -> None:
+def test_a_resolved_step_is_not_repeated_after_its_saga_is_removed() -> None:
     identity = stored_transaction(1).begun.transaction
     by_hand = Resolved(identity, "a", Decision.COMMIT, "ann", "captured by hand", 5)
     stored = stored_transaction(1, Decision.COMMIT, version=9, resolved=[by_hand])
@@ -356,7 +358,7 @@ def test_a_transaction_of_an_undeployed_saga_is_not_tried() -> None:
     assert codes(suspects(1, version=9).adopted) == [("Parked", "E_UNKNOWN_SAGA")]
 
 
-def test_a_transaction_is_not_parked_any_more_when_its_version_is_deployed_again() -> None:
+def test_a_transaction_is_unparked_when_its_version_is_deployed_again() -> None:
     mark = Parked(stored_transaction(1).begun.transaction, "", "E_UNKNOWN_SAGA", "", 1)
     bench = CoreBench(adopted=[stored_transaction(1, Decision.COMMIT, parked=[mark])])
     assert [(type(r).__name__, r.step, r.code) for r in bench.adopted.records] == [
@@ -392,7 +394,7 @@ def test_a_transaction_that_ended_meanwhile_is_not_resumed() -> None:
     assert queue.next_ms is None
 
 
-def test_the_event_recovered_has_the_number_of_transactions() -> None:
+def test_the_recovered_event_has_the_number_of_transactions() -> None:
     bench = CoreBench(adopted=[stored_transaction(1), stored_transaction(2)])
     notice = bench.adopted.log_events[-1]
     assert (notice.event, notice.message) == ("recovered", "1 partitions, 2 open transactions")

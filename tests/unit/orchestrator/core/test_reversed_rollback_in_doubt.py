@@ -99,7 +99,7 @@ def test_a_commit_waits_for_no_other_step() -> None:
     assert settled(core, transaction, "a") == [("a", Kind.COMMIT)]
 
 
-def test_a_step_that_the_saga_does_not_have_waits_for_no_other() -> None:
+def test_a_step_missing_from_the_saga_waits_for_no_other_step() -> None:
     core, transaction, _ = aborting()
     assert settled(core, transaction, "of another version") == [
         ("of another version", Kind.ROLLBACK)

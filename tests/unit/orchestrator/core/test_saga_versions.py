@@ -61,7 +61,7 @@ def found(path: Path, **query: Any) -> list[tuple[str, int, str, bool]]:
         )
 
 
-def test_each_version_ends_by_its_own_definition(tmp_path: Path, occurred: Any) -> None:
+def test_each_version_finishes_under_its_own_definition(tmp_path: Path, occurred: Any) -> None:
     with running(tmp_path, versions_app.old, "a") as first:
         assert first.submit("one", "book", {"gate": "g"}) is None
     # Begun by the newest version; the other goes on
@@ -101,7 +101,7 @@ def test_each_version_ends_by_its_own_definition(tmp_path: Path, occurred: Any) 
     occurred("deploy_with_open_transactions")
 
 
-def test_transactions_of_a_version_go_on_once_it_is_deployed_again(tmp_path: Path) -> None:
+def test_transactions_of_a_version_continue_once_it_is_deployed_again(tmp_path: Path) -> None:
     with running(tmp_path, versions_app.old, "a") as first:
         first.submit("one", "book", {"gate": "g"})
     with running(tmp_path, versions_app.new, "b") as second:

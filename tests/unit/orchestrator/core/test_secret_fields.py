@@ -35,7 +35,7 @@ class Login(BaseModel):
 LOGIN = Login(pin=SecretStr(CANARY))
 
 
-def test_a_secret_is_stored_and_comes_back_as_one() -> None:
+def test_a_secret_is_stored_and_reads_back_as_a_secret() -> None:
     plain = decode_plain(encode_plain(LOGIN))
     assert (plain["pin"], plain["key"]) == (SecretStr(CANARY), SecretBytes(b"\x00\xff"))
     assert Login.model_validate(plain) == LOGIN
@@ -75,7 +75,7 @@ def test_state_keeps_secrets() -> None:
         state["odd"] = {"x": object()}
 
 
-def test_a_secret_goes_from_the_input_through_a_result_into_another_request() -> None:
+def test_a_secret_passes_from_the_input_through_a_result_into_another_request() -> None:
     def second(context: Any) -> dict[str, Any]:
         return {"pin": context.results["a"]["pin"]}
 

@@ -38,7 +38,7 @@ NO_BREAKER = ServiceLimitsPolicy(breaker=BreakerPolicy(failures=0))
 
 
 @pytest.mark.parametrize("answer", [None, Status.ERROR, Status.NOT_YET])
-def test_a_failing_service_gets_few_repeats_and_throughput_recovers_at_once(
+def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
     answer: Status | None, occurred
 ) -> None:
     world = Deployment(policy=NO_BREAKER, per_turn=PER_TURN)
@@ -65,7 +65,7 @@ def test_a_failing_service_gets_few_repeats_and_throughput_recovers_at_once(
     occurred("retry_storm")
 
 
-def test_a_budget_lets_isolated_failures_be_repeated_at_once() -> None:
+def test_the_budget_lets_isolated_failures_be_retried_at_once() -> None:
     budget = RetryBudget()
     assert all(budget.take(1) for _ in range(BUDGET_TOKENS_MAX))
     assert not budget.take(1)
@@ -91,7 +91,7 @@ def test_the_share_and_the_floor_of_a_budget_can_be_set() -> None:
     assert budget.take(1_001)
 
 
-def test_every_first_attempt_that_leaves_adds_its_share() -> None:
+def test_every_first_attempt_adds_to_the_retry_budget() -> None:
     service_limits = ServiceLimits(
         ServiceLimitsPolicy(repeats_per_s=1, repeats_percent=100), lambda _: None
     )
@@ -104,7 +104,7 @@ def test_every_first_attempt_that_leaves_adds_its_share() -> None:
     assert [service_limits.may_retry(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
 
 
-def test_postponed_repeats_are_spread_over_time() -> None:
+def test_postponed_retries_are_spread_over_time() -> None:
     policy = RetryPolicy(attempt_timeout_ms=1_000)
     delays = [policy.postponed_ms(5_000, f"t{n}") for n in range(1_000)]
     assert min(delays) > 500
@@ -113,7 +113,7 @@ def test_postponed_repeats_are_spread_over_time() -> None:
     assert policy.postponed_ms(5_000, "t1") == policy.postponed_ms(5_000, "t1")
 
 
-def test_transactions_that_do_not_need_a_stopped_service_go_on(occurred) -> None:
+def test_transactions_that_do_not_need_a_stopped_service_continue(occurred) -> None:
     world = Deployment(open_max=1_600, policy=NO_BREAKER, per_turn=PER_TURN)
     world.run(2, "order", "count")
     world.ill = {"pay"}

@@ -103,7 +103,7 @@ class Shard:
 
 
 @pytest.mark.parametrize(("name", "again_ms"), [("call", 10_000), ("patient", 25_000)])
-def test_a_call_that_hangs_is_repeated_once_after_its_time(name: str, again_ms: int) -> None:
+def test_a_hanging_call_is_retried_once_after_its_timeout(name: str, again_ms: int) -> None:
     shard = Shard()
     shard.submit(name)
     shard.wait(300)
@@ -153,7 +153,7 @@ def test_a_step_with_one_attempt_waits_until_its_call_times_out() -> None:
     assert shard.told[1].code == "E_SERVICE_UNAVAILABLE"
 
 
-def test_slow_calls_keep_out_only_sagas_that_make_them() -> None:
+def test_slow_calls_block_only_the_sagas_that_make_them() -> None:
     shard = Shard()
     for _ in range(OUTSIDE_MAX):
         shard.submit("call")
@@ -241,7 +241,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
     assert shard.core.full_ms == {}
 
 
-def test_failing_calls_keep_out_only_sagas_that_make_them() -> None:
+def test_failing_calls_block_only_the_sagas_that_make_them() -> None:
     """The calls fail: steps are tried until their deadline, and their rollbacks after it."""
     shard = Shard()
     for kind in (Kind.PREPARE, Kind.ROLLBACK):

@@ -54,11 +54,11 @@ def test_every_path_through_the_phases_keeps_the_counters_right(name: str) -> No
     assert reached == set(STEP_TRANSITIONS)
 
 
-def test_a_step_never_goes_back() -> None:
+def test_a_step_never_returns_to_an_earlier_phase() -> None:
     assert all(after > before for (before, _), after in STEP_TRANSITIONS.items())
 
 
-def test_a_transition_that_a_table_lacks_is_refused_and_changes_nothing() -> None:
+def test_a_transition_missing_from_the_table_is_refused_and_changes_nothing() -> None:
     txn = transaction()
     progress, counters = txn.steps["a"], [getattr(txn, name) for name in COUNTERS]
     for phase, step_event in set(product(Phase, StepEvent)) - set(STEP_TRANSITIONS):

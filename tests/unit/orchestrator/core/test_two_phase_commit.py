@@ -61,7 +61,7 @@ def test_a_cancel_changes_nothing_while_a_decision_is_on_its_way() -> None:
     assert answers(late) == [(3, "COMMITTED", "")]
 
 
-def test_a_stored_decision_counts_once_and_another_one_is_an_error() -> None:
+def test_a_stored_decision_applies_once_and_a_different_one_is_an_error() -> None:
     bench = CoreBench(saga(step("a"), step("b")))
     (first, second) = commands(bench.begun())
     bench.reply(first, Status.YES)
@@ -262,7 +262,7 @@ def test_after_a_transient_answer_the_next_attempt_is_delayed() -> None:
     assert sent(bench.tick(60)) == [("a", "COMMIT", 2)]
 
 
-def test_repeats_to_a_silent_service_are_limited() -> None:
+def test_retries_to_a_silent_service_are_limited() -> None:
     bench = CoreBench(
         saga(
             step("a", prepare_retry=RetryPolicy(attempt_timeout_ms=1), finish_retry=RetryPolicy())
@@ -453,7 +453,7 @@ def test_a_perform_whose_builder_raises_is_parked_and_tried_again() -> None:
     assert codes(bench.reply(perform, Status.ACK)) == [("Parked", ""), ("Ended", "")]
 
 
-def test_a_reversed_rollback_goes_step_by_step_against_the_order() -> None:
+def test_a_reversed_rollback_goes_step_by_step_in_reverse_order() -> None:
     bench = CoreBench(
         saga(
             step("a"),

@@ -58,7 +58,7 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
     occurred("inquiry_about_unknown_id")
 
 
-def test_the_inquiries_that_are_remembered_are_bounded_and_the_newest_stay() -> None:
+def test_only_a_limited_number_of_recent_inquiries_is_remembered() -> None:
     unknown = UnknownTransactions()
     for number in range(UNKNOWN_MAX + 1):
         assert not unknown.still_unknown(Inquiry(make_id(5, 7, 1, number), "pay", 1), 0)

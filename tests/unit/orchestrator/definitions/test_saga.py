@@ -57,7 +57,7 @@ def saga(*steps: Step, **more) -> Saga:
         (lambda: saga(step("a"), deadline_ms=86_400_001), "deadline_ms"),
     ],
 )
-def test_definition_errors(make, says: str, occurred) -> None:
+def test_invalid_definitions_are_refused(make, says: str, occurred) -> None:
     with pytest.raises(DefiniteError) as caught:
         make()
     assert caught.value.code == "E_SAGA_DEFINITION"
@@ -65,13 +65,13 @@ def test_definition_errors(make, says: str, occurred) -> None:
     occurred("invalid_saga_or_amount")
 
 
-def test_layers_and_ancestors() -> None:
+def test_steps_get_their_layers_and_ancestors() -> None:
     made = saga(step("c", after=["b"]), step("a"), step("b", after=["a"]))
     assert made.layers == (("a",), ("b",), ("c",))
     assert made.ancestors["c"] == {"a", "b"}
 
 
-def test_input_round_trip_and_errors() -> None:
+def test_an_input_survives_encoding_and_an_invalid_one_is_refused() -> None:
     made = saga(step("a"))
     assert decode_plain(made.encode_input({"amount": 3})) == {"amount": 3}
     for bad in ({"amount": 1.5}, {"amount": True}, {}, 7):
@@ -92,7 +92,7 @@ def test_input_round_trip_and_errors() -> None:
         {"backoff_ms_max": True},
     ],
 )
-def test_retry_policy_refuses(bad) -> None:
+def test_an_invalid_retry_policy_is_refused(bad) -> None:
     with pytest.raises(ValueError, match=next(iter(bad))):
         RetryPolicy(**bad)
 

@@ -94,7 +94,7 @@ def found_by(importer):
 
 @pytest.mark.parametrize("importer", ["load_app", "in a running loop"])
 @pytest.mark.parametrize("call", BLOCKING)
-def test_a_module_may_run_a_loop(write_app, call, importer):
+def test_an_app_module_may_run_an_event_loop(write_app, call, importer):
     write_app(module=call, init=call)
     assert found_by(IMPORTS[importer]) == ["fetched", "fetched"]
 

@@ -145,7 +145,9 @@ def test_actors_import_what_was_deployed(tmp_path: Path, name: str) -> None:
     assert deploy(tmp_path / "data", app, *entries).digest != code.digest
 
 
-def test_what_lies_beside_the_code_is_found_from_file_and_not_copied(tmp_path: Path) -> None:
+def test_files_beside_the_code_are_reachable_through_dunder_file_but_not_copied(
+    tmp_path: Path,
+) -> None:
     project = lay_out(
         tmp_path / "home",
         {
@@ -174,7 +176,7 @@ def test_what_lies_beside_the_code_is_found_from_file_and_not_copied(tmp_path: P
     )
 
 
-def test_the_copy_is_private_and_the_only_one_that_stays(tmp_path: Path) -> None:
+def test_the_code_copy_is_private_and_replaces_earlier_copies(tmp_path: Path) -> None:
     project, data = lay_out(tmp_path / "project", {"shop.py": APP}), tmp_path / "data"
     first = deploy(data, "shop:app", project)
     modes = {
@@ -188,7 +190,7 @@ def test_the_copy_is_private_and_the_only_one_that_stays(tmp_path: Path) -> None
     assert read_code(data, second.digest) == second
 
 
-def test_more_than_is_copied_is_linked_and_told(tmp_path: Path) -> None:
+def test_files_beyond_the_copy_limit_are_linked_and_reported(tmp_path: Path) -> None:
     project = lay_out(tmp_path / "project", {"shop/__init__.py": APP, "shop/small.txt": "x"})
     with (project / "shop" / "model.bin").open("wb") as file:
         file.truncate(BYTES_MAX + 1)
@@ -218,13 +220,13 @@ def test_an_app_that_cannot_be_imported_leaves_no_copy(tmp_path: Path) -> None:
     assert not (tmp_path / "data" / "code").exists()
 
 
-def test_what_ships_with_raytx_is_not_copied(tmp_path: Path) -> None:
+def test_apps_that_ship_with_raytx_are_not_copied(tmp_path: Path) -> None:
     code = deploy(tmp_path / "data", "raytx.actors.shop:app", tmp_path)
     assert (code.entries, code.files) == ([], {})
     assert code.sagas
 
 
-def test_an_error_names_the_file_that_its_author_knows(
+def test_an_error_names_the_original_file_and_not_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     project = lay_out(tmp_path / "project", {"shop.py": APP, "beside.py": ""})
@@ -236,7 +238,7 @@ def test_an_error_names_the_file_that_its_author_knows(
         assert source_file_of(other) == other
 
 
-def test_a_restored_directory_has_the_code_where_the_app_is_not_found(
+def test_a_restored_directory_uses_its_code_copy_if_the_app_is_not_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     project = lay_out(tmp_path / "project", {"restored_shop.py": APP})

@@ -201,7 +201,9 @@ def test_harmless_edits_are_accepted(hostel: Hostel) -> None:
 
 
 @pytest.mark.parametrize("is_resolved", [False, True], ids=["parked", "ended but repeated"])
-def test_a_step_that_is_still_repeated_counts_as_open(hostel: Hostel, is_resolved: bool) -> None:
+def test_a_step_that_is_still_being_retried_counts_as_open(
+    hostel: Hostel, is_resolved: bool
+) -> None:
     (stuck,) = hostel.run("stuck")
     if is_resolved:
         hostel.append(Resolved(stuck, "pay", Decision.COMMIT, "ann", "by hand", 1), Ended(stuck, 2))
@@ -211,7 +213,7 @@ def test_a_step_that_is_still_repeated_counts_as_open(hostel: Hostel, is_resolve
     assert stuck in hostel.refusal(RENAMED)
 
 
-def test_a_builder_that_has_parked_its_step_keeps_no_code_out(hostel: Hostel) -> None:
+def test_a_builder_that_has_parked_its_step_does_not_block_a_deploy(hostel: Hostel) -> None:
     failing = ('"Welcome"', "1 / 0")
     (parked,) = hostel.run("ends", edits=(failing,))
     hostel.check(failing, ("a reviewer", "the manager"))
@@ -220,9 +222,7 @@ def test_a_builder_that_has_parked_its_step_keeps_no_code_out(hostel: Hostel) ->
 
 
 @pytest.mark.parametrize("built", ['Letter(text="Welcome")', '{"text": "Welcome"}'])
-def test_a_step_behind_one_that_waits_must_still_get_its_request(
-    hostel: Hostel, built: str
-) -> None:
+def test_a_step_after_a_waiting_step_must_keep_its_request(hostel: Hostel, built: str) -> None:
     builder = ('Letter(text="Welcome")', built)
     hostel.run("waits", edits=(builder,))
     refusal = hostel.refusal(builder, ("    text: str\n", "    text: str\n    subject: str\n"))
@@ -230,7 +230,7 @@ def test_a_step_behind_one_that_waits_must_still_get_its_request(
 
 
 @pytest.mark.parametrize("built", ["1 / 0", "{}"])
-def test_a_builder_that_would_fail_under_both_codes_keeps_no_code_out(
+def test_a_builder_that_fails_in_old_and_new_code_does_not_block_a_deploy(
     hostel: Hostel, built: str
 ) -> None:
     failing = (('Letter(text="Welcome")', built), ('after=["review"]', 'after=["pay"]'))
@@ -240,7 +240,7 @@ def test_a_builder_that_would_fail_under_both_codes_keeps_no_code_out(
 
 
 @pytest.mark.parametrize("edit", [DEARER, REQUIRED_IN_INPUT])
-def test_an_edit_that_an_earlier_release_let_in_keeps_no_code_out(
+def test_an_edit_that_an_earlier_release_accepted_does_not_block_a_deploy(
     hostel: Hostel, edit: Edit
 ) -> None:
     hostel.run("stuck")
@@ -251,7 +251,7 @@ def test_an_edit_that_an_earlier_release_let_in_keeps_no_code_out(
     assert "number: Field required" in hostel.refusal(edit, REQUIRED_IN_RESULT)
 
 
-def test_the_code_that_served_last_is_never_locked_out(hostel: Hostel, monkeypatch) -> None:
+def test_the_code_that_ran_last_is_always_accepted(hostel: Hostel, monkeypatch) -> None:
     impure = ("50 *", "int(__import__('os').environ['PRICE']) *")
     monkeypatch.setenv("PRICE", "50")
     hostel.run("waits", edits=(impure,))
@@ -260,14 +260,14 @@ def test_the_code_that_served_last_is_never_locked_out(hostel: Hostel, monkeypat
     assert "'amount' differs" in hostel.refusal(impure, ("a reviewer", "the manager"))
 
 
-def test_a_builder_that_differs_at_every_call_is_not_held_against_new_code(hostel: Hostel) -> None:
+def test_a_nondeterministic_builder_does_not_block_a_deploy(hostel: Hostel) -> None:
     random = ("50 *", "__import__('secrets').randbits(40) *")
     hostel.run("waits", edits=(random,))
     hostel.check(random, ("a reviewer", "the manager"))
     assert "room: Field required" in hostel.refusal(random, REQUIRED_IN_INPUT)
 
 
-def test_a_version_that_was_missing_before_keeps_no_code_out(hostel: Hostel) -> None:
+def test_a_version_that_was_already_missing_does_not_block_a_deploy(hostel: Hostel) -> None:
     hostel.run("waits")
     hostel.run(edits=(NEW_VERSION,))
     hostel.check(NEW_VERSION, DEARER)
@@ -305,7 +305,7 @@ def test_without_definitions_the_log_and_the_ledgers_are_checked(
     assert named in hostel.refusal(*edits)
 
 
-def test_the_steps_that_an_earlier_release_listed_and_its_copy_count(hostel: Hostel) -> None:
+def test_the_step_lists_and_code_copy_of_an_earlier_release_are_used(hostel: Hostel) -> None:
     hostel.run("waits")
     with closing(CodeCopier(hostel.place.path, APP, [str(hostel.folder)])) as copier:
         hostel.forget_definitions(copier.wait().digest)
@@ -317,7 +317,7 @@ def test_the_steps_that_an_earlier_release_listed_and_its_copy_count(hostel: Hos
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_data_of_earlier_releases_passes_with_its_app_only(name: str, tmp_path: Path) -> None:
+def test_data_of_earlier_releases_passes_only_with_its_own_app(name: str, tmp_path: Path) -> None:
     place = place_at(unpack(name, tmp_path))
     path = APPS.get(name) or place.record().app
     app = load_app(path)
@@ -348,7 +348,7 @@ def charge(context):
     assert [line.split()[1] for line in said[1:]] == [kills, hangs]
 
 
-def test_a_builder_that_always_kills_does_not_block_a_start(hostel: Hostel, monkeypatch) -> None:
+def test_a_builder_that_always_crashes_does_not_block_a_start(hostel: Hostel, monkeypatch) -> None:
     monkeypatch.setattr(check_process, "SKIPPED_MAX", 1)
     first, _ = hostel.run("waits-1", "waits-2")
     hostel.load(("50 *", "__import__('os')._exit(1) *"))

@@ -160,7 +160,7 @@ def test_code_beyond_the_point_that_a_flow_has_reached_may_change(
     assert "different request for charge" in inn.refusal(DEARER)
 
 
-def test_a_stored_event_must_still_be_read(inn: Hostel) -> None:
+def test_a_stored_event_must_remain_readable(inn: Hostel) -> None:
     (sleeper,) = inn.run("waits")
     required = ("    approved: bool\n", "    approved: bool\n    reason: str\n")
     inn.check(required)
@@ -185,13 +185,13 @@ def test_the_function_of_a_decided_flow_may_change_but_not_its_performs(inn: Hos
     assert "step 'send' does not fit its model: subject" in inn.refusal(*LONGER_LETTER)
 
 
-def test_the_steps_after_an_abort_get_its_reason(inn: Hostel) -> None:
+def test_after_abort_steps_get_the_reason_for_the_abort(inn: Hostel) -> None:
     inn.run("banned", lost="mail")
     inn.check(DEARER, ("context.abort.code", "context.abort.code[:6]"))
     assert "step 'sorry' gives another request" in inn.refusal(("Sorry", "Pardon"))
 
 
-def test_a_flow_that_cannot_be_replayed_anyway_keeps_no_code_out(inn: Hostel) -> None:
+def test_a_flow_that_already_fails_to_replay_does_not_block_a_deploy(inn: Hostel) -> None:
     random = ("50 *", "__import__('secrets').randbits(40) *")
     (sleeper,) = inn.run("waits", edits=(random,))
     inn.check(random, COMMENT)
@@ -211,7 +211,7 @@ def test_only_the_oldest_sleepers_of_each_version_are_replayed(inn: Hostel, monk
         assert {one.id for one in unfinished_in(log)} == {*old[:2], new}
 
 
-def test_the_check_of_a_start_names_the_line_on_postgresql(inn: Hostel, postgres_url) -> None:
+def test_the_start_check_names_the_line_on_postgresql(inn: Hostel, postgres_url) -> None:
     inn.place = place_at(postgres_url)
     inn.run("waits")
     inn.load(DEARER)

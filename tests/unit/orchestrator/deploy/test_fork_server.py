@@ -69,7 +69,7 @@ def start_worker(head: Path, **environment: str) -> dict[str, Any]:
     return found
 
 
-def test_a_worker_is_forked_and_is_as_ray_started_it(server: ForkServer, tmp_path: Path) -> None:
+def test_a_forked_worker_matches_one_that_ray_started(server: ForkServer, tmp_path: Path) -> None:
     for job in ("1", "2"):
         assert start_worker(tmp_path, RAY_JOB_ID=job) == {
             "parent": server.pid,
@@ -83,13 +83,13 @@ def test_a_worker_is_forked_and_is_as_ray_started_it(server: ForkServer, tmp_pat
         }
 
 
-def test_a_worker_with_another_python_path_starts_by_itself(
+def test_a_worker_with_another_python_path_starts_without_the_fork_server(
     server: ForkServer, tmp_path: Path
 ) -> None:
     other = f"{tmp_path}{os.pathsep}{tmp_path}"
     assert start_worker(tmp_path, PYTHONPATH=other)["parent"] == os.getpid()
 
 
-def test_without_the_server_workers_start_by_themselves(server: ForkServer, tmp_path: Path) -> None:
+def test_workers_start_normally_without_the_fork_server(server: ForkServer, tmp_path: Path) -> None:
     server.close()
     assert start_worker(tmp_path)["parent"] == os.getpid()

@@ -45,14 +45,14 @@ MEANT = {
 }
 
 
-def test_variables_for_other_clusters_do_not_reach_an_own_head() -> None:
+def test_variables_for_other_clusters_do_not_reach_a_private_head() -> None:
     found = supervisor_environment(FOREIGN | MEANT, own_head=True)
     assert {name: found.get(name) for name in FOREIGN if found.get(name) == FOREIGN[name]} == {}
     assert MEANT.items() <= found.items()
     assert found["RAY_memory_monitor_refresh_ms"] == found["RAY_ENABLE_UV_RUN_RUNTIME_ENV"] == "0"
 
 
-def test_they_reach_a_keeper_that_joins_their_cluster() -> None:
+def test_cluster_variables_reach_a_supervisor_that_joins_that_cluster() -> None:
     assert supervisor_environment(FOREIGN, own_head=False) == FOREIGN | {
         "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"
     }
@@ -68,7 +68,9 @@ def private(monkeypatch):
     "name",
     ["", "session_x", "session_x/sockets", "session_x/logs/old", "session_x/runtime_resources/pip"],
 )
-def test_whatever_ray_makes_for_a_head_is_private(tmp_path: Path, private: None, name: str) -> None:
+def test_all_files_that_ray_creates_for_a_head_are_private(
+    tmp_path: Path, private: None, name: str
+) -> None:
     directory = tmp_path / f"{ray_worker.HEAD_PREFIX}abc" / name
     shared.try_to_create_directory(str(directory))
     # Every worker that starts does the same
@@ -76,7 +78,7 @@ def test_whatever_ray_makes_for_a_head_is_private(tmp_path: Path, private: None,
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
 
-def test_other_clusters_of_the_process_are_as_ever(tmp_path: Path, private: None) -> None:
+def test_other_clusters_of_the_process_are_not_affected(tmp_path: Path, private: None) -> None:
     shared.try_to_create_directory(str(tmp_path / "ray"))
     assert stat.S_IMODE((tmp_path / "ray").stat().st_mode) == 0o777
 

@@ -8,7 +8,7 @@ from raytx.orchestrator.deploy.loopback import is_loopback
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", "127.9.9.9", "::1", "[::1]", "[::ffff:127.0.0.1]", "localhost"]
 )
-def test_loopback(host):
+def test_loopback_addresses_are_recognized(host):
     assert is_loopback(host)
 
 
@@ -24,5 +24,5 @@ def test_loopback(host):
         "127.0.0.1.example",
     ],
 )
-def test_reachable_from_elsewhere(host):
+def test_other_addresses_are_not_loopback(host):
     assert not is_loopback(host)

@@ -42,11 +42,13 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.mark.parametrize("end", [ask_to_end, end_process])
-def test_a_process_is_ended(child: subprocess.Popen[bytes], end: Callable[..., bool]) -> None:
+def test_a_process_can_be_terminated(
+    child: subprocess.Popen[bytes], end: Callable[..., bool]
+) -> None:
     assert end(identify(child.pid), 60)
 
 
-def test_a_supervisor_notices_the_end_of_a_server(child: subprocess.Popen[bytes]) -> None:
+def test_a_supervisor_notices_that_a_server_has_exited(child: subprocess.Popen[bytes]) -> None:
     child.kill()
     assert supervisor._wait({"gcs_server": os.getpid(), "raylet": child.pid}, {}) == "raylet"
 
@@ -55,7 +57,7 @@ def test_workers_are_forked(server: ForkServer, tmp_path: Path) -> None:  # noqa
     assert start_worker(tmp_path)["parent"] == server.pid
 
 
-def test_a_program_connects_and_down_ends_its_deployment(tmp_path: Path) -> None:
+def test_a_program_connects_and_down_stops_its_deployment(tmp_path: Path) -> None:
     with in_a_process(tmp_path / "data", 1) as process:
         with connect(tmp_path / "data") as client:
             assert client.lookup(key="order-1").outcome(60).committed
@@ -63,7 +65,7 @@ def test_a_program_connects_and_down_ends_its_deployment(tmp_path: Path) -> None
         assert process.poll() is not None
 
 
-def test_a_program_waits_for_the_end_of_its_deployment(
+def test_a_program_waits_for_its_deployment_to_stop(
     child: subprocess.Popen[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     small = SmallDeployment(tmp_path / "data", owner=identify(child.pid))

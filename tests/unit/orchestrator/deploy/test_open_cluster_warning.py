@@ -14,21 +14,21 @@ from raytx.orchestrator.storage.processes import this_process
 @pytest.mark.parametrize(
     "address", ["127.0.0.1:6379", "127.0.1.1:6379", "localhost:6379", "[::1]:6379"]
 )
-def test_on_loopback_nobody_else_comes(address: str) -> None:
+def test_a_cluster_on_loopback_causes_no_warning(address: str) -> None:
     assert warnings_of(address, with_token=False) == []
 
 
 @pytest.mark.parametrize(
     "address", ["10.0.0.7:6379", "ray.example.org:6379", "[2001:db8::1]:6379", "auto"]
 )
-def test_elsewhere_it_takes_a_token(address: str) -> None:
+def test_a_cluster_on_another_address_needs_a_token(address: str) -> None:
     assert warnings_of(address, with_token=True) == []
     (warning,) = warnings_of(address, with_token=False)
     assert address in warning
     assert "RAY_AUTH_MODE=token" in warning
 
 
-def test_up_and_status_show_it() -> None:
+def test_up_and_status_show_the_warning() -> None:
     (warning,) = warnings_of("10.0.0.7:6379", with_token=False)
     record = DeploymentRecord(
         DIRECTORY_SCHEMA,

@@ -41,7 +41,7 @@ CLUSTERS = {
 
 
 @pytest.mark.parametrize("nodes", CLUSTERS.values(), ids=CLUSTERS)
-def test_an_actor_belongs_to_a_machine_and_not_to_one_life_of_its_raylet(
+def test_an_actor_is_pinned_to_a_machine_and_survives_a_raylet_restart(
     nodes: list[dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remote = Mock()
@@ -65,7 +65,7 @@ def test_an_actor_belongs_to_a_machine_and_not_to_one_life_of_its_raylet(
     ("settings", "joined", "resources"),
     [({"shard_resource": "fast"}, JOINED, ["fast"]), ({}, Head("127.0.0.2:1", own=True), [])],
 )
-def test_a_resource_that_is_named_goes_before(
+def test_an_explicit_resource_takes_precedence(
     settings: dict, joined: Head, resources: list[str]
 ) -> None:
     placed = options_of_shard(Settings(**settings), joined, is_shared=False)
@@ -73,7 +73,7 @@ def test_a_resource_that_is_named_goes_before(
 
 
 @pytest.mark.parametrize("resource", [None, "fast"])
-def test_with_a_shared_place_no_actor_is_pinned(resource: str | None) -> None:
+def test_with_shared_storage_no_actor_is_pinned(resource: str | None) -> None:
     settings = Settings(shard_resource=resource) if resource else Settings()
     placed = options_of_shard(settings, JOINED, is_shared=True)
     assert placed["scheduling_strategy"] == "SPREAD"

@@ -21,7 +21,7 @@ def ports():
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2"])
-def test_a_port_that_ray_has_chosen_is_kept_for_its_server(host, ports, tmp_path, monkeypatch):
+def test_a_port_that_ray_has_chosen_is_reserved_for_its_server(host, ports, tmp_path, monkeypatch):
     monkeypatch.setattr(ray_head.Node, "__init__", lambda *_, **__: None)
     assert hasattr(ray_head.Node, "_get_unused_port")
     port = ray_head._Servers(tmp_path, ports, 0)._get_unused_port(set())
@@ -39,7 +39,7 @@ def test_two_heads_that_start_at_once_get_two_ports_for_their_dashboards(ports):
     assert ports.reserve_from(first) == first
 
 
-def test_a_dashboard_avoids_a_server_and_takes_its_port_once_it_has_ended(ports):
+def test_a_dashboard_avoids_a_port_in_use_and_takes_it_once_it_is_free(ports):
     port = ports.reserve_from(PREFERRED)
     with socket.create_server(("127.0.0.1", port)) as server:
         ports.release()

@@ -12,7 +12,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
 
-def test_where_nothing_runs_there_is_nothing_to_reload(tmp_path: Path) -> None:
+def test_reload_fails_without_a_running_deployment(tmp_path: Path) -> None:
     with pytest.raises(IndefiniteError, match="raytx up"):
         reload_code(DataDirectory(tmp_path))
 

@@ -66,7 +66,7 @@ def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRe
         ("open(__file__ + '.once', 'x').close()\n", "FileExistsError"),
     ],
 )
-def test_code_that_does_not_run_leaves_what_runs(
+def test_broken_code_leaves_the_running_deployment_alone(
     directory: DataDirectory, shop: Path, edited: str, named: str
 ) -> None:
     before = directory.running()
@@ -79,9 +79,7 @@ def test_code_that_does_not_run_leaves_what_runs(
     assert (after.state, after.namespace, after.code) == ("serving", "old", before.code)
 
 
-def test_a_keeper_takes_new_code_only_when_it_is_asked_to(
-    directory: DataDirectory, shop: Path
-) -> None:
+def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, shop: Path) -> None:
     shop.write_text(APP)
     first = directory.running()
     assert first is not None

@@ -78,7 +78,7 @@ async def until(condition) -> None:
             await asyncio.sleep(0)
 
 
-async def test_operations_gather_behind_a_call_that_carries_others() -> None:
+async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     port.responder.busy = True
@@ -95,7 +95,7 @@ async def test_operations_gather_behind_a_call_that_carries_others() -> None:
     await caller.close()
 
 
-async def test_what_gathered_leaves_beside_a_call_that_takes_long() -> None:
+async def test_accumulated_operations_are_sent_if_the_current_call_is_slow() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     port.responder.busy = True
@@ -108,7 +108,7 @@ async def test_what_gathered_leaves_beside_a_call_that_takes_long() -> None:
     await caller.close()
 
 
-async def test_nothing_gathers_behind_a_call_whose_results_an_earlier_call_took(
+async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arrived(
     monkeypatch,
 ) -> None:
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
@@ -129,7 +129,7 @@ async def test_nothing_gathers_behind_a_call_whose_results_an_earlier_call_took(
     await caller.close()
 
 
-async def test_what_fills_a_call_leaves_beside_another_at_once(monkeypatch) -> None:
+async def test_a_full_batch_is_sent_at_once_beside_the_current_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
     port, delivered = Port(), []
@@ -150,7 +150,7 @@ async def test_what_fills_a_call_leaves_beside_another_at_once(monkeypatch) -> N
     await caller.close()
 
 
-async def test_what_fills_two_calls_leaves_in_both_at_once(monkeypatch) -> None:
+async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
     port = Port()
@@ -162,7 +162,7 @@ async def test_what_fills_two_calls_leaves_in_both_at_once(monkeypatch) -> None:
     await caller.close()
 
 
-async def test_what_nobody_waits_for_leaves_in_company_or_a_little_later() -> None:
+async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("patient"))
     caller.send([Op("patient-1")])
@@ -179,7 +179,7 @@ async def test_what_nobody_waits_for_leaves_in_company_or_a_little_later() -> No
     await caller.close()
 
 
-async def test_what_ends_work_leaves_before_what_begins_some(monkeypatch) -> None:
+async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 3)
     port, delivered = Port(), []
     caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("commit"))
@@ -196,7 +196,7 @@ async def test_what_ends_work_leaves_before_what_begins_some(monkeypatch) -> Non
     await caller.close()
 
 
-async def test_what_is_long_leaves_in_several_calls(monkeypatch) -> None:
+async def test_large_operations_are_split_across_several_calls(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_BYTES_MAX", 10)
     port, delivered = Port(), []
     caller = caller_of(port, delivered, size=lambda op: len(op.key))
@@ -224,7 +224,7 @@ async def test_long_results_are_fetched_in_several_calls(monkeypatch) -> None:
     assert await responder.collect("peer") == [Op("y"), Op("z")]
 
 
-async def test_a_newer_call_makes_the_older_answer_when_nothing_is_running() -> None:
+async def test_a_newer_call_makes_an_idle_server_answer_the_older_one() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("slow")])
@@ -267,7 +267,7 @@ async def test_after_an_outage_everything_outstanding_is_sent_again() -> None:
     await caller.close()
 
 
-async def test_results_for_a_caller_nobody_knows_are_dropped() -> None:
+async def test_results_for_an_unknown_caller_are_dropped() -> None:
     responder: BatchingServer[Op] = BatchingServer()
     responder.put("unknown", [Op("a")])
     responder.open("peer")
@@ -312,7 +312,7 @@ async def test_callers_that_are_gone_are_forgotten(monkeypatch) -> None:
     assert list(responder._peers) == ["new"]
 
 
-async def test_a_successor_that_answers_is_sent_everything_again() -> None:
+async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     """The predecessor answered the open call and died, so no call has failed."""
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
@@ -328,7 +328,7 @@ async def test_a_successor_that_answers_is_sent_everything_again() -> None:
     await caller.close()
 
 
-async def test_a_successor_that_is_sent_something_new_is_sent_the_rest_once_it_answers() -> None:
+async def test_a_successor_that_answers_a_new_operation_also_gets_the_earlier_ones() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
@@ -343,9 +343,7 @@ async def test_a_successor_that_is_sent_something_new_is_sent_the_rest_once_it_a
     await caller.close()
 
 
-async def test_a_responder_that_has_forgotten_its_caller_is_sent_everything_again(
-    monkeypatch,
-) -> None:
+async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(monkeypatch) -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
@@ -378,7 +376,7 @@ async def test_an_operation_is_sent_again_if_an_abandoned_call_takes_its_result(
     await caller.close()
 
 
-async def test_a_result_whose_answer_is_overtaken_is_not_missing() -> None:
+async def test_a_result_in_an_overtaken_answer_is_not_treated_as_lost() -> None:
     port, delivered, arrives = Port(), [], asyncio.Event()
     call = port.call
 

@@ -138,7 +138,7 @@ async def echoed(payload, *, here):
 
 
 @pytest.mark.parametrize("here", [True, False], ids=["unix", "tcp"])
-def test_it_goes_directly_on_the_loop_that_actors_and_clients_run_on(here):
+def test_direct_connections_work_on_the_event_loop_of_actors_and_clients(here):
     assert uvloop.run(echoed(b"x", here=here)) == b"x"
 
 
@@ -147,7 +147,7 @@ async def turns(number=20):
         await asyncio.sleep(0.001)
 
 
-async def test_calls_go_over_one_connection_and_ray_introduces_once(meeting):
+async def test_calls_share_one_connection_and_ray_is_asked_for_the_address_once(meeting):
     actor, ray, plane = meeting
     echo, double = plane("log", "echo"), plane("log", "double")
     assert await asyncio.gather(*(echo.call(b"%d" % n) for n in range(50))) == [
@@ -165,7 +165,7 @@ async def test_payloads_of_every_size_arrive_whole(meeting, size):
     assert await plane("log", "echo").call(payload) == payload
 
 
-async def test_a_slow_call_holds_no_other_one(meeting):
+async def test_a_slow_call_does_not_delay_others(meeting):
     actor, _, plane = meeting
     slow = asyncio.ensure_future(plane("log", "hold").call(b"slow"))
     assert await plane("log", "echo").call(b"quick") == b"quick"
@@ -177,14 +177,16 @@ async def test_a_slow_call_holds_no_other_one(meeting):
 @pytest.mark.parametrize(
     ("method", "text"), [("refuse", "that is no batch"), ("fail", "ZeroDivisionError: by nothing")]
 )
-async def test_what_a_method_raises_is_an_unknown_outcome_as_over_ray(meeting, method, text):
+async def test_an_exception_in_a_method_is_an_unknown_outcome_as_it_is_over_ray(
+    meeting, method, text
+):
     _, _, plane = meeting
     with pytest.raises(IndefiniteError, match=text):
         await plane("log", method).call(b"")
     assert await plane("log", "echo").call(b"on") == b"on"
 
 
-async def test_after_a_break_all_calls_are_unknown_and_the_next_one_connects_again(meeting):
+async def test_a_broken_connection_makes_all_calls_unknown_and_the_next_call_reconnects(meeting):
     actor, ray, plane = meeting
     calls = [asyncio.ensure_future(plane("log", "hold").call(b"")) for _ in range(5)]
     while actor.held < 5:
@@ -200,7 +202,7 @@ async def test_after_a_break_all_calls_are_unknown_and_the_next_one_connects_aga
     assert ray.calls == ["endpoint"] * 2
 
 
-async def test_a_caller_that_gives_up_in_time_asks_ray_who_is_there_now(meeting):
+async def test_a_caller_that_times_out_asks_ray_for_the_current_address(meeting):
     _, ray, plane = meeting
     ray.timeout_s = 0.05
     with pytest.raises(IndefiniteError, match="in time"):
@@ -210,7 +212,7 @@ async def test_a_caller_that_gives_up_in_time_asks_ray_who_is_there_now(meeting)
     assert ray.calls == ["endpoint"] * 2
 
 
-async def test_an_actor_that_ray_does_not_reach_is_unknown_to_all_who_wait(meeting):
+async def test_all_waiting_calls_are_unknown_if_ray_cannot_reach_the_actor(meeting):
     _, ray, plane = meeting
     ray.reachable = False
     found = await asyncio.gather(
@@ -222,7 +224,7 @@ async def test_an_actor_that_ray_does_not_reach_is_unknown_to_all_who_wait(meeti
     assert await plane("log", "echo").call(b"x") == b"x"
 
 
-async def test_what_cannot_be_connected_to_is_called_through_ray_for_a_while(monkeypatch):
+async def test_an_unreachable_socket_falls_back_to_ray_for_a_while(monkeypatch):
     actor = Actor()
     ray = Introduction(actor)
     plane = SocketTransport(ray)
@@ -236,9 +238,7 @@ async def test_what_cannot_be_connected_to_is_called_through_ray_for_a_while(mon
     await actor.endpoint.close()
 
 
-async def test_an_actor_that_could_not_listen_once_is_called_through_ray_and_listens_later(
-    monkeypatch,
-):
+async def test_an_actor_that_failed_to_listen_is_called_through_ray_and_listens_later(monkeypatch):
     actor = Actor()
     ray = Introduction(actor)
     plane = SocketTransport(ray)
@@ -259,7 +259,7 @@ async def test_an_actor_that_could_not_listen_once_is_called_through_ray_and_lis
     await actor.endpoint.close()
 
 
-async def test_an_answer_that_cannot_even_be_written_is_told_as_too_long(meeting, monkeypatch):
+async def test_an_answer_too_large_to_encode_is_reported_as_too_long(meeting, monkeypatch):
     actor, _, plane = meeting
 
     def short(message):
@@ -285,7 +285,7 @@ async def test_both_sides_notice_that_a_host_is_gone(monkeypatch):
     await actor.endpoint.close()
 
 
-async def test_what_is_too_long_for_a_frame_goes_through_ray(meeting, monkeypatch):
+async def test_a_request_too_long_for_a_frame_goes_through_ray(meeting, monkeypatch):
     _, ray, plane = meeting
     monkeypatch.setattr("raytx.orchestrator.rpc.connection.FRAME_BYTES_MAX", 10_000)
     assert await plane("log", "echo").call(b"x" * 20_000) == b"x" * 20_000
@@ -344,7 +344,7 @@ async def endpoint():
         (lambda _: Response(1, done=True, answer=b""), "malformed"),
     ],
 )
-async def test_nobody_speaks_who_was_not_told_how(endpoint, hello, reason):
+async def test_a_connection_without_the_token_is_refused(endpoint, hello, reason):
     assert await refused(endpoint, frame(hello(endpoint))) == reason
 
 
@@ -357,7 +357,7 @@ async def test_nobody_speaks_who_was_not_told_how(endpoint, hello, reason):
         (struct.pack(">I", 0), "malformed"),
     ],
 )
-async def test_what_is_no_hello_is_refused_and_counted(endpoint, sent, reason):
+async def test_an_invalid_handshake_is_refused_and_counted(endpoint, sent, reason):
     assert await refused(endpoint, sent) == reason
 
 
@@ -370,11 +370,11 @@ async def test_what_is_no_hello_is_refused_and_counted(endpoint, sent, reason):
         (frame(Request(1, "__init__", b"")), "unknown_method"),
     ],
 )
-async def test_who_is_known_must_speak_well_too(endpoint, sent, reason):
+async def test_an_authenticated_peer_must_also_send_valid_frames(endpoint, sent, reason):
     assert await refused(endpoint, sent, greeted=True) == reason
 
 
-async def test_who_says_nothing_is_not_waited_for(endpoint, monkeypatch):
+async def test_a_silent_peer_is_disconnected(endpoint, monkeypatch):
     monkeypatch.setattr(endpoint_module, "HANDSHAKE_S_MAX", 0.02)
     _, reader, writer = await connected(endpoint)
     assert await asyncio.wait_for(reader.read(), 5) == b""
@@ -383,7 +383,7 @@ async def test_who_says_nothing_is_not_waited_for(endpoint, monkeypatch):
     writer.close()
 
 
-async def test_a_crowd_of_strangers_is_bounded_and_lets_those_in_who_are_known(endpoint):
+async def test_unauthenticated_connections_are_limited_and_do_not_block_valid_ones(endpoint):
     crowd = [await connected(endpoint) for _ in range(UNAUTHENTICATED_MAX)]
     await turns()
     assert endpoint.unauthenticated == UNAUTHENTICATED_MAX
@@ -419,7 +419,7 @@ async def test_the_process_of_another_user_is_refused(endpoint):
     assert endpoint.refused == {"stranger": 1}
 
 
-async def test_an_impostor_at_an_actors_place_is_told_no_token(monkeypatch):
+async def test_an_impostor_at_an_actors_address_gets_no_token(monkeypatch):
     """The caller checks which user's process listens before it sends anything."""
     heard = []
 
@@ -452,7 +452,7 @@ async def test_an_impostor_at_an_actors_place_is_told_no_token(monkeypatch):
         (frame(Request(1, "echo", b"this is no answer")), "malformed"),
     ],
 )
-async def test_an_answer_that_cannot_be_read_ends_the_connection_and_is_counted_by_who_called(
+async def test_an_unreadable_answer_closes_the_connection_and_is_counted_by_the_caller(
     monkeypatch, sent, reason
 ):
     async def answer(reader, writer):
@@ -477,6 +477,6 @@ async def test_an_answer_that_cannot_be_read_ends_the_connection_and_is_counted_
     await server.wait_closed()
 
 
-def test_an_actor_counts_in_one_place_what_comes_over_both_kinds_of_connections():
+def test_an_actor_counts_refusals_of_both_connection_kinds_together():
     refused = Counter()
     assert port_maker("raytx-test", Transport.DIRECT, refused).refused is refused

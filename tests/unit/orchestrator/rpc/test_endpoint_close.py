@@ -12,7 +12,7 @@ from raytx.orchestrator.rpc.server import Endpoint, this_host
 
 
 @pytest.mark.parametrize("turns", range(5))
-async def test_a_connection_that_arrives_during_close_is_ended(turns, monkeypatch):
+async def test_a_connection_that_arrives_during_close_is_closed(turns, monkeypatch):
     accepted, accept = [], socket.socket.accept
 
     def remember(listener):

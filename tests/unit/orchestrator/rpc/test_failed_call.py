@@ -36,7 +36,9 @@ class Scripted(batching.Channel):
         return 1
 
 
-async def test_its_operations_go_to_a_successor_that_answers_the_probe(monkeypatch):
+async def test_the_operations_of_a_failed_call_go_to_a_successor_that_answers_the_probe(
+    monkeypatch,
+):
     monkeypatch.setattr(batching, "PROBE_S", 0)
     server = Scripted()
     client = batching.BatchingClient(server, server)

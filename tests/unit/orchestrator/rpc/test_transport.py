@@ -56,7 +56,7 @@ async def asked(deployment, partitions):
     return sorted(partition_of(command.transaction) for one in answers for command in one.commands)
 
 
-async def test_everybody_is_asked_once():
+async def test_each_shard_is_asked_once():
     deployment = Deployment()
     assert await asked(deployment, [0, 1, 2, 3, 3, 4]) == [0, 1, 2, 3, 3, 4]
     assert sorted(deployment.calls) == [("log", "owner")] * 5 + [
@@ -66,25 +66,25 @@ async def test_everybody_is_asked_once():
 
 
 @pytest.mark.parametrize("silent", ["shard-0", "shard-1", "shard-2"])
-async def test_a_silent_shard_takes_no_other_ones_answers_along(silent):
+async def test_one_silent_shard_does_not_hide_other_replies(silent):
     expected = [partition for partition in range(6) if f"shard-{partition % 3}" != silent]
     assert await asked(Deployment(silent), range(6)) == expected
 
 
 @pytest.mark.parametrize("silent", range(4))
-async def test_a_log_silent_about_one_partition_takes_no_other_one_along(silent):
+async def test_a_failed_owner_lookup_does_not_affect_other_partitions(silent):
     assert await asked(Deployment(silent), range(4)) == [n for n in range(4) if n != silent]
 
 
 @pytest.mark.parametrize(
     "silent", [["log"], ["shard-0", "shard-1", "shard-2"], [1, "shard-0", "shard-2"]]
 )
-async def test_nothing_but_silence_is_an_error(silent):
+async def test_no_reply_at_all_is_an_error(silent):
     with pytest.raises(IndefiniteError):
         await asked(Deployment(*silent), range(3))
 
 
-async def test_an_answer_without_a_decision_is_an_answer():
+async def test_a_reply_without_a_decision_is_not_an_error():
     deployment = Deployment("shard-0")
 
     def port(actor, method):
@@ -97,7 +97,7 @@ async def test_an_answer_without_a_decision_is_an_answer():
     assert await RemoteOwners(port).ask([inquiry(0), inquiry(1)]) == [NOTHING]
 
 
-async def test_holders_of_locks_are_asked_without_the_log_and_may_be_silent():
+async def test_inquiries_about_lock_holders_skip_the_log_and_tolerate_silence():
     deployment = Deployment("shard-1")
     owners = RemoteOwners(deployment.port)
     for _ in range(3):
@@ -106,7 +106,7 @@ async def test_holders_of_locks_are_asked_without_the_log_and_may_be_silent():
     assert deployment.calls.count(("log", "owner")) == 2
 
 
-async def test_nothing_to_ask():
+async def test_an_empty_inquiry_makes_no_call():
     assert await asked(Deployment("log"), []) == []
 
 
@@ -134,7 +134,7 @@ async def test_an_actor_is_looked_up_once_for_all_calls_that_wait(monkeypatch):
     assert looked_up == [("log", "space")] * 2
 
 
-async def test_a_shard_that_is_stopped_does_not_keep_the_others_for_long(monkeypatch):
+async def test_a_frozen_shard_does_not_delay_the_others_for_long(monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.rpc.transport.INQUIRE_S_MAX", 0.05)
     deployment = Deployment()
 

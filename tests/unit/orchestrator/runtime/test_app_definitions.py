@@ -60,7 +60,7 @@ def test_locking_steps_need_no_compensation_and_may_lie_between_compensating_one
         ),
     ],
 )
-def test_a_wrong_definition_is_refused_with_what_to_write(make: Any, says: str) -> None:
+def test_a_wrong_definition_is_refused_with_a_remedy(make: Any, says: str) -> None:
     with pytest.raises(DefiniteError) as caught:
         make()
     assert caught.value.code == "E_SAGA_DEFINITION"

@@ -100,7 +100,7 @@ def test_a_request_builders_bug_is_in_the_outcome_and_in_the_log(builder):
     assert "orchestrator/definitions/saga.py" not in notice.traceback.partition(builder.__name__)[0]
 
 
-def test_a_request_that_is_no_plain_data_names_its_builder():
+def test_a_request_that_is_not_plain_data_names_its_builder():
     effects = CoreBench(saga_of(fails_later)).begun()
     (decided,) = [record for record in effects.records if isinstance(record, Decided)]
     assert decided.message == (
@@ -332,7 +332,7 @@ async def test_a_services_bug_is_in_its_reply_in_the_log_and_in_show(
     assert shown.stdout.endswith(f"step {operation}, attempt 1:\n{event['traceback']}\n")
 
 
-async def test_so_is_a_bug_of_the_call_that_a_rollback_repeats(monkeypatch, tmp_path):
+async def test_a_bug_in_the_call_that_a_rollback_repeats_is_also_reported(monkeypatch, tmp_path):
     path = path_of(monkeypatch, app_of(Purse("ask_pay")))
     reply = await failing_reply(path, tmp_path, "pay", [Kind.PREPARE, Kind.ROLLBACK])
     assert re.search(place_of(rate_of), reply.message)
@@ -387,7 +387,9 @@ OPENING = [("sample", {})]
         (lambda: app_of(Purse(), missing, opening=OPENING), "simulator", 2, "missing"),
     ],
 )
-def test_so_does_each_part_alone_and_the_opening(monkeypatch, make, only, exit_code, first):
+def test_each_part_of_raytx_test_and_the_opening_end_with_the_traceback(
+    monkeypatch, make, only, exit_code, first
+):
     ended = raytx_test(path_of(monkeypatch, make()), "--only", only)
     assert ended.exit_code == exit_code
     _, traceback = (ended.stderr if exit_code == 2 else ended.stdout).split(RAISED)
@@ -463,7 +465,7 @@ def port():
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_call_outside_is_stopped_where_time_is_simulated(monkeypatch, call, port):
+def test_an_external_call_is_blocked_in_simulated_time(monkeypatch, call, port):
     loop = VirtualTimeLoop()
     with pytest.raises((OutsideCall, BaseExceptionGroup)):
         loop.finish(call(port))
@@ -484,7 +486,7 @@ def test_a_call_outside_is_stopped_where_time_is_simulated(monkeypatch, call, po
     assert RAISED not in told
 
 
-def test_sockets_work_again_afterwards():
+def test_sockets_work_again_after_a_simulation():
     loop = VirtualTimeLoop()
     assert loop.finish(asyncio.sleep(1_000, "later")) == "later"
     loop.close()
@@ -517,16 +519,16 @@ def test_an_app_that_fails_when_it_is_imported_names_the_line(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize("path", ["nowhere_at_all:app", "json:app", "json", ":app"])
-def test_an_app_that_is_not_there_is_told_how_to_be_named(path):
+def test_a_missing_app_gets_advice_on_how_to_name_it(path):
     with pytest.raises(DefiniteError, match=r"write package\.module:"):
         load_app(path)
 
 
-def test_a_business_key_tells_its_line():
+def test_a_failing_business_key_names_its_line():
     with pytest.raises(DefiniteError, match=place_of(fails)):
         saga_of(buys, business_key=fails).encode_input({})
 
 
-def test_the_context_is_all_that_a_builder_gets():
+def test_a_builder_needs_only_the_context():
     request = saga_of(buys).steps[0].build(Context("0" * 32, Order(), {}))
     assert decode_plain(request) == {"sku": "a"}

@@ -93,7 +93,7 @@ def test_a_moved_module_can_be_imported_from_its_old_package(tmp_path: Path) -> 
     assert found == [f"raytx.{now}" for now in MOVED.values()]
 
 
-def test_a_class_imported_by_both_names_is_one(tmp_path: Path) -> None:
+def test_a_class_is_the_same_under_both_import_names(tmp_path: Path) -> None:
     code = "from actors.service import Service as A; from raytx import Service as B; print(A is B)"
     assert run(code, tmp_path) == "True"
 
@@ -109,7 +109,9 @@ def test_an_old_module_runs_as_a_program(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", [True, False])
-def test_a_users_own_module_hides_nothing(folder: bool, tmp_path: Path) -> None:
+def test_a_users_module_with_an_old_name_does_not_shadow_raytx(
+    folder: bool, tmp_path: Path
+) -> None:
     codes = []
     for name in ("actors", "orchestrator", "loadgen"):
         own = tmp_path / name / (f"{name}/__init__.py" if folder else f"{name}.py")
@@ -133,7 +135,7 @@ def test_a_users_own_module_hides_nothing(folder: bool, tmp_path: Path) -> None:
         ("actors.orders:app", "actors.bank:app", False),
     ],
 )
-def test_which_import_paths_name_the_same_app(one: str, other: str, same: bool) -> None:
+def test_old_and_new_import_paths_name_the_same_app(one: str, other: str, same: bool) -> None:
     assert same_app(one, other) is same
 
 

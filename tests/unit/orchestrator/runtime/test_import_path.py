@@ -29,7 +29,7 @@ from raytx.testing.run_all import CheckPlan, find_sagas
         (":stay", "write "),
     ],
 )
-def test_a_file_is_no_module(
+def test_a_file_path_is_refused_as_a_module_name(
     typed: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

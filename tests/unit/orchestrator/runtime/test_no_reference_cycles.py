@@ -55,7 +55,7 @@ async def circles(once: Callable[[int], Awaitable[None]]) -> int:
         gc.enable()
 
 
-async def test_what_makes_circles_is_noticed() -> None:
+async def test_code_that_creates_reference_cycles_is_detected() -> None:
     async def once(_: int) -> None:
         circle: list[object] = []
         circle.append(circle)
@@ -63,7 +63,7 @@ async def test_what_makes_circles_is_noticed() -> None:
     assert await circles(once) == 1
 
 
-async def test_an_append_leaves_none(tmp_path: Path) -> None:
+async def test_an_append_leaves_no_reference_cycle(tmp_path: Path) -> None:
     create_log(tmp_path / "log" / "log.sqlite")
     log = TransactionLog(
         LogSpec(str(tmp_path), "raytx-test", "run", Settings(log_level="OFF").pack())
@@ -92,7 +92,7 @@ async def test_an_append_leaves_none(tmp_path: Path) -> None:
     log._readers.shutdown()
 
 
-async def test_a_batch_of_a_service_leaves_none(tmp_path: Path) -> None:
+async def test_a_service_batch_leaves_no_reference_cycle(tmp_path: Path) -> None:
     create_store(tmp_path / "payment.sqlite", "payment")
     store = Store(SqliteServiceTables(tmp_path / "payment.sqlite", "payment", "run"))
     runner = BatchRunner("payment", payment.Payment().bound, store)
@@ -109,7 +109,7 @@ async def test_a_batch_of_a_service_leaves_none(tmp_path: Path) -> None:
     store.close()
 
 
-async def test_a_call_to_the_outside_that_fails_leaves_none() -> None:
+async def test_a_failed_external_call_leaves_no_reference_cycle() -> None:
     thread = CallThread("calls-test")
 
     async def fails() -> None:
@@ -123,7 +123,7 @@ async def test_a_call_to_the_outside_that_fails_leaves_none() -> None:
     thread.close()
 
 
-async def test_an_exchange_leaves_none() -> None:
+async def test_an_exchange_leaves_no_reference_cycle() -> None:
     responder: BatchingServer[int] = BatchingServer()
     received: list[int] = []
 

@@ -36,13 +36,13 @@ def endless() -> int:
         pass
 
 
-def test_what_never_returns_is_ended_and_the_next_call_is_not(limit: TimeLimit) -> None:
+def test_a_call_that_never_returns_is_interrupted_and_the_next_one_is_not(limit: TimeLimit) -> None:
     for number in range(1, 20):
         assert limit.run(endless) is None
         assert limit.run(lambda number=number: number) in {number, None}
 
 
-def test_a_call_that_returns_at_that_very_moment_harms_nothing_after_it(limit: TimeLimit) -> None:
+def test_a_call_that_returns_just_at_the_limit_does_not_affect_later_code(limit: TimeLimit) -> None:
     ended = 0
     until_s = time.monotonic() + 1
     while time.monotonic() < until_s:
@@ -60,12 +60,12 @@ def test_a_call_that_returns_at_that_very_moment_harms_nothing_after_it(limit: T
     assert ended
 
 
-def test_other_exceptions_are_the_callers(limit: TimeLimit) -> None:
+def test_other_exceptions_reach_the_caller(limit: TimeLimit) -> None:
     with pytest.raises(ZeroDivisionError):
         limit.run(lambda: 1 // 0)
 
 
-def test_the_interpreter_is_as_before(limit: TimeLimit) -> None:
+def test_the_interpreters_state_is_restored_afterwards(limit: TimeLimit) -> None:
     """Python 3.11 stops for ever at a call that is traced where an exception was taken back."""
     for _ in range(50):
         limit.run(endless)

@@ -75,7 +75,7 @@ def of_pydantic():
         (of_pydantic, of_pydantic, "ValidationError: number: Input should be a valid integer"),
     ],
 )
-def test_it_names_the_last_line_of_the_apps_code(call, where, told):
+def test_the_description_names_the_last_line_of_the_apps_code(call, where, told):
     text = describe_failure(caught(call))
     lines, first = inspect.getsourcelines(where)
     number = int(text.partition(f"({__file__}, line ")[2].partition(",")[0])
@@ -108,7 +108,7 @@ def test_a_traceback_begins_in_the_apps_code_and_has_the_cause():
     assert '{}["sku"]' in text
 
 
-def test_a_long_message_is_cut_and_keeps_its_line():
+def test_a_long_message_is_truncated_and_keeps_its_line():
     def endless():
         raise ValueError("x" * 100_000)
 

@@ -68,7 +68,7 @@ async def until(condition) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_decisions_leave_before_new_transactions_where_not_all_fit(monkeypatch) -> None:
+async def test_decisions_are_sent_before_new_transactions_if_not_all_fit(monkeypatch) -> None:
     monkeypatch.setattr(log_append, "BATCH_MAX", 3)
     log, told = Log(), []
     log.gate.clear()
@@ -85,7 +85,7 @@ async def test_decisions_leave_before_new_transactions_where_not_all_fit(monkeyp
     ]
 
 
-async def test_what_arrives_during_an_append_leaves_together() -> None:
+async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
     log, told = Log(), []
     log_append = appender_of(log, told)
     log.gate.clear()
@@ -111,7 +111,7 @@ async def test_an_unknown_outcome_repeats_the_same_records_under_a_new_sequence(
     assert [r.sequence for r in log.requests] == [1, 2, 3, 4]
 
 
-async def test_a_lazy_record_waits_for_company_but_not_for_ever() -> None:
+async def test_a_lazy_record_waits_for_others_but_not_forever() -> None:
     log, told = Log(), []
     log_append = appender_of(log, told)
     log_append.add([Ended(txn(1), 5)])

@@ -55,7 +55,7 @@ async def until(condition) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_everything_that_waits_is_loaded_in_one_call() -> None:
+async def test_all_pending_loads_are_sent_in_one_call() -> None:
     log, told = Log(), []
     loader = Loader(log, told.extend)
     log.gate.clear()
@@ -76,7 +76,7 @@ async def test_everything_that_waits_is_loaded_in_one_call() -> None:
     )
 
 
-async def test_a_call_that_failed_is_made_again() -> None:
+async def test_a_failed_call_is_retried() -> None:
     log, told = Log(), []
     log.fail = 2
     Loader(log, told.extend).add([by_key(4)])
@@ -85,7 +85,7 @@ async def test_a_call_that_failed_is_made_again() -> None:
     assert len(log.calls) == 3
 
 
-async def test_what_there_is_no_room_for_is_given_back() -> None:
+async def test_loads_that_do_not_fit_are_returned_to_the_caller() -> None:
     log, told = Log(), []
     log.gate.clear()
     loader = Loader(log, told.extend, waiting_max=3)

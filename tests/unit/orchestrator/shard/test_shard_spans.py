@@ -182,7 +182,7 @@ def test_a_commit_is_one_tree_under_the_callers_span(exporter) -> None:
     assert not life.spans.open
 
 
-def test_a_command_carries_its_steps_place(exporter) -> None:
+def test_a_command_carries_the_span_context_of_its_step(exporter) -> None:
     life = Life(exporter)
     life.take()
     life.submit(PARENT)
@@ -192,7 +192,7 @@ def test_a_command_carries_its_steps_place(exporter) -> None:
     assert place.parent_id == span_id_of(life.sent[0].transaction, "hold")
 
 
-def test_an_abort_says_why_and_what_was_rolled_back(exporter) -> None:
+def test_the_trace_of_an_abort_shows_the_reason_and_the_rollbacks(exporter) -> None:
     life = Life(exporter)
     life.take()
     life.submit(PARENT)
@@ -215,7 +215,7 @@ def test_an_abort_says_why_and_what_was_rolled_back(exporter) -> None:
     assert "tell" not in [span["name"] for span in written(exporter)]
 
 
-def test_a_recovered_transaction_goes_on_in_its_trace(exporter) -> None:
+def test_a_recovered_transaction_continues_its_trace(exporter) -> None:
     first = Life(exporter)
     first.take()
     first.submit(PARENT)
@@ -239,7 +239,7 @@ def test_a_recovered_transaction_goes_on_in_its_trace(exporter) -> None:
     assert [span["name"] for span in spans].count("prepare hold") == 2
 
 
-def test_a_decided_one_tells_its_decision_again(exporter) -> None:
+def test_a_recovered_decision_is_recorded_in_the_trace_again(exporter) -> None:
     first = Life(exporter)
     first.take()
     first.submit(PARENT)
@@ -258,7 +258,7 @@ def test_a_decided_one_tells_its_decision_again(exporter) -> None:
     )
 
 
-def test_what_has_ended_and_is_held_for_a_ledger_is_not_followed(exporter) -> None:
+def test_an_ended_transaction_that_waits_for_a_ledger_is_not_traced(exporter) -> None:
     first = Life(exporter)
     first.take()
     first.submit(PARENT)
@@ -308,7 +308,7 @@ def test_a_roots_sampling_is_decided_once(exporter) -> None:
 
 
 @pytest.mark.parametrize(("traceparent", "sampler"), [(PARENT[:-1] + "0", None), ("", ALWAYS_OFF)])
-def test_what_is_not_sampled_makes_no_spans(
+def test_an_unsampled_transaction_makes_no_spans(
     exporter, traceparent: str, sampler: Sampler | None
 ) -> None:
     life = Life(exporter, **({"sampler": sampler} if sampler else {}))
@@ -353,7 +353,7 @@ def test_retries_and_parked_steps_are_events(exporter) -> None:
     ]
 
 
-def test_an_attempt_that_nobody_answered_ends_with_the_next(exporter) -> None:
+def test_the_span_of_an_unanswered_attempt_ends_at_the_next_attempt(exporter) -> None:
     life = Life(exporter)
     life.take()
     life.submit(PARENT)
@@ -367,7 +367,7 @@ def test_an_attempt_that_nobody_answered_ends_with_the_next(exporter) -> None:
     ) == ("prepare hold", "UNANSWERED", 1)
 
 
-def test_events_of_what_stays_open_are_bounded(exporter) -> None:
+def test_the_events_of_a_long_open_span_are_bounded(exporter) -> None:
     life = Life(exporter)
     life.take()
     life.submit(PARENT)
@@ -380,7 +380,9 @@ def test_events_of_what_stays_open_are_bounded(exporter) -> None:
 @pytest.mark.parametrize(
     "status", [AppendStatus.BOUND, AppendStatus.CONFLICT, AppendStatus.FULL, AppendStatus.FENCED]
 )
-def test_one_that_never_was_is_forgotten(exporter, status: AppendStatus) -> None:
+def test_the_spans_of_a_transaction_that_never_began_are_dropped(
+    exporter, status: AppendStatus
+) -> None:
     life = Life(exporter)
     life.take()
     effects = life.core.submit(
@@ -392,7 +394,7 @@ def test_one_that_never_was_is_forgotten(exporter, status: AppendStatus) -> None
     assert not life.spans.open
 
 
-def test_a_partition_that_is_anothers_takes_its_spans_along(exporter) -> None:
+def test_a_partition_that_moves_away_drops_its_spans(exporter) -> None:
     life = Life(exporter)
     life.take()
     life.submit(PARENT)
@@ -412,7 +414,7 @@ class Raising(SpanProcessor):
         raise RuntimeError("disk full")
 
 
-def test_a_processor_that_raises_ends_the_tracing_and_nothing_else(exporter) -> None:
+def test_a_span_processor_that_raises_stops_only_the_tracing(exporter) -> None:
     life = Life(exporter, active_span_processor=Raising())
     life.take()
     life.submit(PARENT)
@@ -424,6 +426,6 @@ def test_a_processor_that_raises_ends_the_tracing_and_nothing_else(exporter) -> 
     assert life.core.open_count == 0
 
 
-def test_a_provider_whose_ids_cannot_be_chosen_is_refused() -> None:
+def test_a_tracer_provider_without_custom_ids_is_refused() -> None:
     with pytest.raises(DefiniteError, match="TracerProvider of OpenTelemetry's SDK"):
         Tracer(trace.NoOpTracerProvider())

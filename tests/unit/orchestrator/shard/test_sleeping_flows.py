@@ -46,7 +46,9 @@ def test_a_sleeper_keeps_no_span_in_memory_and_has_one_whole_trace() -> None:
 
 
 @pytest.mark.parametrize(("knows_waiting", "status"), [(True, "WAITING"), (False, "RETRY")])
-async def test_only_a_client_that_knows_waiting_gets_it(knows_waiting: bool, status: str) -> None:
+async def test_only_a_client_that_supports_waiting_replies_gets_them(
+    knows_waiting: bool, status: str
+) -> None:
     bench, shard = FlowBench(reviewed), Shard.__new__(Shard)
     shard._state, shard._core, shard._clients = "serving", bench.core, BatchingServer()
     shard._handle = lambda batch: shard._clients.put(batch.client, [bench.answers[bench.submit()]])

@@ -50,7 +50,7 @@ def count(database: OwnedDatabase) -> int:
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG])
-def test_a_log_without_room_refuses_new_transactions_and_ends_open_ones(error: int) -> None:
+def test_a_log_without_space_refuses_new_transactions_and_finishes_open_ones(error: int) -> None:
     disk = TEMPLATE.fork(1)
     disk.error_when_full = error
     shard = Shard(open_log(disk))
@@ -69,7 +69,7 @@ def test_a_log_without_room_refuses_new_transactions_and_ends_open_ones(error: i
     ]
 
 
-def test_a_quota_that_is_used_up_when_a_database_is_opened_is_waited_for() -> None:
+def test_opening_a_database_waits_while_the_quota_is_exhausted() -> None:
     disk = quota_disk(used_up=True)
     with pytest.raises(sqlite3.OperationalError, match="full: Disk quota exceeded") as caught:
         opened(disk, 0)
@@ -79,7 +79,7 @@ def test_a_quota_that_is_used_up_when_a_database_is_opened_is_waited_for() -> No
     assert not has_failed(disk.files, PATH)
 
 
-def test_a_quota_that_is_used_up_in_a_checkpoint_releases_the_reserved_space() -> None:
+def test_an_exhausted_quota_during_a_checkpoint_releases_the_reserved_space() -> None:
     disk = quota_disk()
     database = opened(disk)
     database.wal.limit(50)
@@ -95,14 +95,14 @@ def test_a_quota_that_is_used_up_in_a_checkpoint_releases_the_reserved_space() -
     assert not has_failed(disk.files, PATH)
 
 
-def test_a_quota_that_is_used_up_while_a_database_is_created_is_named() -> None:
+def test_an_exhausted_quota_during_creation_is_reported() -> None:
     disk = SimulatedDisk(1, capacity=5_000)
     disk.error_when_full = errno.EDQUOT
     with pytest.raises(DefiniteError, match="quota"):
         create_database(PATH, SCHEMA, "shop", disk.files)
 
 
-def test_a_quota_that_is_used_up_while_a_failed_database_is_copied_is_waited_for() -> None:
+def test_copying_a_failed_database_waits_while_the_quota_is_exhausted() -> None:
     disk = quota_disk()
     database = opened(disk)
     put(database, "pen")
@@ -122,7 +122,7 @@ def test_a_quota_that_is_used_up_while_a_failed_database_is_copied_is_waited_for
     assert count(database) in (1, 2)
 
 
-def test_a_mark_that_finds_no_room_lags_behind() -> None:
+def test_the_high_water_mark_lags_behind_on_a_full_disk() -> None:
     """Some file systems write a changed block to a new place, which needs room."""
     disk = quota_disk()
     database = opened(disk)
@@ -134,7 +134,7 @@ def test_a_mark_that_finds_no_room_lags_behind() -> None:
     assert count(database) == 5
 
 
-def test_a_write_that_failed_for_a_moment_is_no_reason_to_copy() -> None:
+def test_a_transient_write_failure_does_not_cause_a_copy() -> None:
     """Another process has made room meanwhile. There may be none for a copy."""
     disk = quota_disk()
     database = opened(disk)
@@ -147,7 +147,7 @@ def test_a_write_that_failed_for_a_moment_is_no_reason_to_copy() -> None:
     assert count(opened(disk)) == 1
 
 
-def test_a_file_that_takes_no_writes_while_others_do_is_broken() -> None:
+def test_a_file_that_rejects_writes_while_others_accept_them_is_broken() -> None:
     disk = quota_disk()
     database = opened(disk)
     disk.fail("write", errno.EIO, path="-wal", times=100, applied=False)
@@ -167,7 +167,7 @@ def test_a_file_that_takes_no_writes_while_others_do_is_broken() -> None:
 @pytest.mark.parametrize(
     ("operation", "file"), [("sync", "-wal"), ("sync", ".mark"), ("sync_directory", "")]
 )
-def test_a_sync_that_fails_for_want_of_room_is_a_failed_sync(
+def test_a_sync_that_fails_for_lack_of_space_is_a_failed_sync(
     error: int, operation: str, file: str
 ) -> None:
     """A thin volume may have less space than it promised; the kernel marks the pages clean."""
@@ -210,7 +210,7 @@ print("finished")
 
 
 @pytest.mark.slow
-def test_a_limit_of_a_files_length_is_no_broken_disk(tmp_path: Path) -> None:
+def test_a_file_size_limit_is_not_treated_as_a_broken_disk(tmp_path: Path) -> None:
     path = tmp_path / "shop.sqlite"
     create_database(path, SCHEMA, "shop")
     ended = subprocess.run(

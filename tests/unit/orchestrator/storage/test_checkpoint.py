@@ -44,7 +44,7 @@ def wal_bytes(database: OwnedDatabase) -> int:
     return database.path.with_name("shop.sqlite-wal").stat().st_size
 
 
-def test_the_log_is_copied_when_it_is_long_and_filled_from_its_beginning(
+def test_a_long_write_ahead_log_is_checkpointed_and_reused_from_its_start(
     database: OwnedDatabase,
 ) -> None:
     for number in range(0, 2_000, 10):
@@ -55,7 +55,9 @@ def test_the_log_is_copied_when_it_is_long_and_filled_from_its_beginning(
     assert left == {"shop.sqlite", "shop.sqlite.mark", "shop.sqlite.lock"}
 
 
-def test_a_long_log_of_a_killed_owner_is_copied_by_its_successor(database: OwnedDatabase) -> None:
+def test_a_successor_checkpoints_the_long_write_ahead_log_of_a_killed_owner(
+    database: OwnedDatabase,
+) -> None:
     database.wal.limit(1_000_000)
     for number in range(0, 1_000, 10):
         put(database, number)
@@ -77,7 +79,7 @@ def test_a_long_log_of_a_killed_owner_is_copied_by_its_successor(database: Owned
 
 
 @pytest.mark.slow
-def test_a_process_that_reads_an_old_state_for_long_is_logged(
+def test_a_long_running_reader_of_an_old_state_is_logged(
     database: OwnedDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:
     configure_logging("shop", None, LogLevel.INFO)
@@ -111,7 +113,7 @@ def test_a_process_that_reads_an_old_state_for_long_is_logged(
     database.close()
 
 
-def test_the_owner_does_not_wait_for_a_reader_that_stays(
+def test_the_owner_does_not_wait_for_a_long_running_reader(
     database: OwnedDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waited = []
@@ -131,7 +133,9 @@ def test_the_owner_does_not_wait_for_a_reader_that_stays(
 
 
 @pytest.mark.parametrize("failing", ["the write-ahead log", "the database"])
-def test_a_checkpoint_that_fails_ends_the_owner_and_its_successor_copies(failing: str) -> None:
+def test_a_failed_checkpoint_stops_the_owner_and_its_successor_copies_the_database(
+    failing: str,
+) -> None:
     disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
     create_database(path, SCHEMA, "shop", disk.files)
     database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0)
@@ -177,7 +181,7 @@ def test_a_database_whose_first_checkpoint_fails_is_not_created() -> None:
     create_database(path, SCHEMA, "shop", disk.files)
 
 
-def test_no_connection_makes_a_checkpoint_by_itself(tmp_path: Path) -> None:
+def test_no_connection_checkpoints_automatically(tmp_path: Path) -> None:
     path = tmp_path / "shop.sqlite"
     create_database(path, SCHEMA, "shop")
     for mode in ("rw", "ro"):
@@ -187,7 +191,7 @@ def test_no_connection_makes_a_checkpoint_by_itself(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["DELETE", "TRUNCATE", "PERSIST"])
-def test_a_database_that_another_program_took_the_log_from_has_one_again(
+def test_write_ahead_logging_is_restored_after_another_program_turned_it_off(
     tmp_path: Path, mode: str
 ) -> None:
     path = tmp_path / "shop.sqlite"
@@ -202,7 +206,7 @@ def test_a_database_that_another_program_took_the_log_from_has_one_again(
 
 
 @pytest.mark.parametrize("barred", [False, True])
-def test_an_abandoned_connection_leaves_the_log(
+def test_an_abandoned_connection_keeps_the_write_ahead_log(
     database: OwnedDatabase, barred: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(database, 1)
@@ -217,7 +221,7 @@ def test_an_abandoned_connection_leaves_the_log(
     assert wal_bytes(database) == before
 
 
-def test_a_log_that_a_reader_holds_never_outgrows_the_disk(tmp_path: Path) -> None:
+def test_a_write_ahead_log_pinned_by_a_reader_never_outgrows_the_disk(tmp_path: Path) -> None:
     """Otherwise it could not be copied once the reader has ended, and the disk would stay full."""
     disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
     disk.shared_memory = tmp_path

@@ -17,7 +17,7 @@ AROUND = 160
 
 
 @pytest.mark.slow
-def test_every_flip_beside_the_named_values_is_refused_or_harmless() -> None:
+def test_every_flipped_byte_in_the_metadata_is_refused_or_harmless() -> None:
     content = TEMPLATE.fork("meta").contents()[str(LOG)]
     # The last one is in the table's rows; the schema, in the first page, has the name too.
     place = content.rindex(b"sequence")

@@ -57,7 +57,7 @@ def test_prepare_makes_a_private_directory(directory):
     assert list(directory.path.iterdir()) == []
 
 
-def test_a_file_is_no_data_directory(tmp_path):
+def test_a_file_is_refused_as_a_data_directory(tmp_path):
     path = tmp_path / "file"
     path.touch()
     code, message = code_of(DataDirectory(path).prepare)
@@ -66,11 +66,11 @@ def test_a_file_is_no_data_directory(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["/proc/raytx-data", "/dev/null/data"])
-def test_a_place_that_cannot_be_written(path):
+def test_an_unwritable_location_is_refused(path):
     assert code_of(DataDirectory(path).prepare)[0] == "E_DATA_DIR"
 
 
-def test_one_deployment_at_a_time(directory, occurred):
+def test_only_one_deployment_can_use_a_directory_at_a_time(directory, occurred):
     lock = directory.lock()
     code, message = code_of(directory.lock)
     assert code == "E_DATA_DIR_IN_USE"
@@ -115,7 +115,7 @@ def test_a_new_service_gets_its_database_later(directory):
     assert set(directory.create_stores(["gifts"]).services) == {"payment", "gifts"}
 
 
-def test_creation_is_resumed_where_it_was_cut(directory, monkeypatch):
+def test_an_interrupted_creation_is_resumed(directory, monkeypatch):
     def fail_at_shipping(path, service):
         if service == "shipping":
             raise OSError(28, "No space left on device")
@@ -144,7 +144,7 @@ def test_a_missing_database_is_never_created_again(directory, lost):
     assert not path.exists()
 
 
-def test_another_database_in_its_place_is_refused(directory):
+def test_a_substituted_database_is_refused(directory):
     directory.create_stores(["payment"])
     path = directory.service_path("payment")
     for each in path.parent.glob(f"{path.name}*"):
@@ -153,7 +153,7 @@ def test_another_database_in_its_place_is_refused(directory):
     assert code_of(directory.create_stores, ["payment"])[0] == "E_STORE_REFUSED"
 
 
-def test_the_record_is_private_and_survives(directory):
+def test_the_deployment_record_is_private_and_durable(directory):
     record = record_of(processes=[this_process()])
     directory.write_record(record)
     assert directory.record() == record
@@ -161,7 +161,7 @@ def test_the_record_is_private_and_survives(directory):
     assert stat.S_IMODE((directory.path / "deployment.json").stat().st_mode) == 0o600
 
 
-def test_settings_of_the_last_start_are_kept_but_for_simulated_failures(directory):
+def test_settings_of_the_last_start_are_kept_except_for_simulated_failures(directory):
     assert directory.settings() == {}
     last = Settings(shards=3, retention_ms=9_000, faults={"payment": FaultSettings(decline=0.5)})
     directory.write_record(record_of(settings=last.model_dump(mode="json") | {"gone_since": 1}))
@@ -187,7 +187,7 @@ def test_a_record_of_a_newer_program_is_refused(directory):
     )
 
 
-def test_running_means_that_its_owner_is_alive(directory):
+def test_a_deployment_is_running_if_its_owner_is_alive(directory):
     assert directory.running() is None
     directory.write_record(record_of())
     assert directory.running() is not None
@@ -203,7 +203,7 @@ def test_running_means_that_its_owner_is_alive(directory):
     assert directory.running() is None
 
 
-def test_clean_up_ends_exactly_what_was_recorded(directory):
+def test_clean_up_kills_exactly_the_recorded_processes(directory):
     sleepers = [
         subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) for _ in range(2)
     ]
@@ -220,7 +220,7 @@ def test_clean_up_ends_exactly_what_was_recorded(directory):
     sleepers[1].wait()
 
 
-def test_clean_up_ends_what_holds_files_of_the_head(directory, tmp_path):
+def test_clean_up_kills_processes_that_hold_files_of_the_head(directory, tmp_path):
     head = tmp_path / "raytx-head"
     head.mkdir()
     script = (
@@ -248,7 +248,7 @@ def test_clean_up_ends_what_holds_files_of_the_head(directory, tmp_path):
         process.stdout.close()
 
 
-def test_clean_up_touches_no_directory_but_a_head(directory, tmp_path):
+def test_clean_up_removes_only_the_directory_of_a_head(directory, tmp_path):
     precious = tmp_path / "precious"
     precious.mkdir()
     directory.write_record(
@@ -258,7 +258,7 @@ def test_clean_up_touches_no_directory_but_a_head(directory, tmp_path):
     assert precious.is_dir()
 
 
-def test_import_path_leaves_out_what_is_installed(monkeypatch, tmp_path):
+def test_the_import_path_omits_installed_packages(monkeypatch, tmp_path):
     package = tmp_path / "lib" / "site-packages"
     package.mkdir(parents=True)
     monkeypatch.setattr(

@@ -80,7 +80,7 @@ def test_files_and_directory_are_private(path: Path) -> None:
     database.close()
 
 
-def test_a_creation_that_was_cut_short_is_resumed(tmp_path: Path) -> None:
+def test_an_interrupted_creation_is_resumed(tmp_path: Path) -> None:
     path = tmp_path / "shop.sqlite"
     path.with_name("shop.sqlite.new").write_bytes(b"half a file")
     create_mark(mark_path(path), "0" * 32)
@@ -103,7 +103,7 @@ def test_a_lost_database_with_its_write_ahead_log_is_never_created_again(tmp_pat
         create_database(tmp_path / "shop.sqlite", SCHEMA, "shop")
 
 
-def test_another_kind_is_refused_by_creation_and_by_opening(path: Path) -> None:
+def test_a_database_of_another_kind_is_refused_on_creation_and_on_opening(path: Path) -> None:
     with pytest.raises(DefiniteError, match="not a database of kind 'log' but 'shop'"):
         create_database(path, SCHEMA, "log")
     with pytest.raises(DefiniteError, match="not a database of kind 'log' but 'shop'"):
@@ -116,7 +116,7 @@ def test_a_directory_that_is_a_file_is_a_definite_error(tmp_path: Path) -> None:
         create_database(tmp_path / "data" / "shop.sqlite", SCHEMA, "shop")
 
 
-def test_every_opening_raises_the_epoch_and_counts_within_its_run(path: Path) -> None:
+def test_every_opening_raises_the_epoch_and_counts_as_a_restart_within_its_run(path: Path) -> None:
     seen = []
     for run in ("monday", "monday", "tuesday"):
         database = OwnedDatabase(path, "shop", run)
@@ -135,7 +135,7 @@ def test_the_sequence_counts_commits_and_the_mark_follows(path: Path) -> None:
     database.close()
 
 
-def test_rollback_leaves_nothing(path: Path) -> None:
+def test_a_rollback_leaves_no_changes(path: Path) -> None:
     database = OwnedDatabase(path, "shop", "run")
     database.begin()
     database.connection.execute("INSERT INTO items VALUES ('pen')")
@@ -159,7 +159,7 @@ def test_a_successor_fences_the_first_owner(path: Path, occurred) -> None:
     occurred("superseded_store")
 
 
-def test_this_process_does_not_own_a_database_twice(path: Path) -> None:
+def test_a_process_cannot_own_a_database_twice(path: Path) -> None:
     database = OwnedDatabase(path, "shop", "run")
     assert "held by this very process" in refusal(path)
     database.close()
@@ -214,7 +214,9 @@ def test_a_reused_pid_is_never_killed(holder: subprocess.Popen[str]) -> None:
     assert holder.poll() is None
 
 
-def test_what_a_killed_owner_committed_is_read(path: Path, holder: subprocess.Popen[str]) -> None:
+def test_the_commits_of_a_killed_owner_are_readable(
+    path: Path, holder: subprocess.Popen[str]
+) -> None:
     assert items(path) == ["pen"]
     holder.kill()
     holder.wait()
@@ -233,7 +235,7 @@ def test_a_reader_sees_one_snapshot_and_writes_nothing(path: Path) -> None:
     database.close()
 
 
-def test_reading_what_is_missing_or_no_database_is_refused(tmp_path: Path) -> None:
+def test_reading_a_missing_or_invalid_database_is_refused(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("not a database" * 100)
     for name in ("nothing", "text"):
         with pytest.raises(DefiniteError, match="E_STORE_REFUSED"):
@@ -262,13 +264,13 @@ def test_a_mark_without_a_valid_slot_is_refused(path: Path) -> None:
     assert "neither slot" in refusal(path)
 
 
-def test_another_database_in_its_place_is_refused(path: Path, tmp_path: Path) -> None:
+def test_a_substituted_database_is_refused(path: Path, tmp_path: Path) -> None:
     create_database(tmp_path / "other.sqlite", SCHEMA, "shop")
     shutil.copy(tmp_path / "other.sqlite", path)
     assert "than the one its mark belongs to" in refusal(path)
 
 
-def test_another_uuid_than_the_deployments_is_refused(path: Path) -> None:
+def test_a_uuid_that_differs_from_the_deployments_is_refused(path: Path) -> None:
     assert "another database" in refusal(path, expected_uuid="f" * 32)
 
 
@@ -286,7 +288,7 @@ def test_a_newer_schema_is_refused(path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"short", b"x" * 8192])
-def test_a_file_that_is_no_database_is_refused(path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_a_database_is_refused(path: Path, content: bytes) -> None:
     path.write_bytes(content)
     refusal(path)
 
@@ -302,7 +304,7 @@ def test_a_damaged_page_is_refused(path: Path) -> None:
     assert "damaged" in refusal(path)
 
 
-def test_a_torn_slot_costs_one_step_of_the_mark(tmp_path: Path) -> None:
+def test_a_torn_slot_sets_the_high_water_mark_back_by_one_step(tmp_path: Path) -> None:
     create_mark(tmp_path / "mark", "a" * 32)
     mark = HighWaterMark(tmp_path / "mark")
     mark.write(1)

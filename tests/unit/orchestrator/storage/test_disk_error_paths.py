@@ -102,11 +102,11 @@ def refusal(path: Path, files: Odd, **more: Any) -> str:
     return caught.value.message
 
 
-def test_a_holder_that_cannot_be_ended_is_named(path: Path) -> None:
+def test_a_holder_that_cannot_be_killed_is_named(path: Path) -> None:
     assert "another process owns it: pid 7" in refusal(path, Odd(lock=HeldError("pid 7")))
 
 
-def test_a_mark_that_cannot_be_opened_is_not_called_lost(path: Path) -> None:
+def test_a_mark_that_cannot_be_opened_is_not_reported_as_lost(path: Path) -> None:
     def closed(asked: Path) -> Exception | None:
         return os_error(errno.EACCES) if asked == mark_path(path) else None
 
@@ -115,7 +115,7 @@ def test_a_mark_that_cannot_be_opened_is_not_called_lost(path: Path) -> None:
     assert "nothing is lost" in reported
 
 
-def test_a_connection_that_cannot_be_made_is_no_damage(path: Path) -> None:
+def test_a_failed_connection_is_not_reported_as_damage(path: Path) -> None:
     reported = refusal(
         path, Odd(connect_rw=sqlite3.OperationalError("unable to open database file"))
     )
@@ -123,7 +123,7 @@ def test_a_connection_that_cannot_be_made_is_no_damage(path: Path) -> None:
     assert "nothing is lost" in reported
 
 
-def test_sqlites_own_check_is_left_out_for_a_big_file(path: Path) -> None:
+def test_sqlites_integrity_check_is_skipped_for_a_large_file(path: Path) -> None:
     content = bytearray(path.read_bytes())
     # The header of the last page, which belongs to `items`.
     content[-4_096:-4_032] = b"\xff" * 64
@@ -133,7 +133,7 @@ def test_sqlites_own_check_is_left_out_for_a_big_file(path: Path) -> None:
         OwnedDatabase(path, "shop", "run")
 
 
-def test_a_reader_opens_the_database_for_writing_where_it_must(path: Path) -> None:
+def test_a_reader_opens_the_database_for_writing_when_necessary(path: Path) -> None:
     files = Odd(connect_ro=sqlite3.OperationalError("unable to open database file"))
     open_reader(path, files).close()
     assert files.modes == ["ro", "rw"]
@@ -144,7 +144,7 @@ def test_a_reader_opens_the_database_for_writing_where_it_must(path: Path) -> No
         open_reader(path, barred)
 
 
-def test_a_reader_without_rights_says_so(path: Path) -> None:
+def test_a_reader_without_permission_reports_it(path: Path) -> None:
     with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*cannot be opened.*nothing is lost"):
         open_reader(path, Odd(identity=os_error(errno.EACCES)))
 
@@ -179,7 +179,7 @@ def test_an_error_other_than_a_full_disk_prevents_reserving_space(tmp_path: Path
     assert ReservedSpace(disk, tmp_path / "shop.sqlite", 0).held
 
 
-def test_a_mark_that_was_cut_short_has_the_slots_that_are_whole(tmp_path: Path) -> None:
+def test_a_truncated_mark_file_keeps_its_complete_slots(tmp_path: Path) -> None:
     path = tmp_path / "shop.sqlite.mark"
     create_mark(path, "0" * 32)
     whole = path.read_bytes()
@@ -192,7 +192,7 @@ def test_a_mark_that_was_cut_short_has_the_slots_that_are_whole(tmp_path: Path) 
         read_mark(path)
 
 
-def test_a_record_of_a_newer_schema_is_not_guessed_at() -> None:
+def test_a_record_of_a_newer_schema_is_refused() -> None:
     record = Ended(FIRST, NOW)
     assert decode_record(encode_record(1, NOW, record)[2]).record == record
     with pytest.raises(ValueError, match="newer than this program's 1: upgrade"):
@@ -263,7 +263,7 @@ def test_many_values_are_read_with_few_statements(log: Path) -> None:
     connection.close()
 
 
-def test_records_of_what_was_forgotten_may_stay_behind_the_base(log: Path) -> None:
+def test_records_of_purged_transactions_may_remain_after_the_base_position(log: Path) -> None:
     """Compaction deletes a transaction first, and its records later."""
     forget = [
         f"DELETE FROM transactions WHERE txn = '{FIRST}'",

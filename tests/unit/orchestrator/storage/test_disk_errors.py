@@ -86,7 +86,7 @@ def test_the_error_has_the_reason_and_the_remedy(
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EIO])
-def test_an_error_that_may_pass_is_no_refusal(path: Path, error: int) -> None:
+def test_a_transient_error_does_not_refuse_the_database(path: Path, error: int) -> None:
     with pytest.raises(OSError, match=os.strerror(error)):
         OwnedDatabase(path, "shop", "run", files=FailingLock(error))
 
@@ -140,7 +140,7 @@ def test_a_dead_owners_lock_is_taken_on_a_full_disk(mounted: Path) -> None:
     OwnerLock(path).release()
 
 
-def test_a_reader_of_what_is_gone_says_so(path: Path) -> None:
+def test_a_reader_reports_a_missing_database(path: Path) -> None:
     path.with_name("shop.sqlite").write_bytes(b"")
     with pytest.raises((DefiniteError, sqlite3.Error), match="cannot be read"):
         open_reader(path)
@@ -181,7 +181,7 @@ class Stumbling:
 @pytest.mark.parametrize(
     "code", [sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE]
 )
-def test_an_error_that_may_pass_is_no_refusal_while_opening(
+def test_a_transient_error_while_opening_does_not_refuse_the_database(
     path: Path, where: str, code: int
 ) -> None:
     with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
@@ -189,12 +189,12 @@ def test_an_error_that_may_pass_is_no_refusal_while_opening(
     OwnedDatabase(path, "shop", "run").close()
 
 
-def test_an_error_that_may_pass_is_no_refusal_while_reading(path: Path) -> None:
+def test_a_transient_error_while_reading_does_not_refuse_the_database(path: Path) -> None:
     with pytest.raises(sqlite3.OperationalError), refuse_damaged(path):
         raise Lacking("", sqlite3.SQLITE_FULL).error
 
 
-def test_a_value_that_is_not_what_its_column_holds_is_damage(path: Path) -> None:
+def test_a_value_of_the_wrong_type_for_its_column_is_damage(path: Path) -> None:
     with pytest.raises(DefiniteError, match="it is damaged: TypeError"), refuse_damaged(path):
         sorted(["text", b"bytes"])
 

@@ -64,7 +64,7 @@ def failed_at_commit(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_is_committed_after_a_failed_sync_survives_a_power_loss(seed: int) -> None:
+def test_commits_after_a_failed_sync_survive_a_power_loss(seed: int) -> None:
     disk = new_disk(seed)
     failed_at_commit(disk)
     database = opened(disk)
@@ -90,7 +90,7 @@ def test_the_mark_is_copied_and_never_lowered() -> None:
     assert disk.find(str(mark_path(PATH))) is not old
 
 
-def test_an_older_copy_is_refused_despite_the_note() -> None:
+def test_an_older_copy_is_refused_even_after_a_recorded_disk_failure() -> None:
     disk = new_disk()
     contents = disk.contents()
     failed_at_commit(disk)
@@ -158,7 +158,7 @@ def test_after_another_disk_error_the_database_is_copied_again(operation: str) -
     assert failures
 
 
-def test_what_cannot_be_copied_is_refused() -> None:
+def test_a_database_that_cannot_be_copied_is_refused() -> None:
     disk = new_disk()
     failed_at_commit(disk)
     content = bytearray(disk.contents()[str(PATH)])
@@ -195,9 +195,7 @@ def test_readers_do_not_write_to_a_failed_file_and_wait_for_its_copy() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_directory_that_was_not_synced_is_noticed_though_sqlite_does_not(
-    seed: int, occurred
-) -> None:
+def test_an_unsynced_directory_is_detected_although_sqlite_misses_it(seed: int, occurred) -> None:
     """SQLite ignores this error, and a loss of power would lose the new write-ahead log's name."""
     disk = new_disk(seed)
     disk.fail("sync_directory", errno.EIO, times=2, applied=False)
@@ -221,11 +219,11 @@ def test_a_directory_that_was_not_synced_is_noticed_though_sqlite_does_not(
         (sqlite3.OperationalError("without a code"), False),
     ],
 )
-def test_which_errors_require_a_copy(error: Exception, expected: bool) -> None:
+def test_only_certain_errors_require_a_copy(error: Exception, expected: bool) -> None:
     assert is_io_error(error) is expected
 
 
-def test_an_index_of_the_log_that_found_no_room_is_no_failed_disk() -> None:
+def test_no_space_for_the_write_ahead_index_is_not_a_disk_failure() -> None:
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
     assert (is_io_error(error), lacks_index(error)) == (False, True)

@@ -50,7 +50,7 @@ def fill(disk: SimulatedDisk, shard: Shard) -> None:
     pytest.fail("the disk never filled")
 
 
-def test_new_transactions_are_refused_and_open_ones_end(occurred) -> None:
+def test_new_transactions_are_refused_and_open_ones_finish(occurred) -> None:
     disk, shard, txns = full_log()
     fill(disk, shard)
     for txn in txns:
@@ -61,7 +61,7 @@ def test_new_transactions_are_refused_and_open_ones_end(occurred) -> None:
     occurred("full_disk")
 
 
-def test_a_group_is_split_where_the_disk_fills_in_its_middle(occurred) -> None:
+def test_a_group_commit_is_split_when_the_disk_fills_up_halfway(occurred) -> None:
     _, shard, txns = full_log()
     new = [begun(shard.id(), f"new{number}", BIG) for number in range(100)]
     results = statuses(shard.append(decided(txns[0], COMMIT), *new, decided(txns[1], COMMIT)))
@@ -70,7 +70,7 @@ def test_a_group_is_split_where_the_disk_fills_in_its_middle(occurred) -> None:
     occurred("partial_group_commit")
 
 
-def test_a_key_that_is_bound_is_answered_as_ever() -> None:
+def test_a_bound_key_is_still_answered() -> None:
     disk, shard, txns = full_log()
     fill(disk, shard)
     again = shard.append(begun(txns[3], "k3"), begun(shard.id(), "k3"))
@@ -103,7 +103,7 @@ def test_work_resumes_only_when_all_space_can_be_reserved() -> None:
         ) == ["STORED"]
 
 
-def test_what_was_refused_stays_refused_when_the_same_append_comes_again() -> None:
+def test_a_refused_record_stays_refused_when_the_append_is_retried() -> None:
     """Its sender has answered already that nothing was begun."""
     disk, shard, _ = full_log()
     fill(disk, shard)
@@ -115,7 +115,7 @@ def test_what_was_refused_stays_refused_when_the_same_append_comes_again() -> No
     assert statuses(shard.append(begun(shard.id(), "once"), now_ms=NOW + 4_000)) == ["STORED"]
 
 
-def test_when_the_reserved_space_is_used_up_too_the_append_fails_and_memory_is_right() -> None:
+def test_without_reserved_space_the_append_fails_and_memory_stays_consistent() -> None:
     disk, shard, txns = full_log(begin=3_000)
     fill(disk, shard)
     disk.capacity = disk.used
@@ -134,7 +134,7 @@ def test_when_the_reserved_space_is_used_up_too_the_append_fails_and_memory_is_r
     assert statuses(shard.append(decided(txns[stored], COMMIT))) == ["STORED"]
 
 
-def test_a_full_log_is_opened_taken_and_finished() -> None:
+def test_a_full_log_can_be_opened_and_its_transactions_finished() -> None:
     disk, shard, txns = full_log()
     fill(disk, shard)
     disk.process_kill(LOG)
@@ -145,7 +145,7 @@ def test_a_full_log_is_opened_taken_and_finished() -> None:
     assert successor.store.register_store("vault", "u", 1) == ""
 
 
-def test_partitions_are_taken_on_the_reserved_space() -> None:
+def test_partitions_are_taken_using_the_reserved_space() -> None:
     disk, shard, _ = full_log(begin=300)
     disk.capacity = disk.used
     successor = Shard(shard.store, "second")
@@ -210,7 +210,7 @@ def hold(number: int, kind: Kind = Kind.PREPARE, operation: str = "hold", amount
     )
 
 
-def test_a_full_service_refuses_prepares_and_finishes_what_it_holds() -> None:
+def test_a_service_on_a_full_disk_refuses_prepares_and_finishes_its_open_steps() -> None:
     service = Service()
     service.fill()
     for number in range(0, 20, 2):
@@ -239,19 +239,19 @@ def test_a_refused_prepare_holds_nothing_and_may_be_repeated_once_there_is_room(
     assert service.run(hold(700), now_ms=NOW + 2 * REFILL_EVERY_MS) == [(Status.YES, "")]
 
 
-def test_a_stored_vote_is_given_whatever_the_disk() -> None:
+def test_a_stored_vote_is_returned_even_on_a_full_disk() -> None:
     service = Service()
     service.fill()
     assert service.run(hold(3)) == [(Status.YES, "")]
 
 
-def test_a_perform_has_to_be_repeated() -> None:
+def test_a_perform_on_a_full_disk_must_be_retried() -> None:
     service = Service()
     service.fill()
     assert service.run(hold(800, Kind.PERFORM, "tell", 1)) == [(Status.ERROR, "E_DISK_FULL")]
 
 
-def test_the_batch_that_meets_the_full_disk_loses_nothing_of_what_it_raised() -> None:
+def test_the_batch_that_fills_the_disk_keeps_the_epochs_that_it_raised() -> None:
     """Epochs and watermark of a failed batch are written with the one that takes its place."""
     service = Service()
     big = [msgspec.structs.replace(hold(number).command, epoch=9) for number in range(2_000, 4_000)]
@@ -286,7 +286,7 @@ def test_when_a_services_reserved_space_is_used_up_too_the_batch_fails() -> None
     assert is_full(caught.value.__cause__)
 
 
-def test_another_error_is_not_taken_for_a_full_disk() -> None:
+def test_another_error_is_not_mistaken_for_a_full_disk() -> None:
     service = Service()
     service.disk.capacity = None
     service.disk.fail("sync", errno.EIO, path="-wal", applied=False)

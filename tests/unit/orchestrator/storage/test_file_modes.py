@@ -72,7 +72,7 @@ def open_to_others(top: Path) -> list[str]:
     ]
 
 
-def test_files_are_0600_in_directories_0700(data: Path) -> None:
+def test_files_have_mode_0600_and_directories_0700(data: Path) -> None:
     names = {path.name for path in data.rglob("*")}
     assert {
         "log.sqlite",
@@ -112,7 +112,7 @@ def pickling(tree: ast.Module) -> list[str]:
 
 
 @pytest.mark.parametrize("package", ["orchestrator", "actors", "loadgen", "raytx"])
-def test_no_code_pickles(package: str) -> None:
+def test_no_source_file_uses_pickle(package: str) -> None:
     texts = {path: path.read_text() for path in (ROOT / package).rglob("*.py")}
     assert len(texts) > 10
     # Only what has such a word can import such a module

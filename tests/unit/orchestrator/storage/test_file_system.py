@@ -63,13 +63,13 @@ broken line
         ("/hidden/x", "btrfs"),
     ],
 )
-def test_the_mount_of_a_place_is_found(place: str, kind: str) -> None:
+def test_the_mount_of_a_path_is_found(place: str, kind: str) -> None:
     found = mount_of(Path(place), parse_mounts(MOUNTS))
     assert found is not None
     assert found.kind == kind
 
 
-def test_the_kernels_number_of_a_mount_counts_most() -> None:
+def test_the_kernels_mount_id_takes_precedence() -> None:
     """A later mount may hide the place, or the file may have been opened before that mount."""
     assert mount_of(Path("/hidden/x"), parse_mounts(MOUNTS), 31) == Mount(
         31, "/hidden", "cifs", "//server/share"
@@ -112,7 +112,7 @@ def test_the_kernels_number_of_a_mount_counts_most() -> None:
         "afs",
     ],
 )
-def test_unsafe_ones(kind: str) -> None:
+def test_unsafe_file_systems_are_recognized(kind: str) -> None:
     assert is_unsafe(kind)
 
 
@@ -133,11 +133,11 @@ def test_unsafe_ones(kind: str) -> None:
         "ext3",
     ],
 )
-def test_safe_ones(kind: str) -> None:
+def test_safe_file_systems_are_recognized(kind: str) -> None:
     assert not is_unsafe(kind)
 
 
-def test_the_file_system_of_this_machine(tmp_path: Path) -> None:
+def test_the_file_system_of_this_machine_is_identified(tmp_path: Path) -> None:
     there = file_system_of(tmp_path)
     assert there
     assert file_system_of(tmp_path / "not" / "yet") == there
@@ -146,7 +146,7 @@ def test_the_file_system_of_this_machine(tmp_path: Path) -> None:
     assert file_system_of(tmp_path / "link" / "self") == "proc"
 
 
-def test_a_name_that_says_nothing_is_looked_up_by_number(
+def test_an_uninformative_file_system_name_is_looked_up_by_number(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(file_system, "_magic", lambda _place: 0x6969)
@@ -162,7 +162,9 @@ def on_nfs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("on_nfs")
-def test_a_new_directory_is_refused_and_one_in_use_warns(tmp_path: Path) -> None:
+def test_an_unsafe_file_system_refuses_a_new_directory_and_warns_about_an_existing_one(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(
         DefiniteError, match=r"E_DATA_DIR.*nfs4.*name a directory on a disk of this machine"
     ):
@@ -181,7 +183,7 @@ def test_a_directory_that_is_refused_as_new_is_not_created(tmp_path: Path) -> No
     assert not directory.path.exists()
 
 
-def test_an_unknown_file_system_in_user_space_is_called_unknown(
+def test_an_unknown_fuse_file_system_is_reported_as_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(file_system, "file_system_of", lambda _path: "fuse.newfs")
@@ -201,14 +203,14 @@ def test_a_local_disk_is_fine(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("on_nfs")
-def test_nothing_is_made_where_a_deployment_is_refused(tmp_path: Path) -> None:
+def test_a_refused_deployment_creates_no_files(tmp_path: Path) -> None:
     with pytest.raises(DefiniteError, match=r"E_DATA_DIR.*nfs4"):
         start_deployment(tmp_path / "data", "raytx.actors.shop:app")
     assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.usefixtures("on_nfs")
-def test_several_machines_with_the_resource_are_refused_and_one_is_not(tmp_path: Path) -> None:
+def test_the_resource_must_be_on_exactly_one_machine(tmp_path: Path) -> None:
     check_nodes(tmp_path, "store", ["a", "a"])
     check_nodes(tmp_path, "store", [])
     with pytest.raises(
@@ -246,7 +248,7 @@ def test_a_second_machine_does_not_open_a_database_within_a_run(
         database(path, "run 2")
 
 
-def test_a_machine_is_the_same_after_it_was_started_again() -> None:
+def test_a_machine_keeps_its_identity_after_a_reboot() -> None:
     assert is_same_machine("boot-1 id/host", "boot-2 id/host")
     assert is_same_machine("boot-1 id/container-1", "boot-1 id/container-2")
     assert not is_same_machine("boot-1 id/host", "boot-2 id/copied-image")

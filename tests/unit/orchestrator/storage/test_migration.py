@@ -106,14 +106,14 @@ def test_an_older_database_is_migrated_when_it_is_opened(old: Path) -> None:
     assert schema_of(old) == schema_after(THIRD) == 3
 
 
-def test_only_what_is_missing_is_applied(old: Path) -> None:
+def test_only_missing_migrations_are_applied(old: Path) -> None:
     OwnedDatabase(old, "shop", "run", migrations=SECOND).close()
     assert items(old)[0] == ("ink", 7, "A")
     OwnedDatabase(old, "shop", "run", migrations=THIRD).close()
     assert items(old)[0] == ("ink", 700, "A")
 
 
-def test_a_new_database_is_what_an_old_one_becomes(old: Path, tmp_path: Path) -> None:
+def test_a_new_database_equals_a_migrated_one(old: Path, tmp_path: Path) -> None:
     OwnedDatabase(old, "shop", "run", migrations=THIRD).close()
     create_database(tmp_path / "new.sqlite", FIRST, "shop", migrations=THIRD)
     with (
@@ -149,7 +149,7 @@ def test_a_migration_that_fails_changes_nothing(old: Path) -> None:
     assert items(old) == [("ink", 7), ("pen", 3)]
 
 
-def test_a_reader_migrates_nothing_and_says_who_does(old: Path) -> None:
+def test_a_reader_does_not_migrate_and_names_the_command_that_does(old: Path) -> None:
     with pytest.raises(
         DefiniteError, match=r"its schema 1 is older than this program's 3: `raytx up` brings it"
     ):
@@ -158,7 +158,7 @@ def test_a_reader_migrates_nothing_and_says_who_does(old: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ["'x'", "NULL", "0"])
-def test_a_damaged_number_is_refused(old: Path, value: str) -> None:
+def test_a_damaged_schema_number_is_refused(old: Path, value: str) -> None:
     with closing(sqlite3.connect(old)) as connection, connection:
         connection.execute(f"UPDATE meta SET value = {value} WHERE name = 'schema'")
     with pytest.raises(DefiniteError, match="meta value 'schema' is"):
@@ -227,7 +227,7 @@ def dies_while_migrated(disk: SimulatedDisk, path: Path, point: int) -> bool:
     return left < 0
 
 
-def test_the_next_program_opens_a_log_of_this_one(tmp_path: Path) -> None:
+def test_the_next_release_opens_a_log_of_this_release(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     create_log(path)
     log = Log(path)
@@ -246,7 +246,7 @@ def test_the_next_program_opens_a_log_of_this_one(tmp_path: Path) -> None:
             opened()
 
 
-def test_a_log_of_the_first_program(tmp_path: Path) -> None:
+def test_a_log_of_the_first_release_is_migrated(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     create_database(path, LOG_SCHEMA, LOG_KIND)
     assert schema_of(path) == 1
@@ -260,7 +260,7 @@ def test_a_log_of_the_first_program(tmp_path: Path) -> None:
         assert reader.verify() == []
 
 
-def test_the_next_program_opens_a_service_of_this_one(tmp_path: Path) -> None:
+def test_the_next_release_opens_a_service_database_of_this_release(tmp_path: Path) -> None:
     path = tmp_path / "vault.sqlite"
     create_store(path, "vault")
     with closing(Store(SqliteServiceTables(path, "vault", "run"))) as store:
@@ -277,7 +277,7 @@ def test_the_next_program_opens_a_service_of_this_one(tmp_path: Path) -> None:
             opened()
 
 
-def test_a_service_of_the_first_program(tmp_path: Path) -> None:
+def test_a_service_database_of_the_first_release_is_migrated(tmp_path: Path) -> None:
     path = tmp_path / "vault.sqlite"
     create_database(path, SCHEMA_SQL, service_kind("vault"))
     # It can also be read before this program has opened it.
@@ -296,6 +296,6 @@ def test_a_service_of_the_first_program(tmp_path: Path) -> None:
     [(LOG_SCHEMA, "a81c06d853a9d62e"), (SCHEMA_SQL, "a6e461694d2d9682")],
     ids=["log", "service"],
 )
-def test_the_first_schema_stays_for_ever(sql: str, digest: str) -> None:
+def test_the_first_schema_never_changes(sql: str, digest: str) -> None:
     """Databases with this schema exist: change the tables by a migration, not here."""
     assert hashlib.sha256(sql.encode()).hexdigest()[:16] == digest

@@ -63,7 +63,7 @@ def _goes_through(step: str) -> bool:
     return match is not None and match[1] not in SMALL and match[2] not in OF_WHAT_IS_OPEN
 
 
-def test_a_plan_that_goes_through_a_table_is_seen(tmp_path: Path) -> None:
+def test_a_query_plan_with_a_table_scan_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     create_log(path)
     watched = Watched()

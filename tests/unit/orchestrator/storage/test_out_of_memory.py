@@ -57,7 +57,7 @@ def group() -> Iterator[Path]:
 
 
 @pytest.mark.slow
-def test_what_was_acknowledged_before_memory_ran_out_is_there(
+def test_acknowledged_writes_survive_running_out_of_memory(
     tmp_path: Path, group: Path, occurred: Callable[..., None]
 ) -> None:
     path = tmp_path / "shop.sqlite"

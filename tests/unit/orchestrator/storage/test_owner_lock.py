@@ -65,7 +65,7 @@ def test_a_live_holder_is_killed(path: Path, holder: subprocess.Popen[str]) -> N
     assert holder.wait(timeout=10) == -signal.SIGKILL
 
 
-def test_a_released_lock_names_nobody(path: Path) -> None:
+def test_a_released_lock_has_no_holder(path: Path) -> None:
     OwnerLock(path).release()
     assert path.read_bytes() == b""
 
@@ -108,7 +108,7 @@ def test_a_process_that_is_no_longer_the_holder_is_not_killed(
     assert holder.poll() is None
 
 
-def test_a_lock_that_a_dead_holders_child_keeps_is_waited_for_without_spinning(
+def test_a_lock_kept_by_a_dead_holders_child_is_awaited_without_spinning(
     path: Path, holder: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     holder.kill()

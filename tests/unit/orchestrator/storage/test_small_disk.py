@@ -35,7 +35,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield where
 
 
-def test_the_log_refuses_finishes_and_resumes(disk: Path) -> None:
+def test_the_log_refuses_new_work_on_a_full_disk_and_resumes_later(disk: Path) -> None:
     path = disk / "log.sqlite"
     create_log(path)
     shard = Shard(LogStore(SqliteLogTables(path, "run", reserved_bytes=RESERVED), "run", 7 * DAY))
@@ -71,7 +71,7 @@ def test_a_successor_opens_the_log_on_the_full_disk(disk: Path) -> None:
         LogStore(SqliteLogTables(path, "run", reserved_bytes=RESERVED), "run", 7 * DAY)
 
 
-def test_a_service_refuses_finishes_and_resumes(disk: Path) -> None:
+def test_a_service_refuses_new_work_on_a_full_disk_and_resumes_later(disk: Path) -> None:
     path = disk / "vault.sqlite"
     create_store(path, "vault")
     store = Store(SqliteServiceTables(path, "vault", "run", reserved_bytes=RESERVED))

@@ -98,7 +98,7 @@ def test_snapshots_show_one_moment_while_others_write(
     assert sum(found) == times
 
 
-def test_without_a_common_moment_they_do_not(
+def test_snapshots_without_a_common_point_in_time_are_inconsistent(
     chain: Chain, tmp_path: Path, write_between, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "_align", lambda _: None)
@@ -106,7 +106,7 @@ def test_without_a_common_moment_they_do_not(
     assert not are_of_one_moment(counts(take_snapshots(chain.paths), tmp_path))
 
 
-def test_databases_that_are_written_without_a_gap_are_refused(
+def test_databases_that_are_written_continuously_are_refused(
     chain: Chain, write_between, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "ALIGN_S_MAX", 0.05)

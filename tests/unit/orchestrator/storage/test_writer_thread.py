@@ -146,7 +146,9 @@ async def test_a_failed_job_is_reported_and_the_next_one_runs(rig: Rig, trusted:
 
 
 @pytest.mark.parametrize("trusted", [True, False])
-async def test_a_failure_in_done_is_reported_and_the_next_job_runs(rig: Rig, trusted: bool) -> None:
+async def test_a_failure_in_the_done_callback_is_reported_and_the_next_job_runs(
+    rig: Rig, trusted: bool
+) -> None:
     if trusted:
         await rig.trusted()
 

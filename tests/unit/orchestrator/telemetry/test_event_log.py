@@ -28,7 +28,7 @@ def read(tmp_path, role="shard-0"):
     return path, [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_one_json_line_per_event(tmp_path):
+def test_each_event_is_one_json_line(tmp_path):
     event_log.configure_logging("shard-0", tmp_path, LogLevel.INFO, stderr=False)
     event_log.log_event(
         "aborted",
@@ -71,7 +71,7 @@ def test_a_disabled_level_writes_nothing(tmp_path):
     assert [line["event"] for line in read(tmp_path)[1]] == ["parked", "crashed"]
 
 
-def test_off_writes_nothing_at_all(tmp_path, capsys):
+def test_the_level_off_writes_nothing(tmp_path, capsys):
     event_log.configure_logging("shard-0", tmp_path, LogLevel.OFF)
     event_log.log_event("crashed", level="CRITICAL")
     assert not (tmp_path / "logs").exists()
@@ -137,7 +137,7 @@ def test_lines_of_user_code_are_kept_and_redacted(tmp_path):
         "client_secret=canary;",
     ],
 )
-def test_secrets_in_texts(text, occurred):
+def test_secrets_in_texts_are_redacted(text, occurred):
     redacted = event_log.redact(text)
     assert "canary" not in redacted
     assert CARD not in redacted
@@ -148,7 +148,7 @@ def test_secrets_in_texts(text, occurred):
     occurred("leaked_secret")
 
 
-def test_secrets_by_key_at_any_depth(occurred):
+def test_secrets_are_redacted_by_key_at_any_depth(occurred):
     lines = [{"sku": "A", "Password": "canary"}]
     data = {"order": {"card_token": "canary", "lines": lines}, "token": "", "n": 5, "ok": True}
     assert event_log.redact(data) == {
@@ -160,7 +160,7 @@ def test_secrets_by_key_at_any_depth(occurred):
     occurred("leaked_secret")
 
 
-def test_a_card_number_as_a_number():
+def test_a_card_number_given_as_an_integer_is_redacted():
     assert event_log.redact({"card": int(CARD)}) == {"card": "[redacted]"}
 
 
@@ -178,7 +178,7 @@ def test_a_card_number_as_a_number():
         "stocktok_x",
     ],
 )
-def test_what_is_no_secret_stays(harmless):
+def test_harmless_text_is_not_redacted(harmless):
     assert event_log.redact(harmless) == harmless
 
 

@@ -7,7 +7,7 @@ import pytest
 from chaos.dashboard_queries import BAD, Answer, open_metrics, queries
 
 
-def test_samples_of_a_series_stand_together_in_time() -> None:
+def test_the_samples_of_a_series_are_consecutive_in_time() -> None:
     late, early = ('# TYPE a gauge\na 2\nb{c="d e"} 5\n', 20.0), ("a 1\n", 10.0)
     assert open_metrics([late, early]) == 'a 1 10.000\na 2 20.000\nb{c="d e"} 5 20.000\n# EOF\n'
 
@@ -22,11 +22,11 @@ def test_samples_of_a_series_stand_together_in_time() -> None:
         (Answer("", "rate(ray_raytx_open)", 0, "expected type range vector"), True),
     ],
 )
-def test_no_answer_is_bad_where_there_was_something_to_tell(answer: Answer, bad: bool) -> None:
+def test_an_empty_query_result_fails_if_data_was_expected(answer: Answer, bad: bool) -> None:
     assert answer.verdict.startswith(BAD) is bad
 
 
-def test_no_query_has_a_variable_left() -> None:
+def test_no_query_has_an_unresolved_variable() -> None:
     found = list(queries())
     assert len(found) > 30
     assert not [expression for _, expression in found if "$" in expression]

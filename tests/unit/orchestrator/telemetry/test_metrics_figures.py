@@ -28,7 +28,7 @@ def reading(
     return figures.plain() | {"at_ms": at_ms}
 
 
-def test_a_value_lies_at_or_below_its_bound() -> None:
+def test_a_value_is_at_or_below_its_buckets_bound() -> None:
     histogram = Histogram((1, 10))
     for value in (0, 1, 2, 10, 11):
         histogram.observe(value)
@@ -36,14 +36,14 @@ def test_a_value_lies_at_or_below_its_bound() -> None:
     assert histogram.sum == 24
 
 
-def test_a_quantile_is_as_fine_as_its_buckets() -> None:
+def test_a_quantile_is_as_precise_as_its_buckets() -> None:
     assert quantile([1, 10], [0, 0, 0], 0.5) is None
     assert quantile([1, 10], [0, 10, 0], 0.5) == 5.5
     assert quantile([1, 10], [10, 0, 0], 1.0) == 1
     assert quantile([1, 10], [0, 0, 3], 0.5) == 10
 
 
-def test_more_codes_than_the_limit_share_one_series() -> None:
+def test_codes_beyond_the_limit_share_one_series() -> None:
     counts = Counts()
     for number in range(CODES_MAX + 5):
         counts.decide("buy", f"SKU_{number}", 1)
@@ -78,7 +78,7 @@ def test_labels_carry_no_secret() -> None:
     assert "tok_" not in str(found)
 
 
-def test_labels_are_short_and_ascii_and_what_becomes_the_same_is_added_up() -> None:
+def test_labels_are_short_ascii_and_colliding_labels_are_summed() -> None:
     figures = MetricsSnapshot(0)
     figures.value("retries", 1, service="payment", code="Zahlung ungültig")
     figures.value("retries", 2, service="payment", code="x" * 70 + "1")
@@ -102,13 +102,13 @@ def test_a_rate_is_the_difference_of_two_readings() -> None:
     assert window(first, first).rate("transactions") is None
 
 
-def test_a_restarted_actor_counts_from_nothing() -> None:
+def test_a_restarted_actor_counts_from_zero() -> None:
     found = window(reading(1_000, 1_000, took=[500]), reading(4_000, 6, since_ms=2_000, took=[5]))
     assert found.rate("transactions", outcome="committed") == 3
     assert found.quantile("decide_ms", 1) == 5
 
 
-def test_a_quantile_of_the_time_between_leaves_out_what_was_before() -> None:
+def test_a_quantile_between_two_readings_excludes_earlier_samples() -> None:
     before, after = reading(0, 0, took=[5_000] * 100), reading(1, 0, took=[5_000] * 100 + [2] * 10)
     assert window(before, after).quantile("decide_ms", 0.99) == pytest.approx(2, abs=0.1)
     assert window(None, after).quantile("decide_ms", 0.5) > 3_000

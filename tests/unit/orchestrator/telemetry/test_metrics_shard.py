@@ -71,7 +71,7 @@ def test_a_commit_and_an_abort_are_counted_by_outcome_and_code() -> None:
     assert total(reported, "open") == 0
 
 
-def test_what_an_earlier_incarnation_decided_is_not_counted_again() -> None:
+def test_decisions_of_an_earlier_incarnation_are_not_counted_again() -> None:
     bench = CoreBench(
         adopted=[
             stored_transaction(1, Decision.COMMIT),
@@ -131,7 +131,7 @@ def test_connections_that_were_refused_are_counted_by_reason() -> None:
     ]
 
 
-def test_codes_without_end_are_counted_together() -> None:
+def test_too_many_distinct_codes_are_counted_together() -> None:
     meter = ShardMeter({})
     for number in range(SERIES_MAX + 10):
         meter.notice(LogEvent("retry", "DEBUG", "", service="A", code=f"BUSY_{number}"))
@@ -141,7 +141,7 @@ def test_codes_without_end_are_counted_together() -> None:
     assert total(reported, "retries", code=OTHER) == 10
 
 
-def test_a_shard_that_recovers_says_only_that() -> None:
+def test_a_recovering_shard_reports_only_its_state() -> None:
     reported = ShardMeter({}).snapshot(None, None, {}, 1)
     assert (total(reported, "serving"), total(reported, "restarts"), set(reported["metrics"])) == (
         0,

@@ -103,19 +103,19 @@ def alert_queries(text: str) -> Iterator[Query]:
             )
 
 
-def test_the_dashboard_asks_for_what_there_is() -> None:
+def test_the_dashboard_queries_only_existing_metrics() -> None:
     queries = list(dashboard_queries(shipped(GRAFANA)))
     assert len(queries) > 30
     assert [reported for query in queries for reported in problems(query)] == []
 
 
-def test_the_alerts_ask_for_what_there_is() -> None:
+def test_the_alerts_query_only_existing_metrics() -> None:
     queries = list(alert_queries(shipped(ALERTS)))
     assert len(queries) > 10
     assert [reported for query in queries for reported in problems(query)] == []
 
 
-def test_nothing_that_is_shown_or_judged_mixes_deployments() -> None:
+def test_no_panel_or_alert_mixes_deployments() -> None:
     for expression, _ in dashboard_queries(shipped(GRAFANA)):
         assert [
             selector
@@ -150,7 +150,7 @@ def refused_files(configuration: dict) -> list[str]:
     ]
 
 
-def test_the_documented_configuration_is_one_that_prometheus_takes() -> None:
+def test_the_documented_configuration_is_valid_for_prometheus() -> None:
     page = (Path(__file__).parents[4] / "docs/how-to/monitor.md").read_text()
     (block,) = [
         block
@@ -179,7 +179,7 @@ def test_a_path_that_prometheus_refuses_is_caught(path: str) -> None:
     assert refused_files({"scrape_configs": [{"file_sd_configs": [{"files": [path]}]}]}) == [path]
 
 
-def test_panels_do_not_lie_on_each_other() -> None:
+def test_panels_do_not_overlap() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in json.loads(shipped(GRAFANA))["panels"]:
         place = panel["gridPos"]
@@ -225,5 +225,5 @@ def test_a_wrong_name_or_label_is_caught(query: Query) -> None:
         ('max by (actor) (ray_raytx_epoch{actor=~"shard-.*"})', "{{actor}}"),
     ],
 )
-def test_a_right_one_is_not(query: Query) -> None:
+def test_a_correct_name_or_label_is_accepted(query: Query) -> None:
     assert problems(query) == []

@@ -37,7 +37,7 @@ from raytx.orchestrator.wire.records import (
 NOW_MS = 1_700_000_000_000
 
 
-async def test_the_log_reports_what_it_stored_and_what_is_parked(tmp_path: Path) -> None:
+async def test_the_log_reports_its_stored_records_and_parked_transactions(tmp_path: Path) -> None:
     create_log(tmp_path / "log" / "log.sqlite")
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs" / "log-1.jsonl").write_bytes(b"12345")
@@ -111,7 +111,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     store.close()
 
 
-def test_sizes_of_what_is_not_there_are_nothing(tmp_path: Path) -> None:
+def test_missing_files_have_size_zero(tmp_path: Path) -> None:
     missing = tmp_path / "missing"
     assert (database_bytes(missing), directory_bytes(missing), free_bytes(missing)) == (0, 0, 0)
     assert free_bytes(tmp_path) > 0

@@ -67,7 +67,7 @@ def test_without_actors_there_is_no_text() -> None:
     assert to_text([], "") == to_text([{"name": "log"}], "") == ""
 
 
-def test_of_a_scrape_only_what_is_of_raytx_is_kept() -> None:
+def test_only_raytx_metrics_are_kept_from_a_scrape() -> None:
     text = (
         "# HELP ray_tasks x\nray_tasks 1\n# HELP ray_raytx_open y\n# TYPE ray_raytx_open gauge\n"
         "ray_raytx_open 3\n"
@@ -92,7 +92,7 @@ def test_an_agent_that_does_not_answer_is_named(listens, cause) -> None:
     assert has_samples(f"{text}ray_raytx_open 3\n")
 
 
-def test_an_agent_that_ends_in_the_middle_of_its_answer_is_named() -> None:
+def test_an_agent_that_disconnects_during_its_answer_is_named() -> None:
     with socket.create_server(("127.0.0.1", 0)) as agent, ThreadPoolExecutor() as pool:
         address = f"127.0.0.1:{agent.getsockname()[1]}"
         scraped = pool.submit(scrape, [address], {}, timeout_s=60)
@@ -102,7 +102,7 @@ def test_an_agent_that_ends_in_the_middle_of_its_answer_is_named() -> None:
     assert scraped.result().startswith(f"# no answer from {address}: ")
 
 
-def test_agents_of_a_shared_cluster_give_one_text_of_one_deployment() -> None:
+def test_agents_of_a_shared_cluster_give_the_metrics_of_one_deployment() -> None:
     first = status_of_a_shard()
     second = first | {"name": "shard-1"}
     theirs, silent = to_text([first], "raytx-0badcafe-1"), "# no answer from a node\n"
@@ -122,13 +122,13 @@ def test_the_table_shows_values_and_quantiles() -> None:
     assert "no answer from log" in shown
 
 
-def test_what_ships_is_printed_without_a_deployment() -> None:
+def test_the_shipped_dashboard_and_alerts_print_without_a_deployment() -> None:
     printed = CliRunner().invoke(cli, ["metrics", "--grafana"])
     assert json.loads(printed.stdout)["title"] == "raytx"
     assert "alert: RaytxParked" in CliRunner().invoke(cli, ["metrics", "--alerts"]).stdout
 
 
-def test_the_actors_are_asked_where_the_agents_have_nothing(tmp_path, monkeypatch) -> None:
+def test_the_actors_are_queried_if_the_agents_have_no_metrics(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(Deployment, "statuses", lambda _: [status_of_a_shard()])
     with in_a_process(tmp_path, 1):
         printed = CliRunner().invoke(cli, ["metrics", "--prometheus", "--data", str(tmp_path)])
@@ -137,7 +137,7 @@ def test_the_actors_are_asked_where_the_agents_have_nothing(tmp_path, monkeypatc
     assert "no answer" not in printed.stdout
 
 
-def test_nothing_runs_is_exit_code_3(tmp_path) -> None:
+def test_the_exit_code_is_3_without_a_running_deployment(tmp_path) -> None:
     assert CliRunner().invoke(cli, ["metrics", "--data", str(tmp_path)]).exit_code == 3
 
 

@@ -156,7 +156,7 @@ def test_no_secret_is_found(tops: dict[str, Path]) -> None:
     assert report["control"] > TRANSACTIONS
 
 
-def test_the_secrets_were_there_to_be_found(tops: dict[str, Path]) -> None:
+def test_the_planted_secrets_reached_the_deployment(tops: dict[str, Path]) -> None:
     stores = b"".join(path.read_bytes() for path in tops["data"].rglob("*.sqlite*"))
     for secret in (canary_app.TYPED, canary_app.NAMED, canary_app.TOKEN, canary_app.CARD):
         assert secret.encode() in stores
@@ -180,7 +180,7 @@ def test_a_line_that_user_code_writes_in_a_command_is_redacted(
     assert canary_app.TOKEN not in result.output
 
 
-def test_the_services_leak_wherever_they_can(tops: dict[str, Path]) -> None:
+def test_the_test_services_try_every_way_to_leak(tops: dict[str, Path]) -> None:
     lines = "".join(path.read_text() for path in (tops["data"] / "logs").iterdir())
     for event in ("handler_failed", "aborted", "parked", '"event":"log"'):
         assert event in lines

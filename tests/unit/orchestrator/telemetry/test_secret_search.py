@@ -25,7 +25,7 @@ def tops(tmp_path: Path) -> dict[str, Path]:
     return {name: tmp_path / name for name in ("data", "answers", "ray")}
 
 
-def test_a_clean_deployment_has_none_but_in_its_databases(tops: dict[str, Path]) -> None:
+def test_a_clean_deployment_has_secrets_only_in_its_databases(tops: dict[str, Path]) -> None:
     assert search(tops, WANTED) == {"pin": [], "other": []}
 
 
@@ -66,7 +66,7 @@ def test_a_secret_in_the_name_of_a_file_is_found(tops: dict[str, Path], tmp_path
     assert search(tops, WANTED)["pin"] == [f"ray/worker-{SECRET}.log"]
 
 
-def test_the_verdict(
+def test_the_verdict_follows_the_findings(
     tops: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(os.environ, "RAYTX_CANARY", "unset")

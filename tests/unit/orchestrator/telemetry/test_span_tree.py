@@ -61,11 +61,11 @@ def test_a_complete_tree_has_no_problems() -> None:
         (whole(start="3"), "begins after"),
     ],
 )
-def test_a_broken_tree_is_seen(broken: list[dict[str, Any]], reported: str) -> None:
+def test_a_broken_tree_is_detected(broken: list[dict[str, Any]], reported: str) -> None:
     assert any(reported in problem for problem in problems(broken, steps=STEPS, recovered=True))
 
 
-def test_a_recovery_that_was_none_is_seen() -> None:
+def test_a_falsely_claimed_recovery_is_detected() -> None:
     assert problems(whole(), steps=STEPS) == [
         "the root tells of ['recovered', 'decided']: a recovery has not happened"
     ]
@@ -77,7 +77,7 @@ def test_the_callers_span_is_above_the_root() -> None:
     assert problems(below, steps=STEPS, recovered=True) == ["0 roots"]
 
 
-def test_files_are_read_up_to_a_line_that_was_cut(tmp_path) -> None:
+def test_files_are_read_up_to_a_truncated_line(tmp_path) -> None:
     file = tmp_path / "shard.jsonl"
     file.write_text(json.dumps(span("a", "1", None)) + "\n" + '{"name": "cut')
     assert [one["name"] for one in transactions_spans(spans_of([file]), "x")] == ["a"]

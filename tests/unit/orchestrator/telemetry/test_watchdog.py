@@ -93,7 +93,7 @@ class Rig:
             await asyncio.sleep(0)
 
 
-async def test_one_job_without_progress_ends_the_process_and_says_where() -> None:
+async def test_a_job_without_progress_exits_the_process_and_names_its_line() -> None:
     rig = Rig()
     with rig.jobs:
         await rig.check(CHECKS)
@@ -104,7 +104,7 @@ async def test_one_job_without_progress_ends_the_process_and_says_where() -> Non
     assert "test_one_job_without_progress_ends_the_process" in stack
 
 
-async def test_many_jobs_and_idle_time_do_not_end_the_process() -> None:
+async def test_many_jobs_and_idle_time_do_not_trigger_the_watchdog() -> None:
     rig = Rig()
     for _ in range(5):
         with rig.jobs:
@@ -113,14 +113,14 @@ async def test_many_jobs_and_idle_time_do_not_end_the_process() -> None:
     assert not rig.ends.reported
 
 
-async def test_a_job_that_raises_has_ended() -> None:
+async def test_a_job_that_raises_counts_as_finished() -> None:
     turns = ProgressCounter()
     with pytest.raises(OSError, match="gone"), turns:
         raise OSError("gone")
     assert turns.progress() is None
 
 
-async def test_a_job_on_the_event_loop_needs_progress_and_is_named_if_it_has_none() -> None:
+async def test_a_stalled_job_on_the_event_loop_is_named() -> None:
     rig = Rig()
 
     def check() -> None:
@@ -152,7 +152,7 @@ async def test_time_in_which_the_process_was_stopped_does_not_count() -> None:
     assert rig.ends.reported
 
 
-async def test_a_blocked_event_loop_ends_the_process(ends: Ends) -> None:
+async def test_a_blocked_event_loop_triggers_the_watchdog(ends: Ends) -> None:
     watchdog = Watchdog(SHORT.stuck_after_ms)
     watchdog.start()
     # Blocks the loop until the watchdog detects it.
@@ -162,7 +162,7 @@ async def test_a_blocked_event_loop_ends_the_process(ends: Ends) -> None:
     assert "test_a_blocked_event_loop" in ends.reported[0][2]
 
 
-async def test_a_running_event_loop_does_not_end_the_process(ends: Ends) -> None:
+async def test_a_running_event_loop_does_not_trigger_the_watchdog(ends: Ends) -> None:
     watchdog = Watchdog(SHORT.stuck_after_ms)
     watchdog.start()
     # Long enough for the watchdog to end the process, if it wrongly would.
@@ -171,7 +171,7 @@ async def test_a_running_event_loop_does_not_end_the_process(ends: Ends) -> None
     assert not ends.reported
 
 
-def test_a_closed_event_loop_does_not_end_the_process(ends: Ends) -> None:
+def test_a_closed_event_loop_does_not_trigger_the_watchdog(ends: Ends) -> None:
     async def make() -> Watchdog:
         return Watchdog(STUCK_MS)
 
@@ -274,7 +274,7 @@ def prepares(*requests: Request) -> bytes:
     return encode(CommandBatch(1, "shard-0", "a", commands))
 
 
-async def test_a_service_whose_handler_never_returns_ends(
+async def test_a_service_exits_if_its_handler_never_returns(
     tmp_path, ends: Ends, gate: threading.Event, occurred
 ) -> None:
     host = participant(tmp_path)
@@ -287,7 +287,7 @@ async def test_a_service_whose_handler_never_returns_ends(
     occurred("stuck_process")
 
 
-async def test_a_service_whose_calls_to_the_outside_are_blocked_for_ever_ends(
+async def test_a_service_exits_if_its_external_calls_block_forever(
     tmp_path, ends: Ends, gate: threading.Event
 ) -> None:
     host = participant(tmp_path)
@@ -302,7 +302,7 @@ async def test_a_service_whose_calls_to_the_outside_are_blocked_for_ever_ends(
     await host.close()
 
 
-async def test_a_long_batch_with_progress_does_not_end_the_process(
+async def test_a_long_batch_with_progress_does_not_trigger_the_watchdog(
     tmp_path, ends: Ends, monkeypatch
 ) -> None:
     monkeypatch.setattr(Slow, "each_s", 0.2)
@@ -321,7 +321,7 @@ async def test_a_long_batch_with_progress_does_not_end_the_process(
     await host.close()
 
 
-async def test_a_log_whose_disk_never_answers_ends(
+async def test_the_log_exits_if_its_disk_never_answers(
     tmp_path, ends: Ends, monkeypatch, occurred
 ) -> None:
     create_log(tmp_path / "log" / "log.sqlite")
@@ -369,7 +369,7 @@ class Log:
         )
 
 
-async def test_a_shard_whose_request_builder_never_returns_ends(
+async def test_a_shard_exits_if_its_request_builder_never_returns(
     tmp_path, ends: Ends, gate: threading.Event, occurred
 ) -> None:
     key = next(f"k{n}" for n in count() if partition_of_key(f"k{n}") % 2 == 0)
@@ -418,7 +418,7 @@ asyncio.run(main())
     ],
 )
 @pytest.mark.slow
-def test_a_stuck_process_ends_and_says_where(stuck: str, code: int, says: str) -> None:
+def test_a_stuck_process_exits_and_names_its_line(stuck: str, code: int, says: str) -> None:
     program = [sys.executable, "-c", PROCESS.format(stuck=stuck)]
     ended = subprocess.run(program, capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == code, ended.stderr

@@ -80,7 +80,9 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
     assert backlog(NOW + 40_000 + UNFINISHED_MS + 1).unfinished == 2
 
 
-def test_a_partial_count_of_parked_transactions_says_so(tmp_path: Path, monkeypatch) -> None:
+def test_a_partial_count_of_parked_transactions_is_marked_as_partial(
+    tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setattr(backlog_module, "PARKED_MAX", 1)
     path = tmp_path / "log.sqlite"
     found = backlog_at(path)(NOW + 1_000)
@@ -93,7 +95,7 @@ def test_a_partial_count_of_parked_transactions_says_so(tmp_path: Path, monkeypa
     assert (found.parked_more, sum(found.parked.values())) == (True, 2)
 
 
-def test_one_that_is_parked_undecided_is_not_late(tmp_path: Path) -> None:
+def test_an_undecided_parked_transaction_is_not_late(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     backlog_at(path)
     with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
@@ -102,7 +104,7 @@ def test_one_that_is_parked_undecided_is_not_late(tmp_path: Path) -> None:
     assert LogReader(SqliteLogSnapshot(path)).backlog(DEADLINE_MS + OVERDUE_MS + 1).overdue == 0
 
 
-def test_an_empty_log_has_none(tmp_path: Path) -> None:
+def test_an_empty_log_has_no_backlog(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     create_log(path)
     LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000).close()

@@ -123,7 +123,7 @@ async def test_no_caller_is_answered_before_the_commit() -> None:
     writer.close()
 
 
-async def test_a_job_runs_in_order_and_its_caller_may_have_gone() -> None:
+async def test_a_job_runs_in_order_even_if_its_caller_has_gone() -> None:
     store = GatedStore()
     writer, _, _ = make(store)
     left, stayed = writer.append(request(1)), writer.call(lambda found: found is store)
@@ -147,7 +147,7 @@ async def test_a_full_disk_is_reported_and_the_next_append_is_tried() -> None:
     writer.close()
 
 
-async def test_after_a_full_disk_memory_holds_what_is_durable(tmp_path: Path) -> None:
+async def test_after_a_full_disk_memory_matches_the_durable_state(tmp_path: Path) -> None:
     store, append = full_store(tmp_path / "log.sqlite")
     writer, failures, _ = make(store)
     with pytest.raises(IndefiniteError, match="disk is full"):
@@ -164,7 +164,7 @@ async def test_after_a_full_disk_memory_holds_what_is_durable(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("code", [sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL])
-async def test_no_caller_is_answered_once_memory_cannot_be_read_again(
+async def test_no_caller_is_answered_if_the_state_cannot_be_reloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     store, append = full_store(tmp_path / "log.sqlite")
@@ -181,7 +181,7 @@ async def test_no_caller_is_answered_once_memory_cannot_be_read_again(
     writer.close()
 
 
-async def test_an_error_while_answering_is_of_unknown_outcome_too(
+async def test_an_error_while_answering_also_has_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = GatedStore()
@@ -217,7 +217,7 @@ async def test_after_an_error_of_unknown_outcome_no_caller_is_answered(
     occurred("partial_group_commit")
 
 
-async def test_a_small_append_runs_on_the_loop_where_jobs_are_quick(
+async def test_a_small_append_runs_on_the_event_loop_if_jobs_are_fast(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(writer_module, "QUICK_S", 10.0)

@@ -74,7 +74,7 @@ async def status(log: TransactionLog) -> dict[str, Any]:
     return found
 
 
-async def test_calls_wait_until_it_serves(log: TransactionLog) -> None:
+async def test_calls_wait_until_the_log_is_serving(log: TransactionLog) -> None:
     assert (await status(log))["state"] == "recovering"
     assert [result.status for result in (await begin(log)).results] == [AppendStatus.STORED]
     found = await status(log)
@@ -87,7 +87,7 @@ async def test_calls_wait_until_it_serves(log: TransactionLog) -> None:
     )
 
 
-async def test_what_is_stored_is_read(log: TransactionLog) -> None:
+async def test_stored_records_can_be_read(log: TransactionLog) -> None:
     await begin(log)
     (stored,) = msgspec.msgpack.decode(
         await log.load(encode(LoadRequest([], [TXN]))), type=list[StoredTransaction]
@@ -99,7 +99,7 @@ async def test_what_is_stored_is_read(log: TransactionLog) -> None:
     assert msgspec.msgpack.decode(await log.load(encode(LoadRequest(["other"], ["f" * 32])))) == []
 
 
-async def test_an_undecided_sleeper_can_be_loaded_as_its_id(log: TransactionLog) -> None:
+async def test_an_undecided_sleeper_can_be_loaded_as_just_its_id(log: TransactionLog) -> None:
     async def load_after(sequence: int, record: Record) -> StoredTransaction | str:
         await log.append(encode(AppendRequest(1, 0, "first", sequence, [EpochRecord(1, record)])))
         answer = await log.load(encode(LoadRequest([], [TXN], sleepers_by_id=True)))
@@ -147,7 +147,7 @@ async def test_appends_wait_for_one_step_of_a_purge_only(
     log._readers.shutdown()
 
 
-async def test_owners(log: TransactionLog) -> None:
+async def test_the_log_reports_the_owners_of_partitions(log: TransactionLog) -> None:
     await begin(log)
     assert msgspec.msgpack.decode(await log.owner(7)) == {
         "shard": 0,
@@ -180,7 +180,7 @@ async def test_services_report_their_databases(log: TransactionLog) -> None:
         ),
     ],
 )
-async def test_a_malformed_append_harms_nobody_else(
+async def test_a_malformed_append_does_not_affect_other_callers(
     log: TransactionLog, payload: bytes, occurred
 ) -> None:
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
@@ -201,7 +201,7 @@ async def test_a_refused_database_is_reported_and_other_calls_fail(tmp_path: Pat
     actor._readers.shutdown()
 
 
-async def test_a_log_that_cannot_begin_to_serve_ends(
+async def test_a_log_that_cannot_start_serving_exits(
     log: TransactionLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = asyncio.get_running_loop().create_future()
@@ -217,7 +217,7 @@ async def test_a_log_that_cannot_begin_to_serve_ends(
     log._writer.close()
 
 
-async def test_another_log_than_the_deployments_is_refused(tmp_path: Path) -> None:
+async def test_a_log_of_another_deployment_is_refused(tmp_path: Path) -> None:
     create_log(tmp_path / "log" / "log.sqlite")
     (tmp_path / "created.json").write_text('{"schema": 1, "log": "ffff", "services": {}}')
     actor = TransactionLog(spec(tmp_path))

@@ -128,7 +128,9 @@ def reader(path: Path) -> Iterator[LogReader]:
         (TransactionQuery(key="nobody's"), []),
     ],
 )
-def test_find(reader: LogReader, query: TransactionQuery, expected: list[str]) -> None:
+def test_find_applies_its_filters(
+    reader: LogReader, query: TransactionQuery, expected: list[str]
+) -> None:
     assert [found.transaction for found in reader.find(query)] == expected
 
 
@@ -136,7 +138,7 @@ def test_find(reader: LogReader, query: TransactionQuery, expected: list[str]) -
     "query",
     [TransactionQuery(state="done"), TransactionQuery(limit=0), TransactionQuery(limit=10_001)],
 )
-def test_a_query_that_makes_no_sense_is_refused(reader: LogReader, query: TransactionQuery) -> None:
+def test_an_invalid_query_is_refused(reader: LogReader, query: TransactionQuery) -> None:
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
         reader.find(query)
 
@@ -166,7 +168,7 @@ def test_rare_transactions_are_found_by_an_index(path: Path, query: TransactionQ
     reader.close()
 
 
-def test_a_summary_says_why(reader: LogReader) -> None:
+def test_a_summary_gives_the_reason_for_an_abort(reader: LogReader) -> None:
     (found,) = reader.find(TransactionQuery(code="OUT_OF_STOCK"))
     assert (
         found.state,
@@ -227,11 +229,11 @@ def test_records_come_in_the_order_in_which_they_were_stored(reader: LogReader) 
     assert reader.epochs() == {7: 1}
 
 
-def test_iterate_goes_in_id_order(reader: LogReader) -> None:
+def test_iterate_returns_transactions_in_id_order(reader: LogReader) -> None:
     assert [found.transaction for found in reader.iterate()] == IDS
 
 
-def test_stored_and_by_key(reader: LogReader) -> None:
+def test_a_transaction_is_found_by_id_and_by_key(reader: LogReader) -> None:
     stored = reader.stored(PARKED)
     assert stored is not None
     assert stored == reader.by_key("key-4")
@@ -245,13 +247,13 @@ def test_stored_and_by_key(reader: LogReader) -> None:
     assert reader.by_key("nobody's") is None
 
 
-def test_load_finds_by_key_and_by_id_and_everything_once(reader: LogReader) -> None:
+def test_load_finds_by_key_and_by_id_without_duplicates(reader: LogReader) -> None:
     found = reader.load(["key-4", "nobody's"], [PARKED, IDS[0], "f" * 32])
     assert sorted(stored.begun.transaction for stored in found) == sorted({PARKED, IDS[0]})
     assert reader.load([], []) == []
 
 
-def test_history_is_in_the_order_of_durability(reader: LogReader) -> None:
+def test_history_is_in_the_order_of_storage(reader: LogReader) -> None:
     history = reader.history(ABORTED)
     assert [found.record for found in history] == HISTORY[6:9]
     assert [(found.sequence, found.at_ms) for found in history] == [(7, NOW), (8, NOW), (9, NOW)]
@@ -260,7 +262,7 @@ def test_history_is_in_the_order_of_durability(reader: LogReader) -> None:
     assert reader.history("f" * 32) == []
 
 
-def test_counts(reader: LogReader) -> None:
+def test_transactions_are_counted(reader: LogReader) -> None:
     assert reader.counts() == {
         "preparing": 1,
         "committing": 2,
@@ -369,7 +371,7 @@ def grown(record: Record) -> list[str]:
         (["DELETE FROM parkings"], "the index has 0 Parked records, the log holds 1"),
     ],
 )
-def test_verify_finds(path: Path, damage: list[str], problem: str) -> None:
+def test_verify_finds_each_kind_of_damage(path: Path, damage: list[str], problem: str) -> None:
     connection = sqlite3.connect(path, isolation_level=None)
     for statement in damage:
         connection.execute(statement)

@@ -53,7 +53,7 @@ def test_the_watermark_is_held_back_by_the_oldest_open_transaction(log: Log) -> 
     assert sole(log.store.append([log.request()], NOW + 63_000)).watermark_ms == NOW + 53_000
 
 
-def test_a_parked_transaction_is_exempt_instead(log: Log) -> None:
+def test_a_parked_transaction_is_exempt_and_does_not_hold_the_watermark(log: Log) -> None:
     log.retention_ms = 10_000
     log.reopen()
     log.take()
@@ -72,7 +72,7 @@ def test_a_parked_transaction_is_exempt_instead(log: Log) -> None:
     assert (reply.watermark_ms, reply.exempt) == (NOW + 59_000, [])
 
 
-def test_what_begins_below_the_watermark_is_exempt_at_once(log: Log) -> None:
+def test_a_transaction_that_begins_below_the_watermark_is_exempt_at_once(log: Log) -> None:
     """The shard's clock is behind, and it has not seen the watermark yet."""
     log.retention_ms = 10_000
     log.reopen()
@@ -98,7 +98,7 @@ def test_the_watermark_never_falls(log: Log) -> None:
     assert log.store.watermark_ms == NOW + 50_000
 
 
-def test_the_watermark_catches_up_once_what_held_it_has_ended(log: Log) -> None:
+def test_the_watermark_catches_up_once_the_blocking_transaction_has_ended(log: Log) -> None:
     elapsed_ms = 5_000_000
     log.retention_ms, log.clock = 10_000, lambda: elapsed_ms
     log.reopen()
@@ -114,7 +114,7 @@ def test_the_watermark_catches_up_once_what_held_it_has_ended(log: Log) -> None:
     assert log.store.watermark_ms == NOW + 52_000
 
 
-def test_purging_forgets_what_ended_before_the_watermark(log: Log, occurred) -> None:
+def test_purging_removes_transactions_that_ended_before_the_watermark(log: Log, occurred) -> None:
     log.retention_ms = 10_000
     log.reopen()
     log.take()
@@ -191,7 +191,7 @@ def test_a_parked_transaction_keeps_its_own_records_and_no_others(
     occurred("read_after_compaction")
 
 
-def test_records_that_were_kept_go_with_their_transaction(compacted: tuple[Log, str]) -> None:
+def test_retained_records_are_purged_with_their_transaction(compacted: tuple[Log, str]) -> None:
     log, parked = compacted
     log.append(
         Parked(parked, "a", "", "", NOW + 60_000), Ended(parked, NOW + 60_000), now_ms=NOW + 60_000
@@ -235,7 +235,7 @@ def test_records_that_were_kept_go_with_their_transaction(compacted: tuple[Log, 
         ("DELETE FROM records WHERE sequence = 34", "records 34 to 34 are missing at the end"),
     ],
 )
-def test_damage_of_kept_records_is_found(
+def test_damage_to_retained_records_is_found(
     compacted: tuple[Log, str], damage: str, problem: str
 ) -> None:
     log, parked = compacted
@@ -245,7 +245,7 @@ def test_damage_of_kept_records_is_found(
     assert problem.format(parked=parked) in problems(log)
 
 
-def test_a_key_is_remembered_for_the_retention_period_though_its_shards_clock_was_behind(
+def test_a_key_is_kept_for_the_retention_period_even_if_its_shards_clock_was_behind(
     log: Log,
 ) -> None:
     """The machine was suspended for the whole retention period, and the shard's clock with it."""

@@ -57,7 +57,7 @@ def log(path: Path) -> Iterator[Log]:
     log.store.close()
 
 
-def test_a_whole_transaction_in_one_batch(log: Log) -> None:
+def test_a_whole_transaction_can_be_stored_in_one_batch(log: Log) -> None:
     log.take()
     txn = log.id()
     results = log.append(begun(txn, "k"), decided(txn, COMMIT), Ended(txn, NOW))
@@ -135,7 +135,7 @@ def test_a_key_is_bound_once(log: Log) -> None:
     assert log.store.last_record == 1
 
 
-def test_the_same_key_twice_in_one_batch(log: Log) -> None:
+def test_the_same_key_twice_in_one_batch_is_bound_once(log: Log) -> None:
     log.take()
     first, second, third = log.id(), log.id(), log.id()
     results = log.append(
@@ -149,7 +149,7 @@ def test_the_same_key_twice_in_one_batch(log: Log) -> None:
     assert results[2].stored.state is TransactionState.ABORTING
 
 
-def test_the_same_key_from_two_requests_of_one_group(log: Log) -> None:
+def test_the_same_key_from_two_requests_of_one_group_is_bound_once(log: Log) -> None:
     log.take()
     first, second = log.id(), log.id()
     replies = log.store.append(
@@ -178,14 +178,14 @@ def test_the_first_decision_wins(log: Log) -> None:
     assert log.store.last_record == 3
 
 
-def test_rival_decisions_in_one_batch(log: Log) -> None:
+def test_the_first_of_two_decisions_in_one_batch_wins(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     results = log.append(decided(txn, ABORT, "E_TIMEOUT"), decided(txn, COMMIT))
     assert [result.decided for result in results] == [decided(txn, ABORT, "E_TIMEOUT")] * 2
 
 
-def test_records_of_what_was_never_begun_are_unknown(log: Log) -> None:
+def test_records_of_a_transaction_that_never_began_are_unknown(log: Log) -> None:
     log.take()
     txn = log.id()
     assert (
@@ -197,7 +197,7 @@ def test_records_of_what_was_never_begun_are_unknown(log: Log) -> None:
     assert log.store.last_record == 0
 
 
-def test_the_end_needs_a_decision_and_may_be_repeated(log: Log) -> None:
+def test_an_ended_record_needs_a_decision_and_may_be_repeated(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     assert statuses(log.append(Ended(txn, NOW))) == ["UNKNOWN"]
@@ -209,7 +209,7 @@ def test_the_end_needs_a_decision_and_may_be_repeated(log: Log) -> None:
     assert log.store.last_record == 3
 
 
-def test_what_ends_is_parked_no_more(log: Log) -> None:
+def test_an_ended_transaction_is_no_longer_parked(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     log.append(Parked(txn, "pay", "E_X", "no", NOW), decided(txn, COMMIT), Ended(txn, NOW))
@@ -228,7 +228,7 @@ def test_a_late_cancel_of_an_earlier_epoch_is_fenced(log: Log) -> None:
     assert log.store.last_record == 0
 
 
-def test_an_error_that_is_no_full_disk_is_not_tried_again(log: Log) -> None:
+def test_an_error_other_than_a_full_disk_is_not_retried(log: Log) -> None:
     log.take()
     connection = log.store.tables.database.connection
     connection.execute("PRAGMA query_only = 1")
@@ -238,7 +238,7 @@ def test_an_error_that_is_no_full_disk_is_not_tried_again(log: Log) -> None:
     assert log.store.register_store("payment", "u1", 1) == ""
 
 
-def test_parked_steps_come_and_go_and_are_not_repeated(log: Log) -> None:
+def test_steps_are_parked_and_unparked_without_duplicate_records(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     first, again = (
@@ -284,7 +284,7 @@ def test_a_cancel_of_a_known_key_returns_its_transaction(log: Log) -> None:
     )
 
 
-def test_taking_raises_epochs_and_returns_what_is_open(log: Log) -> None:
+def test_taking_partitions_raises_epochs_and_returns_open_transactions(log: Log) -> None:
     assert log.take().epochs == [1, 1]
     open_txn, done = log.begin("open"), log.begin("done")
     log.append(decided(open_txn, COMMIT), decided(done, COMMIT), Ended(done, NOW))
@@ -297,7 +297,7 @@ def test_taking_raises_epochs_and_returns_what_is_open(log: Log) -> None:
     assert log.store.owner(9) is None
 
 
-def test_a_repeated_take_of_the_owner_changes_nothing(log: Log) -> None:
+def test_the_owner_taking_its_partitions_again_changes_nothing(log: Log) -> None:
     log.take()
     log.begin("k")
     first = log.take("second")
@@ -315,7 +315,7 @@ def test_restarts_are_counted_within_one_run(log: Log) -> None:
     assert log.take("d", run="next").restarts == 0
 
 
-def test_a_shard_of_another_run_takes_nothing(log: Log) -> None:
+def test_a_shard_of_another_run_cannot_take_partitions(log: Log) -> None:
     """Such a shard may have had other partitions, and what it took would not be served."""
     log.take("mine")
     refused = log.store.take(TakeRequest(1, 2, "of an earlier run", [7], 1, "earlier"), NOW)
@@ -325,7 +325,7 @@ def test_a_shard_of_another_run_takes_nothing(log: Log) -> None:
     assert (owner.shard, owner.epoch, owner.incarnation) == (0, 1, "mine")
 
 
-def test_recoveries_rise_only_without_progress(log: Log) -> None:
+def test_the_recovery_count_rises_only_without_progress(log: Log) -> None:
     log.take("a")
     txn = log.id()
     log.append(begun(txn, "k"), incarnation="a")
@@ -340,7 +340,7 @@ def test_recoveries_rise_only_without_progress(log: Log) -> None:
     assert counts == [1, 2, 3, 1, 2, 3, 1]
 
 
-def test_a_new_run_is_no_crash_and_keeps_the_count_of_earlier_ones(log: Log) -> None:
+def test_a_new_run_does_not_count_as_a_crash_and_keeps_the_earlier_count(log: Log) -> None:
     log.take("a")
     txn = log.id()
     log.append(begun(txn, "k"), incarnation="a")
@@ -371,7 +371,7 @@ def test_a_services_database_may_not_fall_behind_what_it_reported(log: Log, occu
     occurred("database_lost_or_older")
 
 
-def test_memory_is_read_again_after_a_failed_transaction(log: Log) -> None:
+def test_memory_is_reloaded_after_a_failed_transaction(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     # The number is too large for the database: it fails in the middle of the batch.

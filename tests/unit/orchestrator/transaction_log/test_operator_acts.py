@@ -56,7 +56,7 @@ def read(log: Log) -> LogReader:
     return LogReader(SqliteLogSnapshot(log.path))
 
 
-def test_what_the_decision_requires_of_a_parked_step_is_stored(log: Log) -> None:
+def test_a_resolution_that_matches_the_decision_is_stored(log: Log) -> None:
     txn = aborting(log)
     assert statuses(log.append(resolve(txn))) == ["STORED"]
     with closing(read(log)) as reader:
@@ -71,7 +71,7 @@ def test_what_the_decision_requires_of_a_parked_step_is_stored(log: Log) -> None
 
 
 @pytest.mark.parametrize("step", ["ship", ""])
-def test_no_other_resolution_is_stored(log: Log, step: str) -> None:
+def test_a_resolution_that_contradicts_the_decision_is_not_stored(log: Log, step: str) -> None:
     undecided = log.begin("undecided")
     log.append(park(undecided))
     txn = aborting(log)
@@ -125,7 +125,9 @@ def test_a_resolved_transaction_is_taken_over_until_its_ledger_agrees(
         assert reader.verify() == []
 
 
-def test_a_resolved_transaction_is_not_purged_before_and_holds_no_watermark_back(log: Log) -> None:
+def test_a_resolved_transaction_is_kept_until_settled_without_holding_the_watermark(
+    log: Log,
+) -> None:
     txn = aborting(log)
     log.append(resolve(txn), Ended(txn, NOW))
     later_ms = NOW + 20 * DAY
@@ -158,7 +160,7 @@ def test_a_resolved_perform_waits_for_no_ledger(log: Log) -> None:
     assert log.store.purge(NOW + 20 * DAY, 100) == 1
 
 
-def test_an_act_whose_append_is_repeated_is_there_once(log: Log) -> None:
+def test_an_action_whose_append_is_retried_is_stored_once(log: Log) -> None:
     txn = log.begin("k")
     act = Act(txn, ActKind.RETRY, "ann", "why", NOW)
     assert statuses(log.append(act, act)) == ["STORED", "STORED"]
@@ -188,7 +190,7 @@ def test_pauses_survive_a_restart_and_reach_the_shards(log: Log) -> None:
         ]
 
 
-def test_acts_are_forgotten_after_more_than_a_year_but_for_the_newest(log: Log) -> None:
+def test_actions_older_than_a_year_are_purged_except_for_the_newest(log: Log) -> None:
     for kind in (ActKind.PAUSE, ActKind.RESUME):
         log.store.pause(Act("", kind, "ann", "why", NOW, saga="order"), NOW)
     # Every reading of the clock is this much later.
@@ -236,7 +238,7 @@ def test_tampering_is_found(log: Log, damage: str, problem: str) -> None:
         assert any(problem in found for found in reader.verify()), reader.verify()
 
 
-def test_one_of_two_ledgers_that_agrees_leaves_the_other_awaited(log: Log) -> None:
+def test_if_one_of_two_ledgers_agrees_the_other_is_still_awaited(log: Log) -> None:
     txn = aborting(log)
     log.append(park(txn, "ship"), resolve(txn), resolve(txn, "ship"), Ended(txn, NOW))
     assert statuses(log.append(park(txn, "pay", ""))) == ["STORED"]

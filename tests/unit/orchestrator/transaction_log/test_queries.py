@@ -127,7 +127,7 @@ def fits(one: TransactionSummary, parked: dict[str, list[Parked]], query: Transa
     )
 
 
-def test_queries_find_what_a_scan_finds(path: Path) -> None:
+def test_indexed_queries_agree_with_a_full_scan(path: Path) -> None:
     middle = make_id(NOW + 60 * 90, 7, 1, 60)
     times = [
         {},
@@ -167,7 +167,7 @@ def test_queries_find_what_a_scan_finds(path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", ["order-3", "key-17", "key-999"])
-def test_by_key(path: Path, key: str) -> None:
+def test_transactions_are_found_by_key(path: Path, key: str) -> None:
     with closing(LogReader(SqliteLogSnapshot(path))) as reader:
         expected = [
             one.transaction
@@ -189,7 +189,7 @@ def test_by_key(path: Path, key: str) -> None:
         TransactionQuery(saga="nothing", service="stock", state="aborted"),
     ],
 )
-def test_no_list_reads_the_whole_table(path: Path, query: TransactionQuery) -> None:
+def test_no_list_query_reads_the_whole_table(path: Path, query: TransactionQuery) -> None:
     statements: list[str] = []
     with closing(LogReader(SqliteLogSnapshot(path))) as reader:
         reader._sql.connection.set_trace_callback(statements.append)
@@ -276,7 +276,7 @@ def _fails() -> None:
     raise sqlite3.OperationalError("the disk fails")
 
 
-def test_buckets_that_have_every_term() -> None:
+def test_only_buckets_with_every_search_term_are_read() -> None:
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute(
             "CREATE TABLE facets (facet TEXT NOT NULL, stretch TEXT NOT NULL, "
@@ -340,7 +340,7 @@ def id_apart(number: int) -> str:
         (TransactionQuery(until_ms=NOW + 50 * 300, after=id_apart(1_950), limit=1), [50]),
     ],
 )
-def test_of_two_bounds_the_narrower_one_is_searched_from(
+def test_the_search_starts_from_the_narrower_of_two_bounds(
     far_apart: Path, query: TransactionQuery, expected: list[int]
 ) -> None:
     steps = [0]
@@ -367,7 +367,7 @@ def test_of_two_bounds_the_narrower_one_is_searched_from(
         (TransactionQuery(after=id_apart(201)), True),
     ],
 )
-def test_one_transaction_is_held_against_the_bounds_too(
+def test_a_single_transaction_is_also_checked_against_the_bounds(
     far_apart: Path, query: TransactionQuery, fits_it: bool
 ) -> None:
     with closing(LogReader(SqliteLogSnapshot(far_apart))) as log:

@@ -92,7 +92,7 @@ def log(tmp_path):
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("error_ms", ERRORS)
-def test_a_new_log_that_begins_with_a_wrong_clock(log, error_ms, restart):
+def test_a_new_log_recovers_from_a_wrong_clock(log, error_ms, restart):
     machine = Machine(log, error_ms)
     machine.run(DAY)
     machine.set_right(restart=restart)
@@ -100,7 +100,7 @@ def test_a_new_log_that_begins_with_a_wrong_clock(log, error_ms, restart):
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("error_ms", ERRORS)
-def test_a_log_that_restarts_with_a_wrong_clock(log, error_ms, restart):
+def test_a_log_recovers_from_a_restart_with_a_wrong_clock(log, error_ms, restart):
     machine = Machine(log)
     parked = machine.commit()
     machine.append(Parked(parked, "mail", "E_X", "", NOW))
@@ -113,7 +113,7 @@ def test_a_log_that_restarts_with_a_wrong_clock(log, error_ms, restart):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_steps_and_restarts(log, seed):
+def test_retention_holds_under_any_clock_steps_and_restarts(log, seed):
     machine, rng = Machine(log), Random(seed)
     for _ in range(12):
         machine.error_ms = rng.choice(ERRORS)
@@ -126,7 +126,7 @@ def test_any_steps_and_restarts(log, seed):
     machine.set_right(restart=False)
 
 
-def test_with_a_steady_clock_keys_go_after_one_period_despite_restarts(log):
+def test_with_a_steady_clock_keys_expire_after_one_period_despite_restarts(log):
     machine = Machine(log)
     for _ in range(3 * PERIOD // STEP):
         machine.run(STEP)
@@ -153,7 +153,7 @@ def test_a_transaction_from_the_future_keeps_no_records_but_its_own(log):
         assert reader.verify() == []
 
 
-def test_a_watermark_of_an_earlier_release_goes_on_with_the_running_time(log):
+def test_a_watermark_of_an_earlier_release_advances_with_the_running_time(log):
     with closing(sqlite3.connect(log.path)) as sql, sql:
         sql.execute("UPDATE meta SET value = ? WHERE name = 'watermark_ms'", (NOW - PERIOD,))
     machine = Machine(log, 30 * DAY)

@@ -33,7 +33,7 @@ Paged = TypeAliasType("Paged", Page[T] | Refused, type_params=(T,))
     [Seat, Noted | NotYet, TypeAliasType("Booked", Item | Refused), Either[Refused, Seat]],
     ids=str,
 )
-def test_an_alias_stands_for_its_value(returns):
+def test_a_type_alias_is_resolved_to_its_value(returns):
     class Airline(Service):
         name = "airline"
 
@@ -93,6 +93,6 @@ def test_only_the_annotations_that_raytx_needs_must_be_defined():
 
 
 @pytest.mark.parametrize(("returns", "takes"), [("list[Missing]", "Item"), ("None", "Missing")])
-def test_an_annotation_that_is_needed_and_not_defined_is_named(returns, takes):
+def test_a_required_but_undefined_annotation_is_named(returns, takes):
     with pytest.raises(DefiniteError, match=r"cannot be resolved .*'Missing' is not defined"):
         define(returns=returns, takes=takes)

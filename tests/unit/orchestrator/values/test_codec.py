@@ -72,7 +72,7 @@ def sent_as_data(data, model):
     return codec_of(model).decode(encode_request(data, [codec_of(model)]), is_new=True)
 
 
-def test_the_shop_needs_no_notes():
+def test_the_shops_models_need_no_codec_notes():
     order = shop.place_order.sample(0).model_dump()
     assert shop.place_order.encode_input(order) == encode_plain(order)
     for step in shop.place_order.steps:
@@ -132,7 +132,7 @@ def test_an_excluded_field_is_never_stored():
     assert back == Card(last_digits="11")
 
 
-def test_a_cached_property_is_no_field():
+def test_a_cached_property_is_not_stored_as_a_field():
     class Line(BaseModel):
         model_config = ConfigDict(extra="forbid")
         count: int
@@ -145,7 +145,7 @@ def test_a_cached_property_is_no_field():
     assert line.doubled == carried(line).doubled == 4
 
 
-def test_a_class_of_the_app_travels_through_its_serializer():
+def test_a_custom_class_is_stored_through_its_serializer():
     class Money:
         def __init__(self, text):
             self.text = text
@@ -175,7 +175,7 @@ def test_sets_and_unions_of_dataclasses_keep_their_classes():
     assert carried(talk) == talk
 
 
-def test_a_container_that_pydantic_cannot_make_arrives_as_its_base():
+def test_a_container_that_pydantic_cannot_build_arrives_as_its_base_class():
     entry = Entry(what=Charge(amount=1), details=defaultdict(list, a=[Decimal(1)]))
     assert carried(entry).details == {"a": [Decimal(1)]}
 
@@ -253,13 +253,13 @@ def test_the_work_for_a_refusal_does_not_explode_with_the_depth():
     assert len(calls) < 500
 
 
-def test_data_gives_the_handler_its_objects_or_else_their_plain_form():
+def test_a_handler_gets_the_original_objects_or_else_their_plain_form():
     data = {"what": Refund(amount=5), "reference": UUID(int=7), "details": UUID(int=7)}
     entry = sent_as_data(data | {"tags": set("dcba")}, Entry)
     assert entry == Entry(**data | {"reference": str(UUID(int=7)), "tags": list("abcd")})
 
 
-def test_another_model_stands_in_for_a_request_with_its_fields():
+def test_another_model_with_the_same_fields_can_be_a_request():
     class Order(BaseModel):
         amount: CENTS
         customer: str
@@ -315,7 +315,7 @@ def test_damaged_notes_are_a_validation_error(notes):
         codec_of(Entry).decode(with_notes(encode_plain({"what": {"amount": 1}}), notes))
 
 
-def test_set_fields_are_no_part_of_an_identity_but_the_member_of_a_union_is():
+def test_a_fingerprint_ignores_set_fields_but_includes_the_member_of_a_union():
     unset, explicit, refund = (
         codec_of(Entry).encode(one)[0]
         for one in (
@@ -368,7 +368,7 @@ async def post(tx: Tx, entry: Entry) -> None:
     await tx.step(BOOKS.prepare_post, entry)
 
 
-def test_an_enum_is_its_text_as_a_code_or_a_key():
+def test_an_enum_used_as_a_code_or_key_becomes_its_text():
     async def abort(tx: Tx, entry: Entry) -> None:
         raise Abort(Code.FRAUD)
 
@@ -400,7 +400,7 @@ def test_a_resent_event_may_differ_in_its_set_fields_but_not_in_its_classes():
     assert ended.signals == ["ACCEPTED", "ACCEPTED", "E_EVENT_CONFLICT"]
 
 
-def test_another_model_stands_in_for_a_return_value():
+def test_another_model_with_the_same_fields_can_be_a_return_value():
     async def run(tx: Tx, entry: Entry) -> list[Charge]:
         return [Refund(amount=5), {"amount": "6"}]
 

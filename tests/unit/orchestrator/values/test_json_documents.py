@@ -60,16 +60,16 @@ def _chunks(request, monkeypatch):
         f"{raw(ONE)}\n\ufeff{raw(TWO)}",
     ],
 )
-def test_forms_of_a_file(text, encoding):
+def test_every_supported_file_form_is_read(text, encoding):
     assert read(text.encode(encoding)) == [ONE, TWO]
 
 
 @pytest.mark.parametrize("text", ["", "\n \r\n", "[]", "\ufeff", "[ ] [\n]"])
-def test_files_without_anything(text):
+def test_empty_files_have_no_documents(text):
     assert read(text) == []
 
 
-def test_lines_are_those_of_an_editor():
+def test_line_numbers_match_those_of_an_editor():
     assert lines_of('{"a": "\u2028\x85"}\r\n\r\n{\n"a": 2}\r[3,\n4]') == [1, 3, 5, 6]
 
 
@@ -107,7 +107,7 @@ def test_a_wrong_file_names_line_and_member(text, told):
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "latin-1", "cp850", "mac-roman", "iso8859-15"])
-def test_another_encoding_names_the_line(encoding):
+def test_an_encoding_error_names_the_line(encoding):
     with pytest.raises(
         DefiniteError, match=r"line 3: byte 0x.. is not valid UTF-8: save the file as UTF-8"
     ):
@@ -132,19 +132,19 @@ def test_the_size_of_a_document_is_limited(monkeypatch):
         (b'{"a": ', "has no end"),
     ],
 )
-def test_what_is_not_one_document_is_refused(text: bytes, problem: str) -> None:
+def test_text_that_is_not_exactly_one_document_is_refused(text: bytes, problem: str) -> None:
     with pytest.raises(DefiniteError, match=problem):
         json_documents.read_document(text)
 
 
-def test_one_document() -> None:
+def test_a_single_document_is_parsed() -> None:
     assert json_documents.read_document(b' {"a": [1, 2.5, "\xc3\xa4"]}\n') == {
         "a": [1, 2.5, "\xe4"]
     }
     assert json_documents.read_document(b"12") == 12
 
 
-def test_an_archive_is_named_as_such():
+def test_an_archive_is_reported_as_an_archive():
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         archive.writestr("orders.json", "{}")

@@ -102,7 +102,7 @@ def test_a_number_that_cannot_be_kept_is_refused_with_its_field(
     assert problem in describe(caught.value)
 
 
-def test_a_model_without_types_names_the_member() -> None:
+def test_an_error_in_an_untyped_model_names_the_member() -> None:
     with pytest.raises(ValidationError) as caught:
         read_model(RootModel[dict[str, Any]], read_document(b'{"a": [1, 99999999999999.99]}'))
     assert describe(caught.value).startswith("a.1: ")
@@ -152,7 +152,7 @@ FORM = {
 }
 
 
-def test_a_model_leaves_in_the_form_that_it_defines() -> None:
+def test_a_model_is_written_in_the_json_form_that_it_defines() -> None:
     assert json_form(RECEIPT) == FORM
 
 
@@ -164,7 +164,7 @@ def test_an_alias_does_not_hide_a_secret_from_redaction() -> None:
     assert redacted_form(RECEIPT) == FORM | {"pw": "[redacted]", "note": "card [redacted]"}
 
 
-def test_a_validator_that_changes_its_argument_sees_the_document_as_it_was() -> None:
+def test_a_validator_that_mutates_its_argument_always_sees_the_original_document() -> None:
     class Renamed(BaseModel):
         amount: Decimal
 
@@ -255,7 +255,7 @@ def test_a_long_name_is_neither_repeated_nor_copied_for_each_of_its_items() -> N
 
 
 @pytest.mark.parametrize("part", ["input_value=", "token", "a_", "basic ", "1234 ", "token='"])
-def test_redaction_gets_through_long_texts(part: str) -> None:
+def test_redaction_handles_long_texts(part: str) -> None:
     # Quadratic work would take minutes
     text = redact(f"input_value=1234, input_type=int {part * 100_000} tok_1")
     assert text.startswith("input_value=[redacted], input_type=int ")

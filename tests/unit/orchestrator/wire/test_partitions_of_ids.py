@@ -13,5 +13,5 @@ def test_every_partition_is_found():
 
 
 @pytest.mark.parametrize("wrong", [[""], [ID.upper()], [f"  {ID[2:]}"], [ID[1:], f"{ID}0"]])
-def test_what_is_no_id_has_none(wrong):
+def test_an_invalid_id_has_no_partition(wrong):
     assert list(partitions_in([ID, *wrong])) == [0xA7] + [-1] * len(wrong)

@@ -15,7 +15,7 @@ TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 GOOD = f"00-{TRACE}-{SPAN}-01"
 
 
-def test_what_is_sampled_and_what_is_not() -> None:
+def test_the_sampled_flag_is_read_from_the_traceparent() -> None:
     found = parse(GOOD)
     assert found == TraceParent(TRACE, SPAN, 1)
     assert found.sampled
@@ -52,7 +52,7 @@ def test_a_later_version_of_traceparent_is_accepted() -> None:
         GOOD.replace("4", "\u0664"),
     ],
 )
-def test_an_invalid_traceparent(text: object) -> None:
+def test_an_invalid_traceparent_is_rejected(text: object) -> None:
     assert parse(text) is None
     assert "traceparent" in str(problem_of(text))
 
@@ -68,12 +68,12 @@ def test_a_callers_traceparent_needs_a_span_id() -> None:
 
 
 @given(st.text())
-def test_no_text_raises(text: str) -> None:
+def test_parsing_never_raises_for_any_text(text: str) -> None:
     found = parse(text)
     assert found is None or parse(str(found)) == found
 
 
-def test_span_ids_follow_from_transaction_and_step() -> None:
+def test_span_ids_are_derived_from_transaction_and_step() -> None:
     ids = {span_id_of("t"), span_id_of("t", "a"), span_id_of("t", "b"), span_id_of("u", "a")}
     assert len(ids) == 4
     assert all(len(one) == 16 and int(one, 16) for one in ids)

@@ -93,7 +93,7 @@ class Detailed(Abort):
 
 
 @pytest.mark.parametrize(("error", "code"), [(Forgetful, "E_FLOW_FAILED"), (Detailed, "REJECTED")])
-def test_a_subclass_of_abort_cannot_end_the_shard(error: type[Abort], code: str) -> None:
+def test_a_subclass_of_abort_cannot_crash_the_shard(error: type[Abort], code: str) -> None:
     async def aborts(tx, _) -> None:
         await take(tx)
         raise error
@@ -104,7 +104,7 @@ def test_a_subclass_of_abort_cannot_end_the_shard(error: type[Abort], code: str)
     assert bench.steps(ROLLBACK) == ["take"]
 
 
-def test_an_item_may_be_a_subclass_of_str() -> None:
+def test_an_event_item_may_be_a_subclass_of_str() -> None:
     class Seller(str):
         __slots__ = ()
 
@@ -125,7 +125,7 @@ def test_requests_after_the_commit_count_towards_the_limit(monkeypatch: pytest.M
     assert bench.said(bench.submit()) == ("ABORTED", "E_TOO_LARGE")
 
 
-def test_a_step_cannot_take_the_name_of_a_step_after_the_abort() -> None:
+def test_a_step_cannot_take_the_name_of_an_after_abort_step() -> None:
     async def aborts(tx, _) -> None:
         await take(tx, name="sorry")
         raise Abort("NO")
@@ -219,7 +219,7 @@ def test_a_step_in_the_finally_clause_of_an_abandoned_branch_is_named() -> None:
     assert re.search(r"line \d+, in tidy", outcome.message)
 
 
-def test_a_sleeper_that_is_past_such_a_finally_clause_still_finishes() -> None:
+def test_a_sleeper_that_logged_a_step_from_a_finally_clause_still_finishes() -> None:
     async def tidy(tx) -> None:
         try:
             await take(tx)

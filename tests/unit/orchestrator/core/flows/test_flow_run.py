@@ -173,7 +173,7 @@ def test_a_replay_that_differs_from_the_log_is_a_fault(changed, says):
     assert re.search(r"test_flow_run.py, line \d+", fail.message)
 
 
-def test_a_gather_that_raises_abandons_all_that_its_branches_began():
+def test_a_gather_that_raises_abandons_all_steps_of_its_branches():
     async def branch(tx):
         await take(tx)
         tx.after_commit(stock.perform_mail, Number(n=1))
@@ -255,7 +255,7 @@ def test_locking_steps_go_first_are_not_logged_and_run_again_after_a_restart():
     assert [step.name for step in commit.end.locking] == ["add", "add.2"]
 
 
-def test_a_logged_stage_that_differs_after_the_locks_ran_again_aborts_without_a_fault():
+def test_a_stage_that_differs_after_locking_steps_rerun_aborts_without_a_fault():
     run = run_of(with_locks)
     answer(run, answer(run, answer(run, run.start(NOW_MS), 1), 5), 1)
     run.close()
@@ -267,7 +267,7 @@ def test_a_logged_stage_that_differs_after_the_locks_ran_again_aborts_without_a_
 
 
 @pytest.mark.parametrize(("added", "taken"), [("POOR", None), (1, "POOR")])
-def test_a_flow_cannot_go_on_without_one_of_its_locking_steps(added, taken):
+def test_a_flow_cannot_continue_without_one_of_its_locking_steps(added, taken):
     async def function(tx, _):
         try:
             await tx.gather(add(tx), take(tx))
@@ -371,7 +371,9 @@ def calling(call):
         (calling(lambda tx: tx.sleep_until(datetime(2000, 1, 1, tzinfo=UTC))), "90 days"),
     ],
 )
-async def test_a_mistake_is_a_fault_that_names_its_line_and_leaves_the_loop_alone(function, says):
+async def test_a_misuse_is_a_fault_that_names_its_line_and_does_not_touch_the_event_loop(
+    function, says
+):
     loop, tasks = asyncio.get_running_loop(), asyncio.all_tasks()
 
     fail = to_the_end(function)
@@ -383,7 +385,7 @@ async def test_a_mistake_is_a_fault_that_names_its_line_and_leaves_the_loop_alon
     assert (asyncio.get_running_loop(), asyncio.all_tasks()) == (loop, tasks)
 
 
-def test_a_function_that_leaves_memory_cannot_use_its_tx():
+def test_an_evicted_function_cannot_use_its_tx():
     seen = []
 
     async def function(tx, _):
@@ -420,7 +422,7 @@ def test_a_wrong_definition_says_what_to_write(changes, says):
     assert raised.value.code == "E_SAGA_DEFINITION"
 
 
-def test_an_event_names_the_field_that_is_wrong():
+def test_an_invalid_event_names_the_wrong_field():
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT: event approval: n"):
         approval.encode({"n": "many"})
     with pytest.raises(DefiniteError, match=r"E_UNKNOWN_EVENT.*it has approval"):

@@ -179,9 +179,7 @@ def test_a_replay_mismatch_aborts_a_flow_that_has_never_slept() -> None:
     )
 
 
-def test_an_exception_aborts_with_a_traceback_and_the_step_after_it_reads_the_stored_input() -> (
-    None
-):
+def test_an_exception_aborts_with_a_traceback_and_after_abort_reads_the_stored_input() -> None:
     async def buggy(tx, order) -> None:
         await take(tx)
         order.n = 0
@@ -263,7 +261,7 @@ def test_a_failed_locking_step_aborts_at_once_and_cannot_be_caught() -> None:
     assert bench.steps(ROLLBACK) == ["refused", "slow"]
 
 
-def test_after_a_crash_a_stage_behind_the_locks_must_come_out_the_same() -> None:
+def test_after_a_crash_a_stage_that_follows_locking_steps_must_replay_identically() -> None:
     bench = FlowBench(sweep)
     bench.silent = {"after"}
     bench.submit()
@@ -292,7 +290,7 @@ def test_an_open_breaker_does_not_refuse_a_flow() -> None:
 
 
 @pytest.mark.parametrize("is_decided", [False, True])
-def test_a_step_after_the_abort_of_a_flow_without_stages_waits_for_its_version(
+def test_the_after_abort_step_of_a_flow_without_stages_waits_for_its_version(
     is_decided: bool,
 ) -> None:
     async def locks_only(tx, order) -> None:

@@ -49,7 +49,7 @@ def remind(bench: FlowBench) -> None:
     bench.tick(100)
 
 
-def test_an_event_in_time_counts_however_late_the_wake_is() -> None:
+def test_a_timely_event_counts_however_late_the_wake_is() -> None:
     bench = reminding(0)
     bench.now_ms += DAY_MS
     bench.core.drain_until_ms = bench.now_ms + DAY_MS
@@ -102,7 +102,7 @@ def test_one_event_satisfies_one_wait(second_item: str) -> None:
     )
 
 
-def test_a_repeat_is_accepted_after_the_model_has_gained_a_field() -> None:
+def test_a_repeated_event_is_accepted_after_the_model_has_gained_a_field() -> None:
     class Longer(Number):
         note: str = ""
 

@@ -42,7 +42,7 @@ def paid(step, **options) -> FlowBench:
 
 @pytest.mark.parametrize("options", LIMITS)
 @pytest.mark.parametrize("step", [take, add])
-def test_a_handler_that_raises_parks_the_flow_without_its_locks_until_it_works(step, options):
+def test_a_raising_handler_parks_the_flow_without_its_locks_until_it_is_fixed(step, options):
     bench = paid(step, **options)
     bench.failing = {"bad"}
     bench.signal()
@@ -83,7 +83,7 @@ def test_a_request_that_the_service_cannot_run_parks_the_flow(step, code) -> Non
 
 
 @pytest.mark.parametrize("options", LIMITS[1:])
-def test_a_step_with_a_limit_still_reaches_its_fallback(options) -> None:
+def test_a_step_with_a_retry_limit_still_reaches_its_fallback(options) -> None:
     async def function(tx, _) -> str:
         await tx.wait(approval)
         try:
@@ -100,7 +100,7 @@ def test_a_step_with_a_limit_still_reaches_its_fallback(options) -> None:
     assert decode_plain(bench.stored().decided.flow.value) == "shipped"
 
 
-def test_a_rollback_that_raises_and_holds_up_a_step_parks_the_flow() -> None:
+def test_a_failing_rollback_that_blocks_a_step_parks_the_flow() -> None:
     async def function(tx, _) -> None:
         await tx.wait(approval)
         try:
@@ -168,7 +168,7 @@ def test_a_failure_that_is_raised_again_after_its_rollback_aborts_the_flow() -> 
     assert (bench.marks(), bench.stored().state) == ([], TransactionState.ABORTED)
 
 
-def test_a_rollback_that_holds_up_no_step_is_not_blamed_for_a_stalled_log() -> None:
+def test_a_rollback_that_blocks_no_step_is_not_blamed_for_a_stalled_log() -> None:
     async def function(tx, _) -> None:
         await tx.wait(approval)
         with suppress(StepFailed):
@@ -231,7 +231,7 @@ async def stuck(tx, _) -> None:
 
 
 @pytest.mark.parametrize("function", [buggy, stuck])
-def test_sagas_that_fill_their_wake_quotas_keep_no_other_asleep(function) -> None:
+def test_sagas_that_fill_their_wake_quotas_do_not_delay_other_sagas(function) -> None:
     bench = FlowBench(healthy, open_max=64)
     bench.is_checked = False
     names = [f"crowd{number}" for number in range(6)]

@@ -65,7 +65,7 @@ def test_a_sleeper_leaves_memory_and_its_callers_learn_what_it_waits_for() -> No
     assert (bench.core.open_count, bench.steps(PREPARE)) == (0, ["hold"])
 
 
-def test_an_event_wakes_it_without_a_poll() -> None:
+def test_an_event_wakes_a_sleeper_without_a_poll() -> None:
     bench = asleep()
     bench.wait(2 * DAY_MS)
     assert bench.said(bench.signal(7)) == ACCEPTED
@@ -164,7 +164,7 @@ def test_an_operator_cannot_retry_or_resolve_a_sleeper() -> None:
     assert bench.said(bench.lookup()) == WAITING
 
 
-def test_a_cancel_that_crosses_the_stage_of_the_wait() -> None:
+def test_a_cancel_that_races_with_the_start_of_a_wait_still_aborts() -> None:
     bench = FlowBench(reviewed)
     bench.silent = {"hold"}
     submitted = bench.submit()
@@ -243,7 +243,7 @@ def test_nothing_wakes_during_a_drain() -> None:
     assert bench.stored().state is TransactionState.COMMITTED
 
 
-def test_a_fault_after_a_wake_parks_it_with_its_holds_until_a_release_fixes_it() -> None:
+def test_a_fault_after_a_wake_parks_the_flow_with_its_holds_until_a_release_fixes_it() -> None:
     bench = asleep(buggy)
     bench.signal(7)
     assert (bench.marks(), bench.steps(ROLLBACK)) == ([("", "E_FLOW_FAILED")], ["add"])
@@ -283,7 +283,7 @@ def test_a_sleeper_whose_version_is_missing_parks_and_can_be_cancelled() -> None
     assert (bench.steps(PERFORM), bench.stored().state) == (["sorry"], TransactionState.ABORTED)
 
 
-def test_a_flow_that_falls_asleep_during_its_trial_loses_its_mark() -> None:
+def test_a_flow_that_falls_asleep_during_its_trial_is_no_longer_a_suspect() -> None:
     bench = FlowBench(reviewed, quarantine_after=1)
     bench.silent = {"hold"}
     bench.submit()
