@@ -87,6 +87,19 @@ def test_a_later_step_waits_until_a_known_hold_is_gone(status: Status) -> None:
     assert bench.said(1) == COMMITTED
 
 
+def test_a_step_that_times_out_behind_a_rollback_is_never_prepared() -> None:
+    async def impatient(tx, _) -> None:
+        await seat_without_room(tx)
+        with suppress(StepFailed):
+            await take(tx, name="again", timeout=timedelta(seconds=2))
+        await ship(tx)
+
+    bench = with_silent_rollback(impatient)
+    bench.tick(3_000)
+    assert "again" not in bench.steps(PREPARE)
+    assert bench.steps(COMMIT) == ["ship"]
+
+
 def test_a_later_step_does_not_wait_for_the_provider_of_a_step_that_failed() -> None:
     bench = with_silent_rollback(same_service, "room")
     assert "again" not in bench.steps(PREPARE)
