@@ -32,7 +32,7 @@ HELP = (
     "Nothing else should use the machine meanwhile.\n\n"
     + "\n\n".join(f"{name}: {str(one.__doc__).splitlines()[0]}" for name, one in BENCHMARKS.items())
 )
-# These benchmarks also show values per actor or database. The prefixes of those values follow.
+# The benchmarks that also show values per actor or database, and the prefixes of those values.
 DETAILED = frozenset({"memory", "recovery", "history"})
 _DETAILS = (
     *("bytes_on_disk_per_order.", "bytes_written_per_order.", "commits_per_order."),

@@ -61,7 +61,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     further: int = 0
     scratch: str = ""
     scenario: LoadKind = LoadKind.SHOP
-    # For SmallBank; `zipf` is the exponent of the customers' popularity (0: uniform).
+    # These fields are for SmallBank. `zipf` is the skew of the customers' popularity, and 0 means
+    # uniform.
     customers: int = 100_000
     zipf: float = 0.0
     # The number of steps per flow, and the number of sleeping flows in `history`.

@@ -11,7 +11,7 @@ from benchmarks.systems.raytx import deploy, metered
 from raytx.loadgen.workloads.workload import Work
 
 APP = "benchmarks.smallbank.app:app"
-# This stays below the limit on the number of keys per step.
+# The batch size must stay below the limit on the number of keys per step.
 ACCOUNTS_PER_STEP = 5_000
 
 

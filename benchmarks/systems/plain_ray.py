@@ -27,7 +27,7 @@ SERVICES: Mapping[str, type] = {
     "notification": rivals.Outbox,
 }
 _SERVERS = ("gcs_server", "raylet")
-# This matches the environment of raytx's own Ray head.
+# Use the same environment as raytx's own Ray head.
 _ENVIRONMENT = {"RAY_worker_niceness": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 

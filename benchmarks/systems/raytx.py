@@ -31,10 +31,11 @@ END_WAIT_S_MAX = 60.0
 # If this happens, the run has measured the time limit instead of the deployment.
 STILL_OPEN = f"transactions were still open {END_WAIT_S_MAX:.0f} s after the last outcome"
 KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
-# This must stay below an order's deadline of 30 s.
+# The orders must all be open within this time, which is below their deadline of 30 s.
 OPEN_S_MAX = 25.0
 POLL_S = 0.02
-# A shard allows half of its open transactions to wait for one service.
+# Leave headroom in the shard's limit, because only half of its open transactions may wait for one
+# service.
 ROOM = 4
 _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND saga = 'place_order'"
 

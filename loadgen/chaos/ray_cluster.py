@@ -22,7 +22,7 @@ from raytx.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
 from raytx.orchestrator.errors import DefiniteError, config_error, unreachable_error
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 
-# Ray resources of the nodes that may run actors with a database, and shards.
+# The Ray resources that mark nodes for actors with a database, and nodes for shards.
 STORE, SHARD = "raytx_store", "raytx_shard"
 _STOP_S_MAX = 20.0
 _STARTS_MAX = 3

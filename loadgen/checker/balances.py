@@ -27,7 +27,8 @@ from raytx.orchestrator.wire.records import Begun, Decision
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
 BANKS: Final = ("north_bank", "south_bank")
-# How each transition of one unit changes a balance, and the operations that credit at commit.
+# The change to a balance for each transition of one unit, followed by the operations that credit at
+# commit.
 _HOLD, _RELEASE = Balance(0, 1, 0, 0, 0), Balance(0, -1, 0, 0, 0)
 _SELL, _RETURN, _RECEIVE = Balance(-1, -1, 1, 0, 0), Balance(1, 0, 0, 1, 0), Balance(1, 0, 0, 0, 1)
 _CREDITS: Final = {
@@ -264,7 +265,7 @@ class Expected:
 def check_amounts(
     claims: Mapping[str, Claims], expected: Expected, found: Transactions, report: CheckReport
 ) -> None:
-    """Check that the log has each client's amount (K), and no order is paid twice (P)."""
+    """Check that the log has each client's amount, and that no order is paid twice."""
     for key, claim in claims.items():
         asked, logged = claim.asked.get("amount_minor"), expected.amounts.get(key)
         if asked is not None and logged is not None and key in found.by_key:
@@ -281,7 +282,7 @@ def check_amounts(
 def check_states(
     expected: Expected, ledgers: Mapping[str, LedgerView], report: CheckReport
 ) -> None:
-    """Compare the services' final states with the closed `expected` (C, O, P, X, K, A and H)."""
+    """Compare the services' final states with `expected`, which must already be closed."""
     states = _StateCheck(expected, report)
     if expected.is_bank:
         money = sum(states.check(bank, ledgers[bank].state()) for bank in BANKS)
@@ -467,7 +468,7 @@ _SHORT_OF_MONEY: Final = re.compile(r"account \S+ is short by (\d+) ")
 
 
 class NeverNegativeCheck:
-    """Checks O: the available units, rebuilt over time from the rows, are never negative.
+    """Checks that the available units, rebuilt over time from the rows, are never negative.
 
     A row records the milliseconds at which it was prepared and finished. Each batch is one local
     transaction, and all its rows have the same times. The state at the end of each millisecond

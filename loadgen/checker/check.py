@@ -55,7 +55,7 @@ class Limits:
 def check_liveness(
     history: History, found: Transactions, settle_ms: int | None, report: CheckReport
 ) -> None:
-    """Check L: transactions end within `settle_ms` of their start or of the last `healed` note."""
+    """Check that transactions end within `settle_ms` of their start or the last `healed` note."""
     healed_ms = max((note.wall_ms for note in history.noted(HEALED)), default=0)
     longest_ms = 0
     for logged in found.by_id.values():
@@ -83,7 +83,7 @@ def gauges(notes: Iterable[Note]) -> dict[str, int]:
 
 
 def check_caps(limits: Limits, measured: dict[str, int], report: CheckReport) -> None:
-    """Check B: all values are within their caps. A cap that matches no value is a failure."""
+    """Check that all values are within their caps. A cap that matches no value is a failure."""
     for pattern, most in limits.caps.items():
         named = {name: value for name, value in measured.items() if fnmatchcase(name, pattern)}
         if not named:

@@ -34,7 +34,7 @@ class Claims(msgspec.Struct):
 
 
 def check_answers(history: History, found: Transactions, report: CheckReport) -> dict[str, Claims]:
-    """Check every key's outcomes against the log (K) and each other (D, X); return them by key."""
+    """Check every key's outcomes against the log and each other, and return them by key."""
     claims: dict[str, Claims] = {}
     for operation in history.operations:
         _gather(claims.setdefault(operation.key, Claims()), operation, report)
@@ -117,7 +117,7 @@ def _check_unanswered(
 def check_events(
     signals: Iterable[RecordedOperation], found: Transactions, report: CheckReport
 ) -> None:
-    """Check K for events (one per flow): accepted events are in the log, and late ones are not."""
+    """Check that accepted events are in the log and late ones are not, with one event per flow."""
     for signal in signals:
         logged = found.by_key.get(signal.key)
         is_stored = bool(logged and logged.flow and logged.flow.events)
@@ -136,7 +136,7 @@ _HELD = frozenset({"PREPARED", "ASKED"})
 
 
 class DecisionCheck:
-    """Checks rows against decisions (A, K, X, M and H).
+    """Checks ledger rows against the log's decisions.
 
     The log may have purged transactions older than `watermark_ms`, and the clock may have been set
     back by `clock_ms`.

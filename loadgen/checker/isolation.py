@@ -41,7 +41,7 @@ Value = tuple[int, ...] | str
 
 
 def check_reads(reads: Iterable[Read], found: Transactions, report: CheckReport) -> None:
-    """Check I for each read on its own, and for the successive reads of each order."""
+    """Check the isolation of each read on its own, and of the successive reads of each order."""
     orders = orders_by_id(found)
     last: dict[tuple[str, str], str] = {}
     for read in reads:
@@ -118,7 +118,7 @@ def _check_phase(
 
 
 class VersionCheck:
-    """Collects the transitions of the keys that were read, then checks G."""
+    """Collects the transitions of the keys that were read, then looks for dependency cycles."""
 
     def __init__(self, reads: Sequence[Read], report: CheckReport) -> None:
         self._reads, self._report = reads, report

@@ -1,4 +1,4 @@
-"""Check R: replaying a service's ledger through its handlers gives the service's state.
+"""Check that replaying a service's ledger through its handlers gives the service's state.
 
 If the replay differs and the service had rows before the run, only the run's own rows are replayed,
 on top of the earlier state. The app may have had different rules before, which is not an error, so

@@ -1,7 +1,7 @@
 """Run the checkers of `raytx.checkers` on a run's history and stores.
 
-S is serial replay, for apps with serializable services and for runs with snapshots. G includes the
-black-box check of the workload `append`, which reads nothing but the history.
+Serial replay applies to apps with serializable services and to runs with snapshots. The cycle check
+includes the black-box check of the workload `append`, which reads only the history.
 """
 
 import math
@@ -24,7 +24,7 @@ _COMMITTED: Final = {Answer.COMMITTED: True, Answer.ABORTED: False}
 def check_serial(
     history: History, stores: Stores, found: Transactions, app: App, report: CheckReport
 ) -> None:
-    """Check S. A compensating service is replayed only as far as its snapshots require.
+    """Run the serial replay. Compensating services are replayed only as far as snapshots need.
 
     Its refusals and its final state are not compared, because they may depend on holds.
     """
@@ -73,7 +73,7 @@ def _first_of_run(history: History, found: Transactions) -> str:
 
 
 def check_lists(history: History, report: CheckReport) -> None:
-    """Check G from the results that the callers of the workload `append` have received."""
+    """Look for anomalies in the results that the callers of the workload `append` received."""
     by_key: dict[str, list[RecordedOperation]] = {}
     for operation in history.operations:
         if operation.input is not None:

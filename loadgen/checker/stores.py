@@ -179,7 +179,7 @@ class Transactions:
 
 
 def read_log(stores: Stores, report: CheckReport, on_decided: OnDecided) -> Transactions:
-    """Return all transactions of a log, checking M, D, X and F on the way.
+    """Return all transactions of a log, checking the records' legality, uniqueness and epochs.
 
     `on_decided` gets each Begun record with its decision, in the order of the decisions.
     """
@@ -191,7 +191,7 @@ def read_log(stores: Stores, report: CheckReport, on_decided: OnDecided) -> Tran
 
 
 def check_epochs(stores: Stores, report: CheckReport) -> None:
-    """Check F: no service has seen an epoch that the log never assigned."""
+    """Check that no service has seen an epoch that the log never assigned."""
     given = stores.log.epochs()
     for service, ledger in stores.ledgers.items():
         for partition, epoch in ledger.epochs().items():

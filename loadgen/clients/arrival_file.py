@@ -147,7 +147,8 @@ def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
         try:
             found.append(_find(table, form))
         except _UnfitError as error:
-            # Split by another separator, `09:00:00,12` is one column with a fraction of a second.
+            # With a different separator, `09:00:00,12` reads as one column that has a fraction of a
+            # second.
             width = error.header_width or len(table.head[0].cells)
             unfit.append((error.header_width > 1, width, str(error)))
     if not found:
@@ -309,7 +310,7 @@ class _Column:
 def _choose_columns(
     table: Table, line: int, header: Sequence[str], body: Sequence[TableRow], form: TableFormat
 ) -> _Layout:
-    """Choose by `--column`, or else by the header and the first rows."""
+    """Choose the columns from `--column`, or else from the header and the first rows."""
     columns = [_Column(at, name, body, table.numbers(form)) for at, name in enumerate(header)]
     is_guessed = TIME not in form.columns
     if is_guessed:

@@ -45,7 +45,7 @@ class ClientCall(StrEnum):
     SUBMIT = "submit"
     LOOKUP = "lookup"
     CANCEL = "cancel"
-    # Sends an event to a flow; it is ok if the event was accepted.
+    # This call sends an event to a flow. Its result is ok if the event was accepted.
     SIGNAL = "signal"
 
 

@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.engines import place_at
 PAUSE_S: Final = 0.02
 # Reading takes at most this fraction of the time, to leave the processors to the deployment.
 SHARE: Final = 0.1
-# SKUs or accounts per read.
+# The maximum number of SKUs or accounts per read.
 NAMES_MAX: Final = 8
 # The maximum number of orders followed at a time at each service.
 ORDERS_MAX: Final = 64

@@ -256,7 +256,7 @@ class Summary:
         reads = f", {counts['reads']:,} reads" if counts["reads"] else ""
         over = f"{counts['operations']:,} operations{reads}"
         head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants over {over}"
-        # A shorter run would not check these either.
+        # Separate the checks that would be skipped even in a shorter run.
         never = [
             text for text in self.check.left_out if text.endswith(OWN_TABLES) or SERIAL in text
         ]

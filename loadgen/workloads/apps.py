@@ -20,8 +20,8 @@ def example_app(
     if option and (workload == BANK or ":" in workload):
         message = f"{option} applies to the shop and append workloads, not to {workload}: drop it"
         raise invalid_input(message)
-    # Every list app includes the flow, so for this workload --flow selects transactions and not the
-    # app.
+    # Every app for the `append` workload includes the flow, so --flow only selects which
+    # transactions to run.
     if chosen and (serializable or (flow and workload != APPEND)):
         message = f"{option} chooses an example app: drop it, or drop --app"
         raise invalid_input(message)

@@ -63,7 +63,7 @@ class Found(NamedTuple):
 _WW, _WR, _RW = 0, 1, 2
 _KIND_NAMES = ("ww", "wr", "rw")
 Edges = dict[str, dict[str, Edge]]
-# The earlier and the later transaction, the kind, and the key.
+# A dependency consists of the earlier and the later transaction, its kind, and the key.
 _Dependency = tuple[ObservedTransaction, ObservedTransaction, int, str]
 
 

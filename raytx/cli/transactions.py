@@ -107,7 +107,7 @@ def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:
 
 
 def _summary_json(one: TransactionSummary) -> dict[str, Any]:
-    # Scripts unpack these arrays, so they keep their length when the record gains a field.
+    # Scripts unpack these arrays, so their length must not change when the record gains a field.
     parked = [
         [step.transaction, step.step, step.code, step.message, step.at_ms, step.service]
         for step in one.parked_steps

@@ -75,8 +75,8 @@ class Field(NamedTuple):
         if not text.strip() and not self.may_be_empty:
             return {}
         if self.kind in ("choice", "number"):
-            # Text that is not JSON is passed to the model unchanged, whose error then says what it
-            # expects.
+            # Pass text that is not JSON to the model unchanged, so that the model's error says what
+            # it expects.
             with suppress(DefiniteError):
                 return {self.name: read_document(text.encode())}
         return {self.name: text}

@@ -158,7 +158,7 @@ class Filters(NamedTuple):
     until: str = ""
     # The IANA time zone for times that have no offset. An empty string means UTC.
     zone: str = ""
-    # "yes" or "no".
+    # The value is "yes" or "no".
     parked: str = ""
     sleeping: str = ""
     # The last transaction of the previous page.

@@ -221,7 +221,7 @@ class SimulatedConnection:
             code = int(getattr(error, "extendedresult", 0) or apsw.SQLITE_ERROR)
             raise sqlite_error(code, type(error).__name__, str(error)) from None
         except UnicodeDecodeError as error:
-            # The file is damaged.
+            # Text that cannot be decoded means that the file is damaged.
             raise sqlite_error(
                 apsw.SQLITE_ERROR, "SQLITE_ERROR", f"Could not decode to UTF-8: {error}"
             ) from None

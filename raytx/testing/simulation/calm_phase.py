@@ -35,7 +35,7 @@ from raytx.orchestrator.wire.records import (
     Staged,
 )
 
-# This is longer than any batching delay.
+# The longest silence allowed. It exceeds any batching delay.
 SILENCE_MS_MAX = 100
 # A call may need one extra poll for each result that was not ready in time for it.
 POLLS_PER_MESSAGE_MAX = 2

@@ -109,7 +109,8 @@ class SimulatedCluster(Network):
         """Return the few events that led to the app's errors or to a failure; [] without errors."""
         if not self.app_errors():
             return []
-        # After its error, a transaction that never ends adds only retries and polls to the trace.
+        # A transaction that never ends adds only retries and polls after its error, so cut the
+        # trace there.
         end = max(self.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
         return self.trace[:end][-LEAD_UP_EVENTS:]
 

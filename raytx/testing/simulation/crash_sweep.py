@@ -97,7 +97,7 @@ class Reached(NamedTuple):
     # The name of the step or event, or "" for a timer.
     name: str
     service: str
-    # The operation, or the event's item.
+    # The step's operation, or the item of the awaited event.
     detail: str
     # The run's position when the step was logged or the wait began. It is 0 for a locking step.
     points: int = 0

@@ -59,7 +59,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def __init__(self, process: Timed) -> None:
         self.process = process
         self.tasks: set[asyncio.Task[Any]] = set()
-        # Whether an external call is running, whose library may connect from another thread.
+        # Whether an external call is running. Its library may open connections from another thread.
         self.blocks_connections = False
         self._ready: deque[_Handle] = deque()
 
@@ -109,7 +109,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self._ready.append(handle)
         return handle
 
-    # There is only one thread.
+    # The simulation has only one thread.
     call_soon_threadsafe = call_soon
 
     def call_later(

@@ -20,7 +20,7 @@ from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 
 WHO, WHY = "operator", "because"
-# This is longer than the maximum delay of any message.
+# This delay exceeds the maximum delay of any message.
 LATER_MS = 15_000
 _ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
 

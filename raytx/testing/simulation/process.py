@@ -42,7 +42,7 @@ from raytx.testing.simulation.world import WALL_MS, Crashed, ViolationError, Wor
 # How long it may take to notice that a call has failed.
 BROKEN_MS = 400
 RESTART_MS = (60, 900)
-# This is short, because a schedule lasts only seconds.
+# The breaker's timeout is short, because a schedule lasts only seconds.
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
 PROVIDER_FAULTS = ("late", "twice", "never", "lost")

@@ -118,7 +118,8 @@ class Run:
     @property
     def digest(self) -> bytes:
         """A hash of the trace, which is always the same for the same seed and options."""
-        # Version 2 of the format has no references, which would differ between equal traces.
+        # Use marshal version 2, which has no object references. They could differ between equal
+        # traces.
         return hashlib.blake2b(marshal.dumps(self.trace, 2), digest_size=8).digest()
 
 
@@ -469,7 +470,7 @@ def _cut(cluster: SimulatedCluster) -> None:
 
 
 def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
-    """Kill all roles but one at the same time, and restart the deployment as a new run."""
+    """Kill every role except `spared` at once, and restart the deployment as a new run."""
     cluster.run = f"run-{cluster.now_ms}"
     if cluster.options.reshard:
         cluster.shards = cluster.rng.between("shards", 1, 3)

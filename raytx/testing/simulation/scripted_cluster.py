@@ -32,7 +32,7 @@ from raytx.testing.simulation.workload import Signal
 
 EVERY_ROLE = "*"
 MESSAGE_FAULTS = ("lose", "double", "swap", "late")
-# This is longer than every timeout.
+# The delay of a late message, which exceeds every timeout.
 LATE_MS = 60_000
 # Shorter delays are not skipped: they pass in simulated time, with all their timers and polls.
 _SKIP_MS_MIN = 120_000

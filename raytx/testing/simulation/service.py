@@ -202,7 +202,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 # The transaction's commits are applied, and a late inquiry may find that it has
                 # been purged.
                 return True
-            # A restart needs no decision, but must spare the execution that commits.
+            # A restart needs no decision, but it must not roll back the execution that commits.
             return decided is None or not commits or not 0 < decided.execution <= command.execution
         if decided is None:
             return command.kind is Kind.ROLLBACK and self._is_abandoned(command)
