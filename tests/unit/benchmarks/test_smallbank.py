@@ -124,5 +124,5 @@ def test_each_system_runs_with_its_best_number_in_flight(monkeypatch) -> None:
 
     assert sides(System.POSTGRES) == {"raytx": 1_024, "postgres": 4}
     assert tried == [64, 256, 1_024, 2, 4, 8]
-    with pytest.raises(DefiniteError, match="does not run on plain-ray; it has postgres, "):
+    with pytest.raises(DefiniteError, match="does not run on plain-ray; it supports postgres, "):
         sides(System.PLAIN_RAY)
