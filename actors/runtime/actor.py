@@ -1,8 +1,8 @@
 """The Ray actor of a service.
 
-Messages that arrive while a batch runs wait and become the next batch. So batches grow with the
-load, and a single message waits for nothing. `inquirer` and `wounds` have the actor's
-background jobs.
+Messages that arrive during a batch are queued and form the next batch. Batches therefore grow with
+the load, and a single message is handled without delay. The actor's background jobs are in
+`inquirer` and `wounds`.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ _QUERIES = msgspec.msgpack.Decoder(QueryBatch)
 class ServiceActor(Actor):
     """Runs one service; an asynchronous Ray actor, constructed within its event loop.
 
-    A restarted actor opens the same database and continues. A reply is sent after the commit that
-    makes it true. If a commit fails, its outcome is unknown, so the process exits. If the
-    database is refused, the actor does not retry: it stays up and reports why.
+    A restarted actor opens the same database and continues. A reply is sent only after its effects
+    are committed. If a commit fails, its outcome is unknown, so the process exits. If the database
+    is refused, the actor does not retry: it stays up and reports why.
     """
 
     _process: ServiceProcess
@@ -98,29 +98,31 @@ class ServiceActor(Actor):
         self._retention = Retention()
         self._pending: list[Work] = []
         self._running = False
-        # Set by every batch, so that a service without work does not wake up
+        # Every batch sets this event, so that an idle service does not need to wake up
+        # periodically.
         self._active = asyncio.Event()
-        # The batch that runs in the store's writer thread
+        # The batch that is running in the store's writer thread.
         self._batch: list[Work] = []
-        # How many messages of `_batch` and `_pending`, in this order, were reported as waiting
+        # How many messages have been reported as waiting, counting through `_batch` and then
+        # `_pending`.
         self._reported = 0
         self._writer = process.make_writer(f"store-{spec.name}", self._failed)
         self._service: Participant
         self._store: Store
         self._runner: BatchRunner
-        # Without simulated faults and spans, for snapshots
+        # The operations without fault injection or tracing, for use in snapshots.
         self._operations: Mapping[str, Operation]
         self._stamps = Stamps(lambda: self._owner.position(), self._monotonic_s)  # noqa: PLW0108 - looked up at the first snapshot
-        # Only a serializable service has these two
+        # These two attributes are set only for a serializable service.
         self._locking: SerializableRunner | None = None
         self._wounds: WoundSender | None = None
         self._inquirer: Inquirer
         self._call_thread = process.make_call_thread(spec.name)
         self._async_calls: AsyncCalls
-        # Made for the first query
+        # The query server is created when the first query arrives.
         self._query_server: QueryServer | None = None
         self._faults: FaultyService | None = None
-        # Only with the setting `tracing`
+        # Spans are recorded only if the `tracing` setting is given.
         self._spans: ServiceSpans | None = None
         self._meter = ServiceMeter(spec.name, self._endpoint.refused)
         self._spawn(self._open())
@@ -129,7 +131,7 @@ class ServiceActor(Actor):
         return f"ServiceActor({self._spec.name})"
 
     async def exchange(self, payload: bytes) -> bytes:
-        """Take a shard's messages, and return the replies that are ready, also to earlier ones.
+        """Accept a shard's messages, and return all ready replies, including earlier ones.
 
         The payload is a `CommandBatch` and the result a `ReplyBatch`, as msgpack. Any other payload
         raises E_INVALID_INPUT and changes nothing.
@@ -186,7 +188,8 @@ class ServiceActor(Actor):
     async def status(self) -> bytes:
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
 
-        `lock_waits` lists the oldest steps that wait for a lock, with its key and holder.
+        `lock_waits` lists the oldest steps that are waiting for a lock, each with the lock's key
+        and holder.
         """
         opened = self._state == "serving"
         return self._status(
@@ -205,7 +208,7 @@ class ServiceActor(Actor):
         return self._wounds.oldest_waits(is_batch_running=self._running) if self._wounds else []
 
     async def close(self) -> None:
-        """Finish the batch that runs, then close the database."""
+        """Finish the running batch, then close the database."""
         self._watchdog.close()
         await self._endpoint.close()
         tasks = list(self._tasks)
@@ -288,7 +291,7 @@ class ServiceActor(Actor):
             self._wounds = WoundSender(parts, self._locking)
 
     def _open_runner(self, operations: Mapping[str, Operation], provider: Provider) -> list[Key]:
-        """Make the runner, and return the first open steps."""
+        """Create the batch runner, and return the first open steps."""
         self._runner = runner = runner_of(self._service, operations, self._store, provider)
         runner.check_kind()
         if isinstance(runner, SerializableRunner):
@@ -314,7 +317,7 @@ class ServiceActor(Actor):
         return operations if self._spans is None else self._spans.within(operations)
 
     async def _open_store(self) -> Store | None:
-        """Open the database; None while its disk is full or fails."""
+        """Open the database, or return None if its disk is full or failing."""
         opening = partial(self._process.open_store, self._spec, self._service)
         store, failure = await self._writer.result(partial(_try_open, opening))
         if store is None:
@@ -322,7 +325,7 @@ class ServiceActor(Actor):
         return store
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
-        """Whether a sender's watermark counts: after a failover, a fenced one's may be too high."""
+        """Whether to trust a sender's watermark. After a failover, a fenced one may be too high."""
         if self._state != "serving":
             return False
         admits = self._runner.fence.admits
@@ -331,7 +334,7 @@ class ServiceActor(Actor):
         )
 
     def _why_not_serving(self) -> tuple[str, str]:
-        """Code and message for those who ask a service that does not serve."""
+        """Return the error code and message for callers while the service is not serving."""
         return (
             ErrorCode.STORE_REFUSED if self._state == "refused" else ErrorCode.NOT_READY,
             self._detail or "the service is still recovering",
@@ -345,7 +348,7 @@ class ServiceActor(Actor):
     def _start_batch(self) -> None:
         works = self._pending
         self._pending = []
-        # Commits and rollbacks first, so that new work cannot fill the batch
+        # Put commits and rollbacks first, so that new work cannot crowd them out of the batch.
         if len(works) > (most := self._runner.batch_max):
             ordered = finish_first(works)
             works, self._pending = ordered[:most], ordered[most:]
@@ -354,7 +357,7 @@ class ServiceActor(Actor):
         self._active.set()
         self._meter.began_s = self._monotonic_s()
         retention = self._retention
-        # A batch that may wait for a server must not hold up the event loop
+        # A batch that may wait for a database server must not block the event loop.
         short = len(works) <= SHORT_MAX and not self._store.tables.is_remote
         running = partial(self._run, works, retention, self._stamps.undo, self._stamps.highest)
         self._writer.run(running, self._finish_batch, short=short)
@@ -391,9 +394,10 @@ class ServiceActor(Actor):
         self._deliver(outcomes)
 
     def _deliver(self, outcomes: list[Handled]) -> None:
-        """Give the replies to their senders, and track the steps that stay prepared.
+        """Send the replies to their senders, and track the steps that remain prepared.
 
-        One loop for all replies: Ray wraps the methods of an actor, which makes each call slow.
+        All replies are handled in one loop, because Ray wraps an actor's methods, which makes each
+        call slow.
         """
         by_peer: dict[str, list[Reply]] = {}
         answered: set[Key] | None = None
@@ -403,7 +407,8 @@ class ServiceActor(Actor):
             if reply is None:
                 answered = self._answered(outcomes) if answered is None else answered
                 if (work.command.transaction, work.command.step) in answered:
-                    # The answer came after the message was handled, which must find the new row
+                    # The external call returned after this message was handled, so handle it again
+                    # against the new row.
                     self._pending.append(work)
                 else:
                     self._ask(work, now_ms)
@@ -454,7 +459,7 @@ class ServiceActor(Actor):
         )
 
     async def _register(self) -> None:
-        """Register the database at the log, which refuses an older copy and any other database."""
+        """Register the database with the log, which rejects an older copy or a different one."""
         tables = self._store.tables
         delay_s = REGISTER_RETRY_S_MIN
         while True:
@@ -484,7 +489,8 @@ class ServiceActor(Actor):
     async def _attend_waiting(self) -> None:
         """Periodically check messages that wait for replies, and steps that wait for decisions.
 
-        Senders that have waited for a while learn that their messages are not lost.
+        Senders that have waited for a while receive a report that their messages are still being
+        processed.
         """
         pause_s = min(REPORT_AFTER_MS, self._settings.in_doubt_after_ms / 2) / 1_000
         while True:
@@ -499,7 +505,7 @@ class ServiceActor(Actor):
             self._inquirer.ask_if_due()
 
     def _waiting_for_batch(self) -> list[Report]:
-        """Messages that wait for a batch which takes long, because of a slow disk or handler."""
+        """Return the messages that are held up by a slow batch (a slow disk or handler)."""
         waited_s = self._monotonic_s() - self._meter.began_s
         if not self._running or waited_s < REPORT_AFTER_MS / 1_000:
             return []
@@ -515,9 +521,9 @@ class ServiceActor(Actor):
                 self._enqueue([Work(command, "") for command in decided])
 
     def _progress(self) -> tuple[int, int] | None:
-        """For the watchdog: the writer's job, and how many messages of the batch are done."""
+        """Return the writer's job and the number of handled messages, for the watchdog."""
         job = self._writer.jobs.progress()
-        # A successor would wait for the server too
+        # Waiting for the database server does not count as stuck, because a restart would not help.
         if job is None or self._store.tables.waiting_for:
             return None
         return (job, self._runner.handled)

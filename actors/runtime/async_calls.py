@@ -39,13 +39,13 @@ from raytx.orchestrator.user_code import (
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
-# How many calls of a service run at once, unless the settings say otherwise
+# The default limit on a service's concurrent external calls.
 CALLS_AT_ONCE_MAX = 256
 
-# After this time a sender gets a report that its message is being worked on
+# After this time, the sender is sent a report that its message is still being processed.
 REPORT_AFTER_MS = 250
 
-# A loop that does not respond within this time is blocked
+# An event loop that does not respond within this time counts as blocked.
 RESPONSE_S_MAX = 0.2
 # How long `close` waits for the thread
 CLOSE_S_MAX = 2.0
@@ -55,14 +55,14 @@ class AsyncCalls:
     """Runs external calls; used from one event loop.
 
     Args:
-        resume: receives messages to handle again: with an answer, or without one if a rollback
-            came first.
+        resume: receives the messages that must be handled again. They carry the call's answer,
+            unless a rollback came first.
         reply: receives the replies to messages whose call failed; nothing was written for them.
         failed: receives exceptions from `resume` and `reply`.
         at_once_max: the number of concurrency slots. Prepares and performs that are `async def`
             get at most three quarters of them.
-        confirm: returns only if this process still owns the store; None if no successor can run
-            at the same time.
+        confirm: returns only if this process still owns the store. It is None if no successor can
+            run at the same time.
     """
 
     def __init__(
@@ -82,11 +82,12 @@ class AsyncCalls:
         self._resume, self._reply, self._crashed = resume, reply, failed
         self._thread, self._provider, self._confirm = thread, provider, confirm
         self._slots = asyncio.Semaphore(at_once_max)
-        # Commits and rollbacks still get a slot if all new work hangs at the provider
+        # New work gets only some of the slots, so that commits and rollbacks can still run if it
+        # all hangs at the provider.
         self._new_slots = asyncio.Semaphore(max(1, at_once_max * 3 // 4))
         self._calls = OutsideCalls()
         self._running: dict[Key, set[asyncio.Task[None]]] = {}
-        # When the last request of a prepare must have arrived, on the loop's clock
+        # For each prepare, the loop time by which its last request must have reached the provider.
         self._settled_s: dict[Key, float] = {}
 
     def __len__(self) -> int:
@@ -96,14 +97,15 @@ class AsyncCalls:
         return key in self._calls.pending
 
     def start(self, work: Work) -> None:
-        """Make the call for a message, or let it wait for the one that is running for its step."""
+        """Start a message's call, or queue the message behind its step's running call."""
         if self._calls.is_superseded(work):
             self._cancel((work.command.transaction, work.command.step))
         command = self._calls.join(work, _now_ms())
         if command is None:
             return
         if command.kind is Kind.PREPARE:
-            # A copy that was delayed, after a rollback that failed: its request is a new one
+            # A delayed copy of the prepare has arrived after a failed rollback. It sends a new
+            # request, so the recorded time no longer applies.
             self._settled_s.pop((command.transaction, command.step), None)
         context = fresh_context()
         context.run(CALLING.set, work.command)
@@ -114,7 +116,7 @@ class AsyncCalls:
     def finished(self, key: Key) -> None:
         """Cancel the calls of a step that has been committed or rolled back.
 
-        Messages that still wait are handled again, and find the row.
+        Messages that are still waiting are handled again, against the step's final row.
         """
         if self._settled_s:
             self._settled_s.pop(key, None)
@@ -138,7 +140,7 @@ class AsyncCalls:
             self._crashed(error)
 
     def _cancel(self, key: Key) -> None:
-        """Cancel the calls for a step, except the one that runs this."""
+        """Cancel a step's calls, except the current task."""
         for task in self._running.pop(key, ()):
             if task is not asyncio.current_task():
                 task.cancel()
@@ -153,11 +155,11 @@ class AsyncCalls:
             else:
                 found = await self._run_in_slot(operation, command, run)
         except BaseException as error:
-            # Raised by the app's code: the attempt counts as a failure that may pass
+            # An exception from the app's code counts as a transient failure of this attempt.
             if isinstance(error, asyncio.CancelledError):
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
-                    # Cancelled because of another answer, a rollback or `close`
+                    # The task was cancelled because of another answer, a rollback or `close`.
                     raise
             elif not is_app_error(error):
                 raise
@@ -175,7 +177,8 @@ class AsyncCalls:
         begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
         waits = self._slots.locked() or (begins and self._new_slots.locked())
         async with self._new_slots if begins else nullcontext(), self._slots:
-            # A successor may have undone the step meanwhile, and would not do so again
+            # While this call waited for a slot, a successor may have undone the step, and would not
+            # undo it again. So confirm that this process still owns the store.
             if waits and self._confirm and operation.calls_outside and command.kind is Kind.PREPARE:
                 await self._confirm()
             return await self._run(operation, command, run)
@@ -204,10 +207,10 @@ class AsyncCalls:
         command: Command,
         run: Callable[[], Coroutine[Any, Any, Any]],
     ) -> Any:
-        """Undo what a prepare may have done, and return the answer of the call that is final.
+        """Undo a prepare whose effect is unknown, and return the answer of the final call.
 
-        A request of the prepare may still be under way, and take effect after it was undone. So it
-        has to be undone again when the last one must have arrived.
+        A request of the prepare may still be in flight, and could take effect after the undo. The
+        undo is therefore repeated once the last request must have arrived.
         """
         time_s = asyncio.get_running_loop().time
         settled_s = self._settled_s.setdefault(key, time_s() + operation.call_ms_max / 1_000)
@@ -224,9 +227,9 @@ class AsyncCalls:
         known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)
         message = known or describe_failure(error)
-        # A request that cannot be read was not sent to anybody
+        # An invalid request was never sent, so it says nothing about the provider.
         if self._operations[command.operation].is_async and not isinstance(error, RefusedRequest):
-            # The message goes to other transactions: it has nothing of this one
+            # Other transactions will see this message, so omit this transaction's data.
             self._provider.failed(key[0], error, known or type(error).__name__)
         log_event(
             "ask_failed",
@@ -252,7 +255,7 @@ class _TooLongError(TimeoutError):
 
 
 def _expected_message(error: BaseException) -> str:
-    """The message of an error that needs no traceback; "" for any other."""
+    """Return the message of an error that needs no traceback, or "" for other errors."""
     if isinstance(error, RefusedRequest):
         # The model has changed since the prepare
         return str(error.args[1])
@@ -266,14 +269,14 @@ def _now_ms() -> int:
 
 
 class Report(NamedTuple):
-    """A reply that says that a message is being worked on, and who gets it."""
+    """A reply saying that a message is still being processed, and its recipient."""
 
     peer: str
     reply: Reply
 
 
 def working(works: Iterable[Work], calls: int = 0) -> list[Report]:
-    """Report that messages are being worked on, with the number of calls made for them."""
+    """Report that messages are still being processed, with the number of calls made for them."""
     return [
         Report(work.peer, ledger.answer(work.command, Status.WORKING, calls=calls))
         for work in works
@@ -286,13 +289,13 @@ class _Pending:
     """One (transaction, step) with a call that has not returned."""
 
     command: Command
-    # Of the prepare, for the call of a commit or rollback
+    # The result of the prepare, if this is a commit or rollback call.
     result: bytes | None
     # How many calls were made, how many are running, and when the latest one started
     made: int = 0
     running: int = 0
     newest_ms: int = 0
-    # The waiting messages, when each arrived, and how many have been reported as being worked on
+    # The waiting messages, when each arrived, and how many have been reported as in progress.
     waiting: list[Work] = field(default_factory=list)
     since_ms: list[int] = field(default_factory=list)
     reported: int = 0
@@ -301,17 +304,17 @@ class _Pending:
 class OutsideCalls:
     """The calls that are running, and the messages that wait for them.
 
-    A retried message joins the call for its (transaction, step). If that has taken longer than
-    `CALL_AGAIN_MS`, the retry starts a second call with the same request, and the first good
-    answer counts. There is no second call while an unknown effect is undone, since that has a wait
-    in it. All times are monotonic, in ms.
+    A retried message joins the call for its (transaction, step). If that call has taken longer than
+    `CALL_AGAIN_MS`, the retry starts a second call with the same request, and the first successful
+    answer is used. No second call starts while an unknown effect is being undone, since the undo
+    includes a deliberate wait. All times are monotonic, in ms.
     """
 
     def __init__(self) -> None:
         self.pending: dict[Key, _Pending] = {}
 
     def is_superseded(self, work: Work) -> bool:
-        """Whether this commit or rollback ends the call that is running for its step."""
+        """Whether this commit or rollback supersedes the call that is running for its step."""
         command = work.call or work.command
         pending = self.pending.get((command.transaction, command.step))
         return pending is not None and _is_later(command, pending.command)
@@ -320,14 +323,15 @@ class OutsideCalls:
         return self.pending[key].waiting if key in self.pending else []
 
     def join(self, work: Work, now_ms: int) -> Command | None:
-        """Queue a message for its answer; return the message to make a call for, if one is due."""
+        """Queue a message to await an answer; return a command if a new call must start."""
         command = work.call or work.command
         key = (command.transaction, command.step)
         pending = self.pending.get(key)
         if pending is None:
             pending = self.pending[key] = _Pending(command, work.result)
         elif _is_later(command, pending.command):
-            # The messages that waited for the prepare find the row after the rollback
+            # Keep the messages that waited for the prepare. They are answered from the row after
+            # the rollback.
             before, pending = pending, _Pending(command, work.result)
             pending.waiting, pending.since_ms = before.waiting, before.since_ms
             pending.reported = before.reported
@@ -348,17 +352,18 @@ class OutsideCalls:
         return pending.command
 
     def answered(self, key: Key, answer: Any) -> list[Work]:
-        """Take the first good answer, and return the messages that waited for it.
+        """Accept the first successful answer, and return the messages that waited for it.
 
-        Rollbacks come first, then the latest attempt, since the row keeps its number.
+        Rollbacks come first, followed by the latest attempt, because the row records the attempt
+        number.
         """
         pending = self.pending.pop(key, None)
         if pending is None:
             return []
         asked = pending.command.request
         is_only = pending.made == 1 and any(work.is_only for work in pending.waiting)
-        # The answer is only for messages with the request that `ask_x` got. Others are handled
-        # again without it.
+        # The answer applies only to messages with the same request that `ask_x` received. Other
+        # messages are handled again without it.
         works = [
             replace(
                 work,
@@ -379,7 +384,7 @@ class OutsideCalls:
         return [] if pending.running else self.dropped(key)
 
     def dropped(self, key: Key) -> list[Work]:
-        """Give up a step's calls; returns the messages that waited for them."""
+        """Abandon a step's calls, and return the messages that waited for them."""
         waiting = self.waiting(key)
         self.pending.pop(key, None)
         return waiting
@@ -400,7 +405,7 @@ def undoes_unknown(command: Command, result: object) -> bool:
 
 
 def _is_later(command: Command, other: Command) -> bool:
-    """Whether a message is a commit or rollback, and the other one the prepare before it."""
+    """Whether a message is the commit or rollback that follows the other message's prepare."""
     return other.kind is Kind.PREPARE and command.kind in (Kind.COMMIT, Kind.ROLLBACK)
 
 
@@ -412,7 +417,7 @@ def call_failed(command: Command, code: str, message: str, retry_after_ms: int =
 
 
 class CallThread:
-    """Runs coroutines of the app; a library that blocks holds up these calls and nothing else.
+    """Runs the app's coroutines in a thread, so that a blocking library delays only these calls.
 
     The thread starts with the first call. A call runs in a copy of its caller's context.
     """
@@ -426,16 +431,16 @@ class CallThread:
     @property
     def ident(self) -> int:
         """The thread's ident; 0 before the first call."""
-        # `close` may run at the same time
+        # Read the attribute once, because `close` may run concurrently.
         thread = self._thread
         return thread.ident or 0 if thread else 0
 
     def progress(self) -> object:
-        """For the watchdog: None while the loop is responsive, otherwise the pending probe."""
+        """Return None while the loop is responsive, or else the pending probe, for the watchdog."""
         return self._probe.progress() if self._probe else None
 
     async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        """Return what the coroutine returns; if this is cancelled, the coroutine is too."""
+        """Run the coroutine and return its result. Cancelling this call cancels it too."""
         if self._loop is None:
             self._loop = take_app_loop()
             self._probe = LoopProbe(self._loop)
@@ -451,11 +456,11 @@ class CallThread:
         try:
             raise error
         finally:
-            # The error refers to this frame
+            # The error refers to this frame, so delete it to avoid a reference cycle.
             del error
 
     async def blocked_at(self) -> str:
-        """Return the file and line at which a library blocks the loop; "" if none does."""
+        """Return the file and line at which the loop is blocked, or "" if it is responsive."""
         if self._loop is None or self._thread is None:
             return ""
         turn = asyncio.run_coroutine_threadsafe(asyncio.sleep(0), self._loop)
@@ -468,28 +473,30 @@ class CallThread:
         return ""
 
     def close(self) -> None:
-        """Stop the thread, if there is one; its calls are cancelled already."""
+        """Stop the thread, if there is one. Its calls must already be cancelled."""
         if self._loop is not None and self._thread is not None:
             self._loop.call_soon_threadsafe(self._loop.stop)
-            # A library may block it for ever
+            # Limit the wait, because a library may block the thread forever.
             self._thread.join(CLOSE_S_MAX)
             self._loop = self._thread = None
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
     while True:
-        # A task that a call has started may exit: that ends the loop's run, and the others go on
+        # If a task started by a call raises SystemExit, the loop stops. Restart it, so that the
+        # other tasks continue.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
             break
-    # As `asyncio.run` does: a library may keep its connections open in a generator
+    # Finalize generators as `asyncio.run` does, because a library may keep connections open in one.
     loop.run_until_complete(loop.shutdown_asyncgens())
     loop.close()
 
 
 async def _caught(call: Callable[[], Coroutine[Any, Any, Any]]) -> tuple[Any, BaseException | None]:
-    """Return the error with the result: raised, `SystemExit` would end the loop."""
-    # A call that was given up before it could start ends here: it must do nothing any more
+    """Return the result or the exception, because raising `SystemExit` would stop the loop."""
+    # Yield once, so that a call that was cancelled before it started stops here, before it has any
+    # effect.
     await asyncio.sleep(0)
     try:
         return await call(), None
@@ -500,7 +507,7 @@ async def _caught(call: Callable[[], Coroutine[Any, Any, Any]]) -> tuple[Any, Ba
 
 
 class CallsOnSameLoop(CallThread):
-    """Runs the coroutines on the loop that asks for them: for simulations and tests."""
+    """Runs the coroutines on the caller's event loop, for simulations and tests."""
 
     def __init__(self) -> None:
         super().__init__("")

@@ -1,7 +1,7 @@
 """Runs a batch of messages against a service, as one local transaction of its database.
 
-The ledger says what each message does; handlers run in this thread, one after the other. There is
-no Ray, no clock and no waiting here.
+The ledger determines what each message does. Handlers run one at a time in the calling thread. This
+module does not use Ray, read a clock or wait.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import partition_of, partitions_in
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
 
-# Prepared steps whose decoded request and result are kept in memory for their commit
+# How many prepared steps keep their decoded request and result in memory for the commit.
 PREPARED_STEPS_MAX = 4_096
-# The answer of a message for which `ask_x` has not been called, or has not returned
+# A placeholder for the answer until `ask_x` has been called and has returned.
 UNASKED: Final = object()
-# Looking up a member of an enum costs as much as a call
+# These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
 
 
@@ -51,20 +51,20 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     """One message to handle."""
 
     command: Command
-    # Who gets the reply; "" for nobody
+    # The recipient of the reply, or "" if no reply is needed.
     peer: str
-    # What the external call returned
+    # The value that the external call returned.
     answer: Any = UNASKED
-    # The message to make the external call for, with the row's request; None for `command`
+    # The message for the external call, built from the row's request. None means to use `command`.
     call: Command | None = None
-    # For the call of a commit or rollback: the result of its prepare, None if that is unknown
+    # For a commit or rollback call, the result of the prepare, or None if it is unknown.
     result: bytes | None = None
     # Whether this call is the only one that was ever made for the step
     is_only: bool = False
 
 
 class Handled(msgspec.Struct, frozen=True, gc=False):
-    """The reply to a message, None where an external call must be made first."""
+    """A message and its reply, which is None if an external call must be made first."""
 
     work: Work
     reply: Reply | None
@@ -113,8 +113,8 @@ def finish_first(works: Iterable[Work]) -> list[Work]:
 class BatchRunner:
     """Runs the batches of one service; used from one thread.
 
-    The actor sets `quarantine` if the service has crashed before, and `undo` while there are
-    snapshots. Only a serializable service has `locks`.
+    The actor sets `quarantine` if the service has crashed before, and `undo` while snapshots are
+    being taken. Only a serializable service has `locks`.
     """
 
     batch_max = BATCH_MAX
@@ -134,7 +134,8 @@ class BatchRunner:
         self.undo: UndoLog | None = None
         self._state_of: Callable[[BatchState], OperationState] = OperationState
         self._outcomes: list[Handled] = []
-        # Row, request (None where a handler may have changed it) and result of prepared steps
+        # The row, request and result of each prepared step. The request is None if a handler may
+        # have changed it.
         self._prepared: LruCache[Key, tuple[Row, BaseModel | None, BaseModel | None] | None]
         self._prepared = LruCache(PREPARED_STEPS_MAX)
 
@@ -171,24 +172,25 @@ class BatchRunner:
             self._store.commit(batch.changed, batch.state.writes)
         else:
             self._store.rollback()
-            # The replies rest on caches, which are right only while this process owns the store
+            # The replies are based on caches, which are valid only while this process owns the
+            # store.
             self._store.tables.confirm()
         if self.quarantine is not None:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
         return outcomes
 
     def open_keys(self, limit: int) -> list[Key]:
-        """The oldest steps that wait for a decision; the store has the others."""
+        """Return the oldest steps that await a decision; the rest can be read from the store."""
         return self._store.open_keys(limit=limit)
 
     def forget(self, keys: Iterable[Key]) -> None:
-        """Drop steps from the caches, because their decision is far off."""
+        """Evict steps from the caches, because their decision is not expected soon."""
         for key in keys:
             self._prepared.forget(key)
             self._store.forget(key)
 
     def why_no_snapshots(self) -> str:
-        """Why no view of this service can be built; "" if one can."""
+        """Return why this service cannot take part in snapshots, or "" if it can."""
         calling = [name for name, one in self._operations.items() if one.calls_outside]
         if not calling:
             return ""
@@ -198,7 +200,7 @@ class BatchRunner:
         )
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
-        """Those of the steps that wait for a decision, each with the inquiry about it."""
+        """Return the given steps that still await a decision, each with its inquiry."""
         return self.inquiries(self._store.still_open(keys))
 
     def inquiries(self, holds: Iterable[Key]) -> dict[Key, Inquiry]:
@@ -220,7 +222,7 @@ class BatchRunner:
             )
 
     def reload_epochs(self) -> None:
-        """Go back to the stored epochs after a batch that failed; it raises them again."""
+        """Restore the stored epochs after a failed batch, whose retry will raise them again."""
         self.fence = Fence(self._store.epochs())
 
     def _run(
@@ -243,14 +245,14 @@ class BatchRunner:
     def _admit(self, works: Iterable[Work]) -> tuple[list[Work], list[Handled]]:
         """Answer the messages of outdated senders, and return the others.
 
-        All epochs of the batch are read first, so that its order does not matter.
+        All epochs in the batch are read first, so that the order of the messages does not matter.
         """
         epochs = self.fence.epochs
         works = list(works)
         commands = [work.command for work in works]
         partitions = partitions_in([command.transaction for command in commands])
         if list(map(epochs.get, partitions)) == [command.epoch for command in commands]:
-            # The usual case: no epoch is new
+            # Usually no message has a new epoch.
             return works, []
         valid, outcomes = [], []
         for partition, work in zip(partitions, works, strict=True):
@@ -287,21 +289,21 @@ class BatchRunner:
         except _NoOperationError as error:
             return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
         except RefusedRequest as error:
-            # Its result cannot be stored, and a retry would have the same
+            # The result cannot be stored, and a retry would produce the same result.
             return self._refuse(command, batch, *error.args)
         except BaseException as error:
-            # One operation that fails must not stop the others of its batch
+            # A failing operation must not stop the rest of its batch.
             if is_fatal(error):
                 raise
             if isinstance(error, RaytxError):
-                # Raised by a handler on purpose, so a traceback would say nothing more
+                # A handler raised this error deliberately, so a traceback would add nothing.
                 return ledger.answer(
                     work.command, Status.ERROR, error.code, clipped(redact(error.message))
                 )
             return self._failed(work, error)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
-        """False for a tombstone, and for an external call that an operator has resolved."""
+        """Whether app code will run; it does not for tombstones or resolved external calls."""
         if command.resolved and row is not None:
             return row.state is RowState.PREPARED and not self._operation_of(row).is_async
         return action is not Action.TOMBSTONE
@@ -312,7 +314,8 @@ class BatchRunner:
             operation, request = self._read(command, accepted=row is not None)
         except RefusedRequest as error:
             code, message = error.args
-            # An ASKED row: the provider may have a hold, which nobody would undo after a refusal
+            # The row is ASKED, so the provider may have a hold that would never be undone after a
+            # refusal.
             if row is not None:
                 raise _NoOperationError(message) from None
             return self._refuse(command, batch, code, message)
@@ -392,9 +395,10 @@ class BatchRunner:
         return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
 
     def _finish_outside(self, work: Work, row: Row, batch: ServiceBatch) -> Reply | None:
-        """Commit or roll back by a call of an `async def` handler; the row follows the call.
+        """Commit or roll back by calling an `async def` handler, then update the row.
 
-        What an operator has resolved was done by hand, so the handler must not do it again.
+        If an operator has resolved the step, the work was done by hand, so the handler is not
+        called.
         """
         command = work.command
         if not command.resolved:
@@ -410,8 +414,9 @@ class BatchRunner:
     def _rollback_asked(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Roll back a prepare for which `ask_x` may have had an external effect.
 
-        `ask_x` is called again to know what was done; prepare and rollback follow, which undo it.
-        What an operator has resolved was undone by hand, and nothing is held here yet.
+        `ask_x` is called again to find out what happened. Then prepare and rollback run, to undo
+        the effect. If an operator has resolved the step, the effect was undone by hand, and nothing
+        is held locally yet.
         """
         assert row is not None
         command = work.command
@@ -439,7 +444,7 @@ class BatchRunner:
         try:
             encoded, decoded = encode_result(operation, result)
         except RefusedRequest:
-            # The row is rolled back at once, so nobody reads its result
+            # The row is rolled back immediately, so its result is never read.
             encoded, decoded = b"", None
         prepared = ledger.prepared(call, encoded, batch.now_ms)
         operation.finish(command, state, request, result if decoded is None else decoded)
@@ -456,7 +461,7 @@ class BatchRunner:
         return operation
 
     def _calling_operation_of(self, row: Row) -> Operation:
-        """The operation of an ASKED row, which needs an external call to undo its effect."""
+        """Return the operation of an ASKED row, which needs an external call to undo its effect."""
         operation = self._operation_of(row)
         if not operation.calls_outside:
             raise _NoOperationError(
@@ -466,7 +471,7 @@ class BatchRunner:
         return operation
 
     def _request_and_result(self, operation: Operation, row: Row) -> tuple[BaseModel, BaseModel]:
-        """Request and result of a prepared step, from memory if this very row was prepared here."""
+        """Return a prepared step's request and result, from the cache if it has this exact row."""
         key = (row.transaction, row.step)
         request = result = None
         prepared = self._prepared.get(key, None)
@@ -482,7 +487,7 @@ class BatchRunner:
         return batch.acknowledge(work.command, ledger.tombstone(work.command, batch.now_ms))
 
     def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply:
-        """Refuse new work without a row, which would need room too; nothing is held for it."""
+        """Refuse new work without writing a row, which would need space; nothing is held."""
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
         message = f"the disk of service {self._service!r} is full: make room"
         return ledger.answer(work.command, status, ErrorCode.DISK_FULL, message)
@@ -526,7 +531,7 @@ class BatchRunner:
         )
         return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
 
-    # What runs for each action; the ledger alone answers the others
+    # The method that runs for each action. The ledger answers all other actions by itself.
     _runs: ClassVar[Runs] = {
         Action.RUN_PREPARE: _prepare,
         Action.ASK_AGAIN: _prepare_again,
@@ -539,15 +544,15 @@ class BatchRunner:
 
 
 class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
-    """A request that can never be prepared or performed; has (code, message)."""
+    """A request that can never be prepared or performed. Its arguments are (code, message)."""
 
 
 class _NoOperationError(Exception):
-    """The service lacks the operation; the message comes again, perhaps after a deployment."""
+    """The service lacks the operation. The message is retried, and a deployment may add it."""
 
 
 def is_fatal(error: BaseException) -> bool:
-    """Whether an error that came out of a handler concerns the whole batch."""
+    """Whether an error raised by a handler must fail the whole batch."""
     if isinstance(error, RaytxError):
         return error.code == ErrorCode.STORE_REFUSED
     return isinstance(error, StoreError | SupersededError) or not is_app_error(error)
@@ -556,8 +561,8 @@ def is_fatal(error: BaseException) -> bool:
 def read_request(operation: Operation, command: Command, *, accepted: bool) -> BaseModel:
     """Decode the request of a prepare or perform; raises `RefusedRequest` if it is invalid.
 
-    `accepted` means that `ask_x` may already have been called with this request. A field that had
-    to be in the future then may be in the past now.
+    `accepted` means that `ask_x` may already have been called with this request. A date that had to
+    be in the future at that time may now be in the past.
     """
     read = operation.read_stored_request if accepted else operation.read_request
     try:
@@ -581,8 +586,8 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
 class ServiceBatch:
     """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
 
-    `waiting` has, for each step, the message that waits for an external call. `locks` has the
-    steps whose lock rows have changed, with their rows before the batch.
+    `waiting` maps each step to its message that is waiting for an external call. `locks` maps each
+    step whose lock row has changed to the row it had before the batch.
     """
 
     __slots__ = ("changed", "loaded", "locks", "new_context", "now_ms", "state", "waiting")
@@ -598,7 +603,7 @@ class ServiceBatch:
         self.now_ms, self.new_context = now_ms, context_maker()
 
     def before(self, store: Store) -> Before:
-        """What this batch is about to overwrite."""
+        """Return the rows and values that this batch is about to overwrite."""
         rows = {key: self.loaded.get(key) for key in self.changed}
         holds = {key: row if row and row.is_open else None for key, row in rows.items()}
         return Before(store.values(self.state.writes), holds, dict(self.locks))
@@ -618,10 +623,10 @@ class ServiceBatch:
         return ledger.ack(command, row)
 
 
-# The first argument is the runner
+# The first argument is the `BatchRunner`.
 _Run = Callable[[Any, Work, "Row | None", ServiceBatch], "Reply | None"]
 Runs = Mapping[Action, _Run]
-# While the disk is full
+# The methods that run while the disk is full.
 _RUNS_DISK_FULL: Final[Runs] = {
     **BatchRunner._runs,  # noqa: SLF001 - the table of this class's own methods
     Action.RUN_PREPARE: BatchRunner._refuse_disk_full,  # noqa: SLF001
@@ -631,9 +636,10 @@ _RUNS_DISK_FULL: Final[Runs] = {
 
 
 def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
-    """A refusal aborts an undecided transaction, and parks the step of a decided one.
+    """Wrap a method to refuse quarantined steps, which aborts or (if decided) parks them.
 
-    It changes no row: an ASKED one stays, so that the rollback undoes the external effect.
+    The refusal changes no row. An ASKED row remains, so that the rollback undoes the external
+    effect.
     """
 
     def guarded(
@@ -648,7 +654,7 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
 
 
 def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]:
-    """The request of each message; that of a commit or rollback is in its row."""
+    """Return each message's request; for a commit or rollback, it comes from the row."""
     for work in works:
         row = rows.get((work.command.transaction, work.command.step))
         yield work.command.request if row is None else row.request
@@ -663,10 +669,10 @@ def _with_call(outcome: Handled, waiting: Mapping[Key, Work]) -> Handled:
 
 
 def _vote_outside(work: Work, operation: Operation, batch: ServiceBatch) -> Reply:
-    """Vote with what an `async def prepare_x` has returned.
+    """Turn the return value of an `async def prepare_x` into a vote.
 
-    A no leaves the row ASKED if there may be an external effect, so that the rollback undoes it.
-    The effect is that of an earlier call, or of this one if its result cannot be stored.
+    A no vote leaves the row ASKED if there may be an external effect, so that the rollback undoes
+    it. The effect may come from an earlier call, or from this call if its result cannot be stored.
     """
     command, result = work.command, work.answer
     if isinstance(result, NotYet):
@@ -685,13 +691,13 @@ def _vote_outside(work: Work, operation: Operation, batch: ServiceBatch) -> Repl
 
 
 def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
-    """Encode a result; returns the bytes and, for a prepare, what a commit reads from them."""
+    """Encode a result. Return the bytes and, for a prepare, the decoded result for the commit."""
     try:
         encoded, decoded = operation.encode_result(result)
     except TypeError as error:
         raise DefiniteError(ErrorCode.SERVICE_ERROR, str(error)) from None
     except ValueError as error:
-        # What cannot be read back could never be committed
+        # A result that cannot be decoded could never be committed.
         raise RefusedRequest(
             ErrorCode.SERVICE_DEFINITION, clipped(f"{operation.name}: its result: {error}")
         ) from None
@@ -702,9 +708,10 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
 
 
 def _held_back(command: Command, provider: Provider) -> Reply:
-    """Have a new prepare wait for the breaker's probes, or refuse it; either way it gets no row."""
+    """Make a new prepare wait for the breaker's probes, or refuse it, without writing a row."""
     problem = clipped(provider.problem)
-    # Each prepare waits at least once, since a probe that began with it may be about to succeed
+    # Each prepare waits at least once, since a probe that started at the same time may be about to
+    # succeed.
     if command.attempt > 1 and provider.is_down():
         return ledger.answer(command, Status.NO, ErrorCode.UNAVAILABLE, problem)
     return ledger.answer(

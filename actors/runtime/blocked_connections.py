@@ -1,8 +1,8 @@
 """Keeps the app's code from reaching other processes and machines while it is under test.
 
-An audit hook sees Python's sockets. Compiled drivers have sockets of their own, so the PostgreSQL
-drivers are guarded at their Python entry points. Neither can be removed again, and both do nothing
-outside the `with` blocks of this module.
+An audit hook intercepts Python's sockets. Compiled drivers open their own sockets, so the
+PostgreSQL drivers are guarded at their Python entry points. The hook and the guards cannot be
+removed, but they do nothing outside this module's `with` blocks.
 """
 
 import sys
@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 from raytx.orchestrator.errors import OutsideCall
 
-# Audit events of the standard library that reach another process or machine
+# The standard library's audit events for operations that reach another process or machine.
 _OUTSIDE = frozenset(
     {"socket.connect", "socket.getaddrinfo", "socket.gethostbyname", "socket.sendto"}
 )
@@ -26,18 +26,18 @@ _REMEDY = (
 )
 _EVERY_THREAD = 0
 
-# The thread of each `with` block that is open
+# The thread id of each active `with` block.
 _blocked: list[int] = []
 _allowed: WeakSet[Any] = WeakSet()
 
 
 def blocked_in_process() -> AbstractContextManager[None]:
-    """Make every attempt to connect raise `OutsideCall`, also in the threads of libraries."""
+    """Make all connection attempts raise `OutsideCall`, including those in libraries' threads."""
     return _Blocked(_EVERY_THREAD)
 
 
 def blocked_in_thread() -> AbstractContextManager[None]:
-    """Make every attempt of this thread to connect raise `OutsideCall`."""
+    """Make this thread's connection attempts raise `OutsideCall`."""
     return _Blocked(get_ident())
 
 
@@ -47,7 +47,7 @@ def allow(connection: Any) -> None:
 
 
 def outside_call(address: object) -> OutsideCall:
-    """Make the error that tells which address was called, and what to do instead."""
+    """Build an error that names the address that was called, and says what to do instead."""
     return _refusal(f"connects to {address!r}")
 
 
@@ -76,7 +76,7 @@ def _refusal(what: str) -> OutsideCall:
 @cache
 def _install() -> None:
     sys.addaudithook(_audit)
-    # They are imported now, since a handler may import its driver only when it runs
+    # Import and guard the drivers now, since a handler may not import its driver until it runs.
     for guard in (_guard_psycopg, _guard_psycopg2):
         with suppress(ImportError):
             guard()
@@ -88,7 +88,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _guard_psycopg() -> None:
-    """Every statement passes through `wait`, also on a connection that was opened earlier."""
+    """Guard `wait`, which runs every statement, even on connections that were opened earlier."""
     psycopg: Any = import_module("psycopg")
     for kind in (psycopg.Connection, psycopg.AsyncConnection):
         kind.connect = classmethod(_guarded(kind.connect.__func__, "psycopg"))
@@ -97,7 +97,7 @@ def _guard_psycopg() -> None:
 
 
 def _guard_psycopg2() -> None:
-    """Its `connect` looks up `_connect` at each call; its connections are compiled."""
+    """Guard `_connect`, which `connect` looks up each time; the connection class is compiled."""
     psycopg2: Any = import_module("psycopg2")
     psycopg2._connect = _guarded(psycopg2._connect, "psycopg2")  # noqa: SLF001
 

@@ -1,4 +1,4 @@
-"""Saves reads from the store: bounded caches, and guesses of the keys that a batch will read."""
+"""Reduces reads from the store, with bounded caches and by guessing the keys a batch will read."""
 
 import re
 from collections import defaultdict
@@ -14,9 +14,10 @@ K = TypeVar("K")
 V = TypeVar("V")
 _NOTHING: Final[Any] = object()
 
-# Guesses in one batch: keys of two fields would lead to another wrong one with each miss
+# The limit on guesses per batch. A key built from two fields would otherwise cause another wrong
+# guess at every cache miss.
 GUESSES_MAX = 16
-# A field begins and ends where a word or a number does
+# Within a key, a field is assumed to start and end at the boundary of a word or number.
 _BORDERS = re.compile(r"[^\W\d_]+|\d+|.", re.DOTALL)
 _BORDERS_MAX = 64
 _FIELDS_MAX = 64
@@ -26,9 +27,9 @@ _DEPTH_MAX = 8
 class LruCache(Generic[K, V]):
     """A cache of recently used values, in two generations.
 
-    A value that is used moves to the young generation. When that is full, it replaces the old one.
-    This is faster than reordering entries on each use. At least the most recent half of
-    `entries_max` is kept. Hot paths may read `young` directly.
+    A value that is used moves to the young generation. When the young generation is full, it
+    replaces the old one. This is faster than reordering entries on each use. At least the most
+    recent half of `entries_max` is kept. Hot paths may read `young` directly.
     """
 
     __slots__ = ("_half", "_old", "young")
@@ -69,7 +70,7 @@ class LruCache(Generic[K, V]):
                     self.put(key, value)
                 return
             self._old, self.young = self.young, {}
-        # The old generation may still have these keys, but the young one is looked at first
+        # The old generation may still have these keys, but the young generation is checked first.
         self.young.update(values)
 
     def forget(self, key: K) -> None:
@@ -78,11 +79,11 @@ class LruCache(Generic[K, V]):
 
 
 class RecentIds:
-    """Knows without a query that an id is not stored.
+    """Tracks recent ids, to tell without a query that an id is not stored.
 
-    Every stored id above a limit is in memory; the limit starts at the highest stored id. Ids
-    increase with time, so almost every new one is above the limit, which rises when too many ids
-    are in memory.
+    Every stored id above a limit is kept in memory. The limit starts at the highest stored id, and
+    rises when too many ids are in memory. Ids increase with time, so almost every new id is above
+    the limit.
     """
 
     __slots__ = ("_half", "_limit", "_middle", "_old", "_young")
@@ -90,16 +91,16 @@ class RecentIds:
     def __init__(self, highest: str, ids_max: int) -> None:
         self._half = max(ids_max // 2, 1)
         self._limit = self._middle = highest
-        # Stored ids above the limit, up to the middle
+        # The stored ids between the limit and the midpoint.
         self._old: set[str] = set()
-        # Stored ids above the middle
+        # The stored ids above the midpoint.
         self._young: set[str] = set()
 
     def __len__(self) -> int:
         return len(self._old) + len(self._young)
 
     def absent(self, identity: str) -> bool:
-        """Whether an id is certainly not stored; after False it may be stored or not."""
+        """Return True if an id is certainly not stored. False means that it may be stored."""
         if identity > self._middle:
             return identity not in self._young
         return identity > self._limit and identity not in self._old
@@ -131,7 +132,7 @@ class KeyGuesser:
         self._guesses = 0
 
     def like(self, key: str) -> Iterable[str]:
-        """The keys that differ from this one in the longest part that is a field of a request."""
+        """Guess other keys by varying the longest part of this key that matches a request field."""
         if self._guesses >= GUESSES_MAX:
             return []
         if self._fields is None:
@@ -144,7 +145,7 @@ class KeyGuesser:
 
 
 def _splits(key: str) -> list[tuple[str, str, str]]:
-    """All ways to cut a key into three, the longest middle part first."""
+    """Yield every way to split a key into three parts, longest middle part first."""
     borders = [word.start() for word in _BORDERS.finditer(key)][:_BORDERS_MAX]
     borders.append(len(key))
     splits = [(key[:i], key[i:j], key[j:]) for i in borders for j in borders if i < j]
@@ -152,7 +153,7 @@ def _splits(key: str) -> list[tuple[str, str, str]]:
 
 
 def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
-    """The texts of each field, from the values that stand at the same place of the requests."""
+    """Yield each field's texts, collected from the same position in all requests."""
     by_type: dict[type, list[Any]] = defaultdict(list)
     for value in values:
         by_type[type(value)].append(value)
@@ -166,7 +167,7 @@ def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
         yield from _fields(list(chain.from_iterable(by_type[list])), depth - 1)
     if maps := by_type[dict]:
         names = list(dict.fromkeys(chain.from_iterable(maps)))
-        # Within a request, names that vary are data, such as quantities by SKU
+        # If the names in a nested dict vary, they are data, as in a dict of quantities by SKU.
         if depth < _DEPTH_MAX and len(names) > min(_FIELDS_MAX, *map(len, maps)):
             yield from _fields(names, 0)
         if len(names) > _FIELDS_MAX:
@@ -180,5 +181,5 @@ def _decoded(request: bytes) -> Any:
     try:
         return msgspec.msgpack.decode(without_notes(request))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        # Its handler is not called
+        # No handler runs for an invalid request, so it reads no keys.
         return None

@@ -1,7 +1,7 @@
 """Simulated failures of a service, for tests and load runs.
 
-They wrap the service's operations, so that without them there is no extra code. Every random draw
-follows from the seed.
+The failures are injected by wrapping the service's operations, so they cost nothing when they are
+off. Every random draw is derived from the seed.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 SIMULATED_DECLINE = "SIMULATED_DECLINE"
 SIMULATED_FAILURE = "a simulated transient failure: nothing was done"
 _DRAW_RANGE = 1 << 32
-# No exit handler runs, as with kill -9
+# Exit without running exit handlers, as with kill -9.
 _DIE = partial(os._exit, 1)
 
 
@@ -39,7 +39,7 @@ class Draws:
     opening: int
 
     def hits(self, fault: str, message: Command | Reply) -> bool:
-        """Whether a fault, named like its probability in the settings, occurs at this attempt."""
+        """Whether a fault occurs at this attempt; its name is that of its probability setting."""
         probability: float = getattr(self.settings, fault)
         if probability == 0:
             return False
@@ -61,7 +61,7 @@ class FaultyOperation(Operation):
 
     @property
     def asks(self) -> bool:
-        """Simulated latency needs an asynchronous call, also where the operation has no `ask_x`."""
+        """Whether an asynchronous call is needed; simulated latency needs one without `ask_x`."""
         settings = self.draws.settings
         return (
             self.inner.asks
@@ -78,7 +78,7 @@ class FaultyOperation(Operation):
         await asyncio.sleep((settings.latency_ms + tail_ms) / 1_000)
         if not self.inner.asks:
             return None
-        # An `async def` handler has its effect here, so that a fault must come before it
+        # An `async def` handler takes effect in this call, so faults must be injected before it.
         if self.inner.is_async and (refused := self._fail_or_decline(command)):
             return refused
         return await self.inner.call_external(command, request, result)
@@ -127,7 +127,7 @@ class FaultyService:
     def filter_replies(self, replies: list[Reply]) -> list[Reply]:
         """Drop the replies that are lost.
 
-        The process may also crash here, when the effects are durable and not reported yet.
+        The process may also crash here, when the effects are durable but not yet reported.
         """
         if any(
             reply.status in (Status.YES, Status.ACK) and self._draws.hits("crash_after", reply)

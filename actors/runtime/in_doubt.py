@@ -1,4 +1,4 @@
-"""Which steps have been prepared for too long, and when to ask for their decision; pure."""
+"""Tracks steps that have been prepared for too long, and schedules their inquiries, without I/O."""
 
 from collections.abc import Collection, Iterable
 
@@ -20,11 +20,14 @@ class InDoubtTracker:
         self._backoff = RetryPolicy(
             backoff_ms=after_ms, backoff_ms_max=max(ASK_AGAIN_MS_MAX, after_ms)
         )
-        # Due time of steps that were not asked about; in the order of insertion it only rises
+        # The due time of each step that has had no inquiry yet. The times increase in insertion
+        # order.
         self._waiting: dict[Key, int] = {}
-        # How often they were asked about, and when next
+        # For each step that has had an inquiry, the number of inquiries and the time of the next
+        # one.
         self._asked: dict[Key, tuple[int, int]] = {}
-        # Those of them whose transaction waits on `NotYet`, by their shard's latest answer
+        # The steps whose transaction is waiting on a `NotYet`, according to their shard's latest
+        # answer.
         self._explained: set[Key] = set()
 
     def __len__(self) -> int:
@@ -35,32 +38,32 @@ class InDoubtTracker:
 
     @property
     def overdue(self) -> int:
-        """How many steps were asked about, or found when the database was opened."""
+        """The number of steps that have had an inquiry, or were found open at startup."""
         return len(self._asked)
 
     @property
     def in_doubt(self) -> int:
-        """How many steps were asked about and have neither a decision nor a reason to wait."""
+        """The number of steps that still have no decision or explanation after an inquiry."""
         asked = self._asked.items()
         return sum(1 for key, (times, _) in asked if times and key not in self._explained)
 
     def asking(self, keys: Iterable[Key]) -> None:
-        """Note inquiries; a step's first one may well be answered with a reason to wait."""
+        """Record inquiries. Until its first one is answered, a step is not counted as in doubt."""
         self._explained.update(key for key in keys if self._asked[key][0] == 1)
 
     def answered(self, keys: Iterable[Key], waiting: Collection[Key]) -> list[Key]:
-        """Note which of the steps that were asked about wait for a reason; returns the others."""
+        """Record which of these steps have a reason to wait, and return the others."""
         doubted = [key for key in keys if key not in waiting]
         self._explained = {*self._explained, *waiting}.difference(doubted) & self._asked.keys()
         return doubted
 
     def add_recovered(self, keys: Iterable[Key], now_ms: int) -> None:
-        """Add steps found when the database was opened, at random times: services open together."""
+        """Add steps found at startup, with random due times since services start together."""
         for key in keys:
             self._asked[key] = (0, now_ms + self.after_ms + self._backoff.delay_ms(1, key[0]))
 
     def refresh(self, key: Key, now_ms: int) -> None:
-        """Add a step that was prepared, or put off its time because its prepare came again."""
+        """Add a prepared step, or postpone its inquiry because its prepare was retried."""
         self._asked.pop(key, None)
         self._waiting.pop(key, None)
         self._waiting[key] = now_ms + self.after_ms
@@ -74,7 +77,7 @@ class InDoubtTracker:
         self._asked.pop(key, None)
 
     def due(self, now_ms: int, keys_max: int) -> list[Key]:
-        """Steps to ask about now, at most `keys_max`; each is due again after a growing delay."""
+        """Return up to `keys_max` steps that are due, and reschedule each with backoff."""
         due = [key for key, (_, due_ms) in self._asked.items() if due_ms <= now_ms][:keys_max]
         for key, due_ms in self._waiting.items():
             if due_ms > now_ms or len(due) >= keys_max:
@@ -83,7 +86,8 @@ class InDoubtTracker:
         for key in due:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1
-            # At least half of the longest delay: with full jitter it could be next to nothing
+            # Wait at least half of the maximum delay, because full jitter could make it almost
+            # zero.
             floor_ms = min(self._backoff.backoff_ms_max, self.after_ms << min(times - 1, 20)) // 2
             self._asked[key] = (
                 times,

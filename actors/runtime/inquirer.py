@@ -18,10 +18,11 @@ from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.messages import CommandBatch, Kind
 
-# Rows per call to the shards
+# The maximum number of rows in one call to the shards.
 INQUIRIES_MAX = 256
-# Open steps that are tracked from the start. The others are read in pages, with a pause after each,
-# and tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are overdue.
+# How many open steps are tracked from startup. The rest are read in pages, with a pause after each
+# page. They are tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are
+# overdue.
 RECOVERED_MAX = 1_024
 OVERDUE_MAX = 4_096
 # The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work
@@ -55,13 +56,13 @@ class Inquirer:
         self._inquiry: asyncio.Task[None] | None = None
 
     def sweep_after(self, held: list[Key]) -> None:
-        """Go through the remaining open steps, if `held` may not be all of them."""
+        """Start sweeping the remaining open steps, if `held` may be incomplete."""
         if len(held) >= RECOVERED_MAX:
             self._parts.spawn(self._count_open_rows())
             self._parts.spawn(self._sweep_open_steps(held[-1]))
 
     def ask_if_due(self) -> None:
-        """Start to ask about the steps that are due, unless an inquiry is still running."""
+        """Start an inquiry about the steps that are due, unless one is still running."""
         if self._inquiry is None or self._inquiry.done():
             due = self._due()
             self._inquiry = self._parts.spawn(self._inquire_all(due)) if due else None
@@ -69,7 +70,7 @@ class Inquirer:
     async def _inquire_all(self, due: list[Key]) -> None:
         """Ask for the decisions of steps that have been prepared for too long."""
         while due:
-            # These wait for an external call, not for a decision
+            # These steps are waiting for an external call, not for a decision.
             under_way = [key for key in due if key in self._calling]
             for key in under_way:
                 self._in_doubt.refresh(key, self._now_ms())
@@ -122,7 +123,8 @@ class Inquirer:
     def _let_sleep(self, held: Iterable[Key], answers: list[CommandBatch]) -> list[Key]:
         """Stop tracking the holds of sleeping flows, and return them.
 
-        Their steps are in the log, so a shard finishes them unasked. A lock row's step is not.
+        Their steps are in the log, so a shard will finish them without an inquiry. That does not
+        apply to lock rows, whose steps are not logged.
         """
         asleep = {transaction for batch in answers for transaction in batch.asleep}
         keys = [key for key in held if key[0] in asleep and self._compensates]
@@ -133,7 +135,7 @@ class Inquirer:
         return keys
 
     async def _count_open_rows(self) -> None:
-        """Count in small jobs, so that batches run between them."""
+        """Count the open rows in small jobs, so that batches can run in between."""
         is_done = False
         while not is_done:
             is_done = await self._parts.writer.result(
@@ -149,7 +151,7 @@ class Inquirer:
             await asyncio.sleep(SWEEP_AGAIN_S)
 
     async def _sweep_from(self, after: Key | None, newest: str) -> Key | None:
-        """Make one pass; returns where the next must begin, if some steps were left untracked."""
+        """Sweep once, and return where to resume if some steps were left untracked."""
         again = None
         while after is not None:
             page = await self._parts.writer.result(
@@ -162,7 +164,7 @@ class Inquirer:
         return again
 
     async def _sweep_page(self, keys: list[Key]) -> bool:
-        """Ask about steps, and track those that are not asleep; False if there is no room."""
+        """Ask about steps and track those not asleep; return False if the tracker is full."""
         self._parts.meter.inquiries += len(keys)
         held = self._runner.inquiries(keys)
         answers = await self._parts.owner.ask_holders(list(held.values()))

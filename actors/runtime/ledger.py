@@ -17,29 +17,30 @@ from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
-# Transaction and step
+# A step's key: the transaction id and the step name.
 Key = tuple[str, str]
 
 
 class RowState(IntEnum):
     """The state of a step at its service."""
 
-    # Waits for the decision, however long that takes
+    # The step waits for the decision, however long that takes.
     PREPARED = 0
     REFUSED = 1
     COMMITTED = 2
-    # Also the tombstone of a step whose rollback came before its prepare
+    # This state also serves as the tombstone of a step whose rollback arrived before its prepare.
     ROLLED_BACK = 3
-    # Performed
+    # The step has been performed.
     DONE = 4
-    # Not prepared yet: `ask_x` may have been called with this request
+    # The step is not prepared yet, but `ask_x` may have been called with its request.
     ASKED = 5
 
 
 class Action(Enum):
-    """What a message does, given the row that it finds."""
+    """The effect of a message, which depends on the current row of its step."""
 
-    # Each member exists once, so its address will do. Enum hashes the name, which is slow.
+    # Members are singletons, so hash them by identity. Enum's own hash uses the name, which is
+    # slow.
     __hash__ = object.__hash__
 
     RUN_PREPARE = "run prepare: PREPARED or REFUSED"
@@ -88,14 +89,16 @@ TABLE: Final[dict[tuple[RowState | None, Kind], Action]] = {
     (RowState.ASKED, Kind.PERFORM): Action.VIOLATION,
 }
 
-# These are used for every message, and to look up a member of an enum costs as much as a call
+# These members are cached, because they are used for every message and an enum lookup costs as much
+# as a function call.
 _COMMIT, _ROLLBACK = Kind.COMMIT, Kind.ROLLBACK
 _PREPARED, _REFUSED, _ASKED = RowState.PREPARED, RowState.REFUSED, RowState.ASKED
 _COMMITTED, _ROLLED_BACK = RowState.COMMITTED, RowState.ROLLED_BACK
 _STORED_VOTE, _ASK_AGAIN = Action.STORED_VOTE, Action.ASK_AGAIN
 _YES, _NO, _ACK = Status.YES, Status.NO, Status.ACK
 
-# For a transaction older than the watermark: it has ended, and its rows may have been purged
+# The actions for a transaction older than the watermark, which has ended and whose rows may have
+# been purged.
 EXPIRED_TABLE: Final[dict[Kind, Action]] = {
     Kind.PREPARE: Action.EXPIRED,
     Kind.COMMIT: Action.ACK,
@@ -120,20 +123,20 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: str
     operation: str
     state: RowState
-    # Of operation and request
+    # A hash of the operation and the request.
     fingerprint: bytes
-    # Msgpack; also commit and rollback read it
+    # The request as msgpack, kept for the commit and the rollback.
     request: bytes
-    # Msgpack of what prepare or perform returned
+    # The result of the prepare or perform, as msgpack.
     result: bytes
-    # Of a refusal
+    # The code and message of a refusal.
     code: str
     message: str
     # The highest attempt that has changed the row
     attempts: int
     # When the step was prepared or refused
     prepared_ms: int
-    # When it was committed, rolled back or refused; 0 while PREPARED or ASKED
+    # When the step was committed, rolled back or refused; 0 while it is PREPARED or ASKED.
     finished_ms: int
 
     @property
@@ -238,7 +241,7 @@ def asked(command: Command, now_ms: int) -> Row:
 
 
 def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
-    """The message to make a call for, with the row's request: by default its prepare again."""
+    """Build a message for an external call from the row's request; by default, a prepare."""
     return Command(
         row.transaction, row.step, kind, command.attempt, command.epoch, row.operation, row.request
     )
@@ -293,7 +296,7 @@ def _first(
 
 
 class Fence:
-    """The highest epoch seen of each partition; messages with a lower one are refused."""
+    """The highest epoch seen for each partition; messages with a lower epoch are refused."""
 
     def __init__(self, epochs: dict[int, int]) -> None:
         self.epochs = epochs
@@ -302,7 +305,7 @@ class Fence:
     def see(self, partition: int, epoch: int) -> None:
         """Raise the partition's epoch if this one is higher.
 
-        `take_raised` returns it, and it must be durable before any reply.
+        `take_raised` returns the new epoch, which must be durable before any reply is sent.
         """
         if epoch > self.epochs.get(partition, 0):
             self.epochs[partition] = self._raised[partition] = epoch

@@ -1,7 +1,7 @@
-"""Runs a service in this process, without actor, thread and network, for `raytx.testing`.
+"""Runs a service in this process, without an actor, thread or network, for `raytx.testing`.
 
-Handlers, ledger and batches are those of a deployment. The contract check also watches every call
-of a handler.
+The handlers, ledger and batches work exactly as in a deployment. The contract check also observes
+every handler call.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -52,7 +52,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import encode
 
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-# By value; faster than the name of each member
+# The state names, indexed by value, which is faster than reading each member's `name`.
 _STATE_NAMES = [state.name for state in RowState]
 
 
@@ -114,7 +114,7 @@ class LocalService:
         return self._mail(outcomes, now_ms)
 
     def answer(self, key: Key) -> None:
-        """Make the call of a step; do nothing if a rollback or another answer came first."""
+        """Make a step's external call, unless a rollback or another answer came first."""
         pending = self._calls.pending.get(key)
         if pending is None:
             return
@@ -124,7 +124,7 @@ class LocalService:
         try:
             found = fresh_context().run(_loop().finish, call)
         except BaseException as error:
-            # Raised by the app's code: the attempt counts as a failure that may pass
+            # An exception from the app's code counts as a transient failure of this attempt.
             if not is_app_error(error):
                 raise
             for work in self._calls.failed(key):
@@ -141,7 +141,7 @@ class LocalService:
                 self._calls.join(work, now_ms)
                 continue
             if reply.status is Status.ACK and reply.kind is Kind.ROLLBACK:
-                # Messages that wait for a call will find the tombstone
+                # Requeue the messages that were waiting for a call, so that they see the tombstone.
                 self._pending.extend(self._calls.dropped((reply.transaction, reply.step)))
             if work.peer:
                 by_peer.setdefault(work.peer, []).append(reply)
@@ -192,7 +192,7 @@ class JournalReader:
 
 
 def row_history(journal: Journal) -> Iterator[StepState]:
-    """Every state that any step ever had, in the order of writing."""
+    """Yield every state that any step has had, in the order written."""
     for transaction, step, operation, state in ledger_history(journal):
         yield StepState(transaction, step, operation, _STATE_NAMES[state])
 
@@ -206,7 +206,7 @@ def _watched_query(query: Query, watch: Watch) -> Query:
 
 
 def watched(operations: Mapping[str, Operation], watch: Watch) -> dict[str, Operation]:
-    """Wrap operations so that `watch` makes every call of a handler that has the state."""
+    """Wrap operations so that every call to a handler that takes the state goes through `watch`."""
     return {
         name: _WatchedOperation(**inner.parts(), inner=inner, watch=watch)
         for name, inner in operations.items()

@@ -1,13 +1,14 @@
-"""The locks of a serializable service: who holds each key, who waits, and who is wounded; pure.
+"""The lock table of a serializable service: holders, waiters and wounds, without I/O.
 
-Transaction ids sort by age, so a smaller id is an older transaction. No method looks at all locks
-or all waiters, except those for reports and for the repeated wounds.
+Transaction ids sort by age, so a smaller id is an older transaction. Only the methods for reports
+and repeated wounds iterate over all locks or all waiters.
 
 A waiter *claims* the one key that blocks it: no younger step may take that key in a conflicting
-mode, so a stream of readers cannot starve a writer. Its other keys stay available, or one large
-order would hold up everybody who shares any item with it. When the key is free, the waiter may
-therefore be blocked by another one. After a bounded number of such *setbacks* it claims all its
-keys, and then waits only for older transactions and for the present holders, which it wounds.
+mode, so a stream of readers cannot starve a writer. The waiter's other keys stay available, because
+otherwise one large order would block every order that shares an item with it. When the claimed key
+becomes free, the waiter may therefore be blocked by another key. After a bounded number of such
+*setbacks* it claims all its keys, and then waits only for older transactions and for the current
+holders, which it wounds.
 """
 
 from __future__ import annotations
@@ -23,19 +24,20 @@ import msgspec
 from raytx.actors.runtime.ledger import Key, Row
 from raytx.orchestrator.wire.messages import LockWait
 
-# Modes are bits: to hold both weaker ones excludes everybody, as EXCLUSIVE does
+# Modes are bit flags. Holding both weaker modes excludes all other transactions, as EXCLUSIVE does.
 SHARED: Final = 1
 INSERT: Final = 2
 EXCLUSIVE: Final = SHARED | INSERT
-# Stands for the set of all keys, which iteration reads, and creating or deleting a key changes
+# This lock key represents the set of all keys. Iteration reads that set, and creating or deleting a
+# key changes it.
 KEY_SET: Final = None
-# A waiter accepts as many setbacks as there are waiters, and at least so many. With a fixed number,
-# all waiters of a long queue would reach it, and would then run strictly one after the other.
+# A waiter tolerates as many setbacks as there are waiters, but at least this many. With a fixed
+# limit, all waiters in a long queue would reach it, and would then run strictly one at a time.
 SETBACKS_MIN: Final = 8
 
 LockKey = str | None
 Modes = dict[LockKey, int]
-# Encoded values; None deletes the key
+# Encoded values by key. A value of None deletes the key.
 Writes = dict[str, bytes | None]
 _NOBODY: Final[Mapping[str, Any]] = {}
 
@@ -45,12 +47,12 @@ def conflict(mode: int, other: int) -> bool:
 
 
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The yes vote of a locking step; its msgpack is the `data` of the table `locks`."""
+    """The yes vote of a locking step, stored as msgpack in the `data` column of table `locks`."""
 
-    # PREPARED; it enters the ledger when it is committed or finally rolled back
+    # The step's PREPARED row. It is written to the ledger at the commit or the final rollback.
     row: Row
     execution: int
-    # Orders the rows of one transaction as their steps ran
+    # The order in which this step ran within its transaction.
     position: int
     modes: Modes
     writes: Writes
@@ -62,24 +64,24 @@ class Waiter(msgspec.Struct, gc=False):
     key: Key
     execution: int
     modes: Modes
-    # What the caller needs to run the step again
+    # The data that the caller needs to run the step again.
     work: Any
-    # Unix ms
+    # When the step began to wait, in Unix ms.
     since_ms: int
-    # The one key whose release makes it worth looking at this waiter again
+    # The key that blocks this waiter, which is checked again only when that key is released.
     blocked_on: LockKey = None
     setbacks: int = 0
 
 
 class Contest(NamedTuple):
-    """A holder's key that others wait for, and whether one of them is older."""
+    """A held key that other transactions wait for, and whether any of them is older."""
 
     key: LockKey
     wounds: bool
 
 
 class _Queue:
-    """The waiters that claim one key, oldest first: by mode, and those that are blocked on it."""
+    """One key's waiters, oldest first: those that claim it (by mode), and those blocked on it."""
 
     __slots__ = ("blocked", "by_mode")
 
@@ -99,22 +101,23 @@ class _Queue:
 class LockTable:
     """Lock rows and waiters, with the changes that are not durable yet.
 
-    The holders of a key never conflict with each other. So they all have the same mode, unless
-    there is only one, and any of them tells whether a request conflicts.
+    The holders of a key never conflict with each other. If there are several, they all have the
+    same mode, so checking any one of them shows whether a request conflicts.
 
     Attributes:
-        changed: for each step whose row has changed since `settle`, its row before that.
+        changed: the previous row of each step whose row has changed since `settle`.
     """
 
     def __init__(self, rows: Iterable[LockRow] = (), waiters: Iterable[Waiter] = ()) -> None:
-        # By transaction and step, in the order of `position`
+        # The lock rows by transaction and step, ordered by `position`.
         self._rows: dict[str, dict[str, LockRow]] = {}
         self._holders: dict[LockKey, dict[str, int]] = {}
         self._buffers: dict[str, tuple[int, Writes]] = {}
         self._waiters: dict[str, dict[str, Waiter]] = {}
         self._claims: dict[Key, Modes] = {}
         self._queues: dict[LockKey, _Queue] = {}
-        # A dictionary as an ordered set: the order of a set of texts differs between processes
+        # This dict serves as an ordered set, because the order of a set of strings differs between
+        # processes.
         self._freed: dict[LockKey, None] = {}
         self._unsent_wounds: dict[str, LockKey] = {}
         self._wounded: set[str] = set()
@@ -172,7 +175,7 @@ class LockTable:
         return buffer[1]
 
     def blocker(self, transaction: str, modes: Modes) -> LockWait | None:
-        """The first lock that the transaction cannot get now; None if it can get all."""
+        """Return the first lock that the transaction cannot get now, or None if all are free."""
         holders, queues = self._holders, self._queues
         for key, mode in modes.items():
             if (key in holders or key in queues) and (
@@ -202,7 +205,7 @@ class LockTable:
         return dropped
 
     def wait(self, waiter: Waiter) -> None:
-        """Queue a step that is not queued yet, and wound the younger holders in its way."""
+        """Queue a new waiter, and wound the younger holders that block it."""
         self._waited.setdefault(waiter.key, None)
         self._enqueue(waiter)
 
@@ -215,13 +218,13 @@ class LockTable:
         self._unclaim(waiter)
 
     def set_back(self, waiter: Waiter, setbacks: int, blocked_on: LockKey) -> None:
-        """Note that a queued waiter has had its turn, and is blocked again."""
+        """Record a setback: a queued waiter was retried, but is blocked again."""
         self._unclaim(waiter)
         waiter.setbacks, waiter.blocked_on = setbacks + 1, blocked_on
         self._claim(waiter)
 
     def unblocked(self) -> Iterator[Waiter]:
-        """Take the waiters that can get their locks, oldest first; run each before the next."""
+        """Yield waiters that can get their locks, oldest first; run each before the next."""
         candidates: list[Key] = []
         while self._freed or candidates:
             while self._freed:
@@ -240,7 +243,7 @@ class LockTable:
         return {holder: Contest(key, wounds=True) for holder, key in wounds.items()}
 
     def in_the_way(self) -> dict[str, Contest]:
-        """All holders that others wait for."""
+        """Return all holders that are blocking other transactions."""
         found: dict[str, Contest] = {}
         for key, queue in self._queues.items():
             for holder, mode in self._holders.get(key, _NOBODY).items():
@@ -250,11 +253,11 @@ class LockTable:
         return found
 
     def settle(self) -> None:
-        """Forget what has changed, because it is durable."""
+        """Clear the record of changes, which are now durable."""
         self.changed, self._waited = {}, {}
 
     def undone(self) -> LockTable:
-        """A table as this one was at the last `settle`."""
+        """Return a copy of this table as it was at the last `settle`."""
         rows = {(one.row.transaction, one.row.step): one for one in self.rows()} | self.changed
         waiters = {one.key: one for one in self.waiters()} | self._waited
         table = LockTable(filter(None, rows.values()), filter(None, waiters.values()))
@@ -263,7 +266,7 @@ class LockTable:
         return table
 
     def _blocker_of(self, transaction: str, key: LockKey, mode: int) -> str:
-        """A conflicting holder, else an older waiter whose claim conflicts; else ""."""
+        """Return a conflicting holder, or else an older waiter with a conflicting claim, or ""."""
         holders = self._holders.get(key, _NOBODY)
         for holder, held in holders.items():
             if holder != transaction:
@@ -271,28 +274,30 @@ class LockTable:
                     return holder
                 break
         queue = self._queues.get(key)
-        # A holder passes the queue, whose waiters may be waiting for this very transaction
+        # A holder skips the queue, because the queued steps may be waiting for this transaction.
         if queue is None or transaction in holders:
             return ""
         oldest = queue.oldest_in_conflict(mode)
         return oldest if oldest < transaction else ""
 
     def _first_in_line(self, key: LockKey) -> list[Key]:
-        """The waiters that a change of this key may have unblocked.
+        """Return the waiters that a change to this key may have unblocked.
 
-        Those behind the oldest want its mode or a conflicting one, so they wait until it has gone.
+        Waiters behind the oldest one want the same mode or a conflicting mode, so they wait until
+        it has left the queue.
         """
         queue, holders = self._queues.get(key), self._holders.get(key, _NOBODY)
         if queue is None:
             return []
         if len(holders) != 1:
             return queue.blocked[:1]
-        # The only holder may wait for a stronger mode, behind waiters that wait for it
+        # The sole holder may be waiting to upgrade its lock, queued behind steps that are waiting
+        # for it.
         own = self.waiters_of(next(iter(holders))).values()
         return queue.blocked[:1] + [waiter.key for waiter in own]
 
     def _review(self, waiter: Waiter) -> bool:
-        """Return whether a waiter has no blocker; otherwise let it wait where it is blocked now."""
+        """Return True if a waiter is unblocked; otherwise move it to the key that blocks it."""
         transaction = waiter.key[0]
         if self._blocker_of(transaction, waiter.blocked_on, waiter.modes[waiter.blocked_on]):
             return False
@@ -315,7 +320,8 @@ class LockTable:
             queue = self._queues.get(key) or self._queues.setdefault(key, _Queue())
             steps = queue.by_mode.setdefault(mode, [])
             insort(steps, waiter.key)
-            # Otherwise an older waiter for the same mode has wounded them
+            # If this waiter is not the oldest for its mode, an older one has already wounded the
+            # holders.
             if steps[0] == waiter.key:
                 self._wound_younger_holders(waiter.key[0], key, mode)
         insort(self._queues[blocked_on].blocked, waiter.key)
@@ -356,7 +362,7 @@ class LockTable:
                 self._holders[key] = {transaction: mode}
             else:
                 holders[transaction] = holders.get(transaction, 0) | mode
-            # It has passed the queue, and is now in the way of an older waiter
+            # Wound this transaction if it has skipped the queue and now blocks an older waiter.
             if (
                 key in self._queues
                 and "" < self._queues[key].oldest_in_conflict(mode) < transaction

@@ -17,7 +17,7 @@ _KINDS, _STATUSES = list(Kind), list(Status)
 class ServiceMeter:
     """The counters of one service process; used from its event loop.
 
-    The caller keeps `refused`, the refused connections by reason, up to date. `began_s` is the
+    The caller updates `refused`, which counts refused connections by reason. `began_s` is the
     monotonic start time of the running batch.
     """
 
@@ -40,7 +40,7 @@ class ServiceMeter:
         pending: int,
         locking: SerializableRunner | None = None,
     ) -> dict[str, Any]:
-        """All metrics of a service; without a store, only that it does not serve."""
+        """Return all metrics of a service. Without a store, report only that it is not serving."""
         metrics, service = MetricsSnapshot(self.since_ms), self._service
         metrics.value("serving", int(store is not None))
         metrics.refused(self._refused)

@@ -1,4 +1,4 @@
-"""Counts a service's open ledger rows, including the holds of sleeping flows; pure."""
+"""Counts a service's open ledger rows, including the holds of sleeping flows, without I/O."""
 
 from collections.abc import Mapping, Sequence
 
@@ -6,10 +6,10 @@ from raytx.actors.runtime.ledger import Key, Row
 
 
 class OpenRows:
-    """The number of open rows, which follows the writes without reading the ledger again.
+    """The number of open rows, updated from each write without rereading the ledger.
 
-    The rows from before a restart are counted in pages, between batches, because there may be
-    millions. A batch changes only the count of the part that the pages have passed.
+    Rows from before a restart are counted in pages between batches, because there may be millions.
+    A batch adjusts the count only for rows in the pages that have already been counted.
 
     Attributes:
         count: the open rows up to `counted_to`.
@@ -21,12 +21,12 @@ class OpenRows:
         self.counted_to: Key | None = ("", "")
 
     def add_page(self, keys: Sequence[Key], limit: int) -> None:
-        """Count the open rows that follow `counted_to`; a page below its limit is the last."""
+        """Count the next page of open rows. A page shorter than its limit is the last."""
         self.count += len(keys)
         self.counted_to = keys[-1] if len(keys) == limit else None
 
     def change(self, rows: Mapping[Key, Row], was: Mapping[Key, Row]) -> int:
-        """How the count changes when these rows replace the stored ones."""
+        """Return the change in the count when these rows replace the stored ones."""
         last, change = self.counted_to, 0
         for key, row in rows.items():
             if last is None or key <= last:

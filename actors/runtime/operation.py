@@ -1,4 +1,4 @@
-"""The operations of a service, the answers `Refused` and `NotYet`, and checks of handlers.
+"""A service's operations, the answers `Refused` and `NotYet`, and the validation of handlers.
 
 Handlers are checked when their class is defined, so that mistakes show immediately. The checks
 raise `DefiniteError` with E_SERVICE_DEFINITION, naming the class and the method.
@@ -33,9 +33,9 @@ from raytx.orchestrator.values.annotations import is_union, signature_of, withou
 from raytx.orchestrator.values.codec import Codec, codec_of
 from raytx.orchestrator.wire.messages import Command, Kind
 
-# Of a service or operation
+# The pattern of a valid service or operation name.
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
-# The order in which methods are checked: the first mistake is reported
+# The order in which methods are checked. Only the first mistake is reported.
 _ORDER = ("prepare", "perform", "ask", "commit", "rollback")
 _FINISHERS = ("commit", "rollback")
 
@@ -47,7 +47,8 @@ _STATE_AND_REQUEST = 2
 _NAME_RULE = "name has lower-case letters, digits and _ only"
 _BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
 _HAS_YIELD = "has a yield, and nobody iterates over it: return instead"
-# Methods of the state and a request: what to say of a bad name, and why they cannot be `async def`
+# For each kind of method that takes the state and a request: the error text for a bad name, and the
+# reason why it cannot be `async def`.
 _STATE_METHODS = {
     "query": (f"is no query, whose {_NAME_RULE}", "a query only reads the state"),
     "transact": (
@@ -55,7 +56,8 @@ _STATE_METHODS = {
         "a serializable service makes no external calls (move them to a Service)",
     ),
 }
-# Names at least this similar are taken for misspelt ones; see `difflib.SequenceMatcher.ratio`
+# A name that is at least this similar to an expected name counts as a misspelling of it; see
+# `difflib.SequenceMatcher.ratio`.
 _SIMILARITY_MIN = 0.8
 
 
@@ -66,9 +68,10 @@ class Refused(NoResult):
     A prepare that refuses aborts the transaction; a perform that refuses parks its step.
 
     Args:
-        code: a stable word such as OUT_OF_STOCK, at most 64 characters; the outcome has it.
-        message: for a person to read; it is stored and shown, so leave secrets out. It is cut off
-            after 1,000 characters.
+        code: a stable identifier such as OUT_OF_STOCK, at most 64 characters. It appears in the
+            outcome.
+        message: human-readable text. It is stored and displayed, so leave secrets out. It is
+            truncated to 1,000 characters.
 
     Raises:
         ValueError: the code is empty, too long or has control characters.
@@ -82,14 +85,15 @@ class Refused(NoResult):
             raise ValueError(
                 f"a refusal's code is a plain word of 1 to {CODE_CHARS_MAX} characters"
             )
-        # An enum's member prints its name, and not its text
+        # Convert to a plain string, because an enum member would print its name instead of its
+        # value.
         object.__setattr__(self, "code", str.__str__(self.code))
         object.__setattr__(self, "message", clipped(escape_control_characters(self.message)))
 
 
 @dataclass(frozen=True, slots=True)
 class NotYet(NoResult):
-    """A handler's reply that it cannot decide yet: nothing is written, and it is called again.
+    """A handler's reply that it cannot decide yet. Nothing is written, and it is retried.
 
     Args:
         reason: shown to operators while the step waits.
@@ -133,13 +137,13 @@ class Call:
 
     @classmethod
     def of(cls, command: Command, *, undoes_unknown: bool = False) -> Call:
-        """The call for this message; for a rollback, whether its result is None."""
+        """Build the `Call` for a message, given whether it is a rollback with no result."""
         key = f"{command.transaction}-{command.step}"
         again = f"-{token_hex(4)}" if undoes_unknown else ""
         return cls(
             key,
             f"{key}-{command.kind.name.lower()}{again}",
-            # An answer to the service's own inquiry has none
+            # Replies to the service's own inquiries have attempt 0.
             max(1, command.attempt),
             command.transaction,
             command.step,
@@ -151,11 +155,13 @@ class Operation:
     """The handlers of one operation, bound to their service; `name` has no prefix."""
 
     name: str
-    # Whether it votes before the decision (prepare or transact); False for a perform
+    # True if the operation votes before the decision (prepare or transact), and False for a
+    # perform.
     prepares: bool
     request: type[BaseModel]
     result: type[BaseModel]
-    # Prepare, perform or transact; it also takes the answer of `ask`, if there is one
+    # The prepare, perform or transact handler. It also receives the answer of `ask`, if there is
+    # one.
     run: Callable[..., Any]
     commit: Callable[..., Any] | None = None
     rollback: Callable[..., Any] | None = None
@@ -165,7 +171,7 @@ class Operation:
     call_ms_max: int = CALL_MS_MAX
     # Whether it is a `transact_x`, which has no commit and no rollback
     locks: bool = False
-    # If so, a commit may get the request object of its prepare
+    # If the request is frozen, the commit can reuse the request object of its prepare.
     request_is_frozen: bool = field(init=False)
     request_codec: Codec = field(init=False, repr=False)
     _result_codec: Codec = field(init=False, repr=False)
@@ -176,7 +182,7 @@ class Operation:
         object.__setattr__(self, "_result_codec", codec_of(self.result))
 
     def parts(self) -> dict[str, Any]:
-        """The arguments that made this operation, to wrap it in a subclass."""
+        """Return this operation's constructor arguments, so that a subclass can wrap it."""
         return {one.name: getattr(self, one.name) for one in fields(Operation) if one.init}
 
     @property
@@ -195,7 +201,7 @@ class Operation:
         """Call `ask`, or the `async def` handler of this message, and return its answer.
 
         For a rollback, `result` is None if the effect of the prepare is unknown. Raises `TypeError`
-        if a commit or rollback returns a value that it must not.
+        if a commit or rollback returns an invalid value.
         """
         if not self.is_async:
             assert self.ask is not None
@@ -237,7 +243,7 @@ class Operation:
     def read_stored_request(self, payload: bytes) -> BaseModel:
         """Decode a request that was accepted before.
 
-        Fields that had to be in the future then may be in the past now.
+        A date that had to be in the future at that time may now be in the past.
         """
         request: BaseModel = self.request_codec.decode(payload)
         return request
@@ -248,14 +254,14 @@ class Operation:
         return result
 
     def encode_result(self, result: Any) -> tuple[bytes, BaseModel | None]:
-        """Encode a result; that of a prepare is also decoded, since commit and rollback need it.
+        """Encode a result. A prepare's result is also decoded, for commit and rollback.
 
         Returns:
-            The bytes, and what `read_result` returns for them (None for a perform).
+            The encoded bytes, and the result of `read_result` for them (None for a perform).
 
         Raises:
-            TypeError: it is not a result of this operation.
-            ValueError: it cannot be encoded or decoded; the message names the field.
+            TypeError: the value is not a result of this operation.
+            ValueError: the result cannot be encoded or decoded; the message names the field.
         """
         if not isinstance(result, self.result):
             raise TypeError(
@@ -364,7 +370,7 @@ def _write(method: str) -> str:
 def models_of(
     cls: type, method: str, what: str, others: tuple[type, ...]
 ) -> tuple[type[BaseModel], type[BaseModel]]:
-    """The models of a method's request, and of `what` it returns besides the other types."""
+    """Return a method's request model and its result model, ignoring the `others` types."""
     arguments, returned = _annotations(cls, method)
     left = [member for member in _members(returned) if member not in others]
     one = f"one {what} besides {' and '.join(other.__name__ for other in others)}"
@@ -396,7 +402,7 @@ def _check_finisher(
     cls: type, method: str, request: type[BaseModel], result: type[BaseModel], *, is_async: bool
 ) -> None:
     arguments, _ = _annotations(cls, method)
-    # Without a result, the prepare's external effect is unknown
+    # An async rollback gets None as the result if the prepare's external effect is unknown.
     unknown = is_async and method.startswith("rollback_")
     expected: Any = Optional[result] if unknown else result  # noqa: UP045 - `|` makes another type
     if arguments[1] is not request or arguments[2] != expected:
@@ -424,7 +430,7 @@ def _expect_model(cls: type, method: str, what: str, annotation: Any) -> type[Ba
 
 
 class BoundService(Protocol):
-    """What the runtime needs of a service."""
+    """The interface that the runtime needs from a service."""
 
     name: str
 
@@ -440,7 +446,7 @@ def definition_error(cls: type, member: str, problem: str) -> DefiniteError:
 
 
 def _find_handlers(cls: type) -> dict[str, set[str]]:
-    """Return, for each operation, the parts that have a method, such as prepare and ask."""
+    """Return the kinds of handler, such as prepare and ask, that each operation defines."""
     found: dict[str, set[str]] = {}
     misnamed: dict[str, set[str]] = {}
     for attribute in dir(cls):
@@ -455,7 +461,7 @@ def _find_handlers(cls: type) -> dict[str, set[str]]:
 
 
 def names_after(cls: type, prefix: str) -> list[str]:
-    """The names of the methods that have this prefix, without it."""
+    """Return the names of the methods that have this prefix, with the prefix removed."""
     found = [name for name in dir(cls) if name.startswith(prefix) and callable(getattr(cls, name))]
     return [name.removeprefix(prefix) for name in found]
 
@@ -514,7 +520,7 @@ def _check_method(cls: type, part: str, name: str, arguments: int, *, is_async: 
 
 
 def _suggest_rename(cls: type, *names: str) -> str:
-    """Suggest to rename a member that may be one of these names misspelt; "" if none is."""
+    """Suggest renaming a member that may be a misspelling of one of these names, or return ""."""
     others = [
         member
         for member in dir(cls)
@@ -527,11 +533,11 @@ def _suggest_rename(cls: type, *names: str) -> str:
 
 
 def _check_ran(returned: object) -> str:
-    """Describe the mistake if a handler returned a coroutine or generator; otherwise ""."""
+    """Describe the mistake if a handler returned a coroutine or generator, or return ""."""
     if not (inspect.isawaitable(returned) or isinstance(returned, _GENERATORS)):
         return ""
     if inspect.iscoroutine(returned):
-        # Otherwise Python warns that it was never awaited
+        # Close it, or Python would warn that the coroutine was never awaited.
         returned.close()
     return (
         f"returned a {type(returned).__name__} and did nothing: "
@@ -596,7 +602,7 @@ def _first_argument(function: Any) -> inspect.Parameter | None:
 
 
 def _is_call(argument: inspect.Parameter) -> bool:
-    """Whether an argument is annotated with `Call`; the name `call` alone may mean the state."""
+    """Whether an argument is annotated as `Call`. One merely named `call` may be the state."""
     hint = argument.annotation
     hint = getattr(hint, "__forward_arg__", hint)
     hint = hint if isinstance(hint, str) else getattr(hint, "__name__", "")
@@ -638,7 +644,8 @@ def _check_arguments(cls: type, method: str, name: str, function: Any, arguments
             raise definition_error(
                 cls, method, f"must take {parameter.name!r} by its position: drop the * before it"
             )
-    # A decorator with `functools.wraps` shows the signature of what it wraps, not its own
+    # A decorator that uses `functools.wraps` reports the wrapped function's signature, so check its
+    # own signature too.
     try:
         signature_of(function, follow_wrapped=False).bind(*[None] * (arguments + 1))
     except TypeError as error:

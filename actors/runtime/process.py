@@ -14,7 +14,7 @@ from raytx.orchestrator.storage.engines import place_at
 
 
 class ServiceProcess(Process):
-    """The process of a service, with the app and the database that are there."""
+    """The real process of a service, which loads the actual app and database."""
 
     def load_service(self, spec: ParticipantSpec) -> Participant:
         """Import the app, and return the service; raises E_CONFIG if it cannot be used."""
@@ -31,13 +31,13 @@ class ServiceProcess(Process):
         """Open the service's database as its new owner.
 
         Raises:
-            StoreError: its disk or its server fails; it can be tried again.
+            StoreError: the disk or the database server failed; the caller may retry.
             DefiniteError: the database is refused.
         """
         return Store(tables_of(service, spec))
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
-        """Find out what the last process was running when it exited; None if none crashed."""
+        """Load the quarantine from the last process's crash marks; None if it never crashed."""
         marks = place_at(spec.data_dir).path / "marks" / spec.name
         return Quarantine.open(spec.name, store, spec.run, marks)
 

@@ -13,10 +13,11 @@ from raytx.orchestrator.core.circuit_breaker import QUIET_PROBES, Breaker, Break
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.telemetry.event_log import log_event
 
-# How many failing transactions are remembered
+# The maximum number of failing transactions to remember.
 FAILING_MAX = 65_536
 _UNREACHABLE = (ConnectionError, TimeoutError, socket.gaierror)
-# Base classes of such errors in HTTP clients, which need not be installed
+# The base classes of connection errors in HTTP clients. They are matched by name, since the clients
+# may not be installed.
 _UNREACHABLE_NAMES: Final = frozenset(
     {
         "aiohttp.ClientConnectionError",
@@ -27,7 +28,7 @@ _UNREACHABLE_NAMES: Final = frozenset(
         "urllib3.HTTPError",
     }
 )
-# Subclasses of those that concern a single request
+# Subclasses of those errors that concern only a single request.
 _REQUEST_ERROR_NAMES: Final = frozenset(
     {
         "httpx.LocalProtocolError",
@@ -45,21 +46,21 @@ _UNREACHABLE_ERRNOS = (
     errno.ENETUNREACH,
     errno.ETIMEDOUT,
 )
-# 501 Not Implemented is about the request
+# 501 Not Implemented is excluded, because it concerns the request rather than the server.
 _SERVER_ERRORS: Final = frozenset(range(500, 600)) - {501}
 
 
 class Provider:
     """The provider that a service calls, with a circuit breaker of its own.
 
-    The breaker opens when the calls of several transactions fail in a row because the provider
-    cannot be reached, takes too long or answers with a status of 500 or more. Commits and rollbacks
-    go on, and a few new prepares probe whether it answers again. The other new prepares wait for
-    those probes, because the failures may have been those of single requests. They are refused only
-    while the probes keep failing too.
+    The breaker opens when the calls of several transactions fail in a row because the provider is
+    unreachable, times out or answers with a status of 500 or more. Commits and rollbacks continue,
+    and a few new prepares probe whether the provider has recovered. Other new prepares wait for
+    those probes, because the failures may have been specific to individual requests. They are
+    refused only while the probes keep failing too.
 
-    A transaction that keeps failing while others get answers says nothing about the provider, which
-    may be replaying a stored error. So its failures count only until the next good answer.
+    If one transaction keeps failing while others succeed, the provider may just be replaying a
+    stored error. That transaction's failures therefore count only until the next successful call.
     """
 
     def __init__(
@@ -67,11 +68,11 @@ class Provider:
     ) -> None:
         self._service, self._monotonic_s = service, monotonic_s
         self._policy, self._breaker = policy, Breaker(policy, self._log_change)
-        # How many transactions in a row have first failed while the breaker was open, and when the
-        # last of them did
+        # The number of consecutive transactions whose first failure happened while the breaker was
+        # open, and the time of the latest such failure.
         self._failed_probes = self._probe_failed_ms = 0
         self._answers = 0
-        # By transaction: `_answers` at its first failure
+        # For each transaction, the value of `_answers` at its first failure.
         self._first_failures: LruCache[str, int] = LruCache(FAILING_MAX)
 
     @property
@@ -85,22 +86,22 @@ class Provider:
         return max(self._policy.probe_ms // 2, 1)
 
     def is_down(self) -> bool:
-        """Whether the probes keep failing, so that waiting for them is of no use."""
+        """Whether the probes keep failing, so that there is no point in waiting for them."""
         return self._failed_probes >= self._policy.failures and self._has_failed_lately()
 
     def may_begin(self) -> bool:
-        """Whether a new transaction may call the provider; used from the thread of the store."""
+        """Whether a new transaction may call the provider; called from the store's thread."""
         return self._breaker.may_begin(self._now_ms())
 
     def answered(self) -> None:
-        """A call has returned, or failed for another reason than the provider's state."""
+        """Record a call that returned, or failed for a reason unrelated to availability."""
         self._answers += 1
         self._failed_probes = 0
         self._breaker.on_good_answer(self._now_ms())
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
         if _is_replay(error) or _is_replay(error.__cause__):
-            # A stored answer says nothing about the provider's present state, good or bad
+            # A replayed answer says nothing about the provider's current state.
             return
         if not is_unreachable(error):
             self.answered()
@@ -114,7 +115,7 @@ class Provider:
             self._breaker.on_not_serving(transaction, message, self._now_ms())
 
     def _has_failed_lately(self) -> bool:
-        """Whether the last probe to fail is recent enough to say something about the present."""
+        """Whether the last failed probe is recent enough to reflect the provider's state."""
         return self._now_ms() - self._probe_failed_ms <= QUIET_PROBES * self._policy.probe_ms
 
     def _now_ms(self) -> int:
@@ -131,9 +132,9 @@ class Provider:
 
 
 def is_unreachable(error: BaseException) -> bool:
-    """Whether an error, or its cause, says that a provider cannot be reached, is slow or broken.
+    """Whether an error or its cause shows that a provider is unreachable, slow or broken.
 
-    Answers such as 400 or 402 concern one request, and are no such errors.
+    Statuses such as 400 or 402 concern a single request, and do not count.
     """
     return _is_unreachable(error) or _is_unreachable(error.__cause__)
 
@@ -168,7 +169,7 @@ def _is_replay(error: BaseException | None) -> bool:
 
 
 def _attribute(of: object, name: str) -> object:
-    """An attribute; None if there is none, or if a property of a library's exception raises."""
+    """Return an attribute, or None if it is missing or is a property that raises."""
     try:
         return getattr(of, name, None)
     except Exception:  # noqa: BLE001 - any that it raises

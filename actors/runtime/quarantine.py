@@ -1,14 +1,14 @@
 """Finds the step or query whose code crashes or hangs a service, and stops running it.
 
-After a restart, the service marks each message while the app's code handles it. A successor that
-finds a mark counts a crash against that step, in the store. After `CRASHES_MAX` crashes the step is
-quarantined: the service refuses it with E_QUARANTINED, so that its shard aborts the transaction or
-parks the step. An operator's retry or a new run of the deployment lets it run again; one more crash
-then quarantines it again.
+After a restart, the service writes a mark for each message while the app's code handles it. If the
+next process finds a mark, it records a crash against that step in the store. After `CRASHES_MAX`
+crashes the step is quarantined: the service refuses it with E_QUARANTINED, so that its shard aborts
+the transaction or parks the step. An operator's retry or a new run of the deployment lets the step
+run again, and one more crash puts it back in quarantine.
 
-An external kill may also leave a mark, but rarely that of the same step repeatedly: a mark is set
-only while the step's own code executes, not while it awaits or waits for its batch, and a final
-reply resets the count. A service that has never crashed has no quarantine.
+An external kill may also leave a mark, but rarely for the same step repeatedly. A mark is set only
+while the step's own code executes, not while it awaits or waits for its batch, and a final reply
+resets the count. A service that has never crashed has no quarantine.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from raytx.orchestrator.user_code import is_app_error
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Command, Kind, QueryRequest, Reply, Status
 
-# A slot has one byte with the length of its content, 0 while it is empty. The first slot has the
-# deployment's run.
+# Each slot starts with one byte for the length of its content, which is 0 if it is empty. The first
+# slot holds the id of the deployment's run.
 _SLOT_BYTES: Final = 256
 
 CRASHES_MAX: Final = 3
-# The message for which a task makes an external call; the tasks that it starts inherit it
+# The message for which the current task makes an external call. Child tasks inherit it.
 CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
 
 _META: Final = "suspects"
-# Not ERROR: a call that timed out may still block its thread
+# ERROR is not final, because a call that timed out may still be blocking its thread.
 _FINAL: Final = frozenset({Status.YES, Status.NO, Status.NOT_YET, Status.ACK})
 
 T = TypeVar("T")
@@ -61,8 +61,8 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The message that the app's code is handling.
 
     Attributes:
-        transaction: its id; "" for a query.
-        step: its name; of a query, the name and a digest of the request.
+        transaction: the transaction's id, or "" for a query.
+        step: the step's name, or a query's name and a digest of its request.
         kind: a `Kind`; 0 for a query.
         sent: the sender's epoch and the attempt, which order the messages of one step and kind.
     """
@@ -80,25 +80,27 @@ class CrashMarks:
     """Reads the marks that the previous process left (`found`), and starts a new file.
 
     The file is memory-mapped, so a mark needs no system call and survives any exit of the process.
-    It does not survive a machine failure, which no handler causes. Marks of another `run` were left
-    by a stop, and are ignored. Raises `OSError` if the file cannot be created.
+    It does not survive a machine failure, but handlers do not cause those. Marks from another `run`
+    were left by a shutdown, and are ignored. Raises `OSError` if the file cannot be created.
     """
 
     def __init__(self, path: Path, run: str) -> None:
         header = run.encode()[:_SLOT_BYTES].ljust(_SLOT_BYTES, b"\0")
         self.found = _read(path, header)
-        # A predecessor that is only frozen keeps writing to the old file
+        # Replace the file, so that a predecessor that is merely suspended keeps writing to the old
+        # one.
         path.unlink(missing_ok=True)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(0o600)
         with path.open("r+b", buffering=0) as file:
-            # Written out: on a full disk, a store into a hole would kill the process with SIGBUS
+            # Write every byte. On a full disk, writing into a hole of a sparse file would kill the
+            # process with SIGBUS.
             file.write(header + bytes(len(Lane) * _SLOT_BYTES))
             self._memory = mmap.mmap(file.fileno(), 0)
 
     def set(self, lane: Lane, mark: Mark) -> None:
         content = _encode(mark)
-        # Names are limited, so that only a message from another program can be too long
+        # Names have a length limit, so only a message from another program can be too long.
         if len(content) < _SLOT_BYTES:
             self._memory[lane + 1 : lane + 1 + len(content)] = content
             self._memory[lane] = len(content)
@@ -115,7 +117,7 @@ def _read(path: Path, header: bytes) -> list[Mark]:
         slots = [content[lane + 1 : lane + 1 + content[lane]] for lane in Lane]
         return [msgspec.msgpack.decode(slot, type=Mark) for slot in slots if slot]
     except (FileNotFoundError, IndexError, msgspec.DecodeError):
-        # A power cut may leave anything
+        # After a power failure, the file may contain garbage.
         return []
 
 
@@ -123,8 +125,8 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     """A step or query whose code was running when the process exited.
 
     Attributes:
-        mark: of the latest crash.
-        crashes: how many there were.
+        mark: the mark of the latest crash.
+        crashes: the number of crashes.
         run: the deployment's run at the latest crash; "" once an operator has retried the step.
     """
 
@@ -148,7 +150,7 @@ class Quarantine:
 
     @classmethod
     def open(cls, service: str, store: Store, run: str, path: Path) -> Quarantine | None:
-        """Take over from the last process, whose marks are at this path; None if none crashed."""
+        """Load the marks that the last process left at this path; None if it never crashed."""
         if not store.tables.restarts and not _stored_suspects(store, run):
             return None
         try:
@@ -159,7 +161,7 @@ class Quarantine:
         return cls(service, store, run, marks)
 
     def refusal(self, mark: Mark, *, retried: bool = False) -> str:
-        """Return why a message must not run, or ""; `retried` means by an operator."""
+        """Return why a message must not run, or "". `retried` marks an operator's retry."""
         key = (mark.transaction, mark.step)
         suspect = self._suspects.get(key)
         if (
@@ -168,7 +170,7 @@ class Quarantine:
             or (suspect.run, suspect.mark.kind) != (self._run, mark.kind)
         ):
             return ""
-        # After a crash the shard sends the same message again, which is no second retry
+        # After a crash the shard resends the same message, which must not count as a second retry.
         if retried and mark.sent > suspect.mark.sent:
             self._suspects[key] = replace(suspect, run="")
             return ""
@@ -196,7 +198,7 @@ class Quarantine:
         loop.set_task_factory(make_task)
 
     def note_replies(self, replies: Iterable[Reply | None]) -> None:
-        """Acquit the suspects that have a final reply, or whose step has ended."""
+        """Clear the suspects that have a final reply, or whose step has ended."""
         if not self._suspects:
             return
         marks = []
@@ -219,7 +221,7 @@ class Quarantine:
             self._save()
 
     def clear_marks(self, lanes: Iterable[Lane] = Lane) -> None:
-        """Blame no step of these threads if the process exits now."""
+        """Clear these threads' marks, so that no step is blamed if the process exits now."""
         for lane in lanes:
             self._marks.clear(lane)
 
@@ -230,7 +232,7 @@ class Quarantine:
         try:
             result = code(*arguments)
         except BaseException as error:
-            # After any other error the process exits, which counts as a crash
+            # Any other error makes the process exit, so keep the mark to count it as a crash.
             if is_app_error(error) or (
                 lane is Lane.CALLS and isinstance(error, asyncio.CancelledError)
             ):
@@ -277,12 +279,12 @@ def mark_of(command: Command) -> Mark:
 
 
 def mark_of_query(query: QueryRequest) -> Mark:
-    """The mark of a query; the same query with another request has another one."""
+    """Return a query's mark, which differs for each request."""
     return Mark("", f"{query.query}/{hashlib.blake2b(query.request, digest_size=8).hexdigest()}")
 
 
 class _MarkedCoroutine(Coroutine[Any, Any, Any]):
-    """Sets a mark from each resumption of a coroutine to its next `await`."""
+    """Wraps a coroutine to keep a mark set from each resumption until its next `await`."""
 
     def __init__(self, inner: Any, quarantine: Quarantine, mark: Mark) -> None:
         self._inner, self._quarantine, self._mark = inner, quarantine, mark
@@ -300,14 +302,14 @@ class _MarkedCoroutine(Coroutine[Any, Any, Any]):
         return self._inner.__await__()  # type: ignore[no-any-return]
 
     def __getattr__(self, name: str) -> Any:
-        # asyncio and anyio inspect the coroutine of a task
+        # Forward attributes, because asyncio and anyio inspect a task's coroutine.
         return getattr(self._inner, name)
 
 
 def _stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
-    """The suspects that can still come again: no query of another run, no expired transaction."""
+    """Load the suspects, except queries from another run and expired transactions."""
     stored: list[Suspect] = []
-    # Damage loses only counts, which further crashes restore
+    # If the data is damaged, only crash counts are lost, and further crashes will restore them.
     with suppress(msgspec.DecodeError):
         stored = msgspec.msgpack.decode(store.tables.meta(_META, b"\x90"), type=list[Suspect])
     retention, found = store.retention, {}

@@ -41,10 +41,10 @@ class Query:
         raise invalid_input(f"{self.name}: {problem}")
 
     def ask(self, state: State, request: BaseModel) -> tuple[Any, bytes]:
-        """Run the query; returns its answer, and that encoded (b"" of a `Refused`).
+        """Run the query, and return its answer and the encoded answer (b"" for a `Refused`).
 
         Raises:
-            TypeError: it returned something else than its annotation says.
+            TypeError: the query's return value does not match its annotation.
             ValueError: the answer cannot be encoded.
             DefiniteError: E_TOO_LARGE.
         """
@@ -98,8 +98,8 @@ def failed_read(what: str, error: BaseException) -> DefiniteError:
 class Queries(dict[str, Query]):
     """The queries of a service by name.
 
-    A method called `query_x` may also be a helper. So one that cannot be a query is an error only
-    when a client asks for it; `misfits` keeps these errors.
+    A method named `query_x` may just be a helper. If it is not a valid query, that is an error only
+    when a client calls it. `misfits` stores these errors.
     """
 
     def __init__(self) -> None:
@@ -129,8 +129,8 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
     """Return a query by its name.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT, naming those that the service has; E_SERVICE_DEFINITION
-            where the method could not work as a query, with what to write.
+        DefiniteError: E_INVALID_INPUT if there is no such query, listing the existing ones;
+            E_SERVICE_DEFINITION if the method is not a valid query, explaining how to fix it.
     """
     found = queries.get(name)
     if found is None:

@@ -21,20 +21,20 @@ from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.user_code import location_of
 from raytx.orchestrator.wire.messages import Position, QueryReply, QueryRequest
 
-# Queries of all clients that may be queued
+# The maximum number of queued queries, across all clients.
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
-# A query that takes longer is ended, since a batch waits for it
+# A query that takes longer than this is interrupted, because batches are waiting for it.
 QUERY_S_MAX = 1.0
-# After this time, a batch that waits goes before the next query
+# After queries have run for this long, a waiting batch runs before the next query.
 TURN_S = 0.005
-# A snapshot has more queries and needs longer turns to finish beside writes
+# A snapshot has more queries, so it needs a longer time slice to finish while writes continue.
 SNAPSHOT_TURNS = 4
-# One call answers at most this many queries of a snapshot, for about this long. The client asks for
-# the rest again, so that a snapshot neither fills the queue nor outlasts its call.
+# One call answers at most this many of a snapshot's queries, within about this time. The client
+# then asks for the rest, so that a snapshot neither fills the queue nor exceeds the call's timeout.
 PART_QUERIES_MAX = 1_000
 PART_S_MAX = 1.0
-# How long the view is kept for the next part
+# How long a snapshot's view is kept until the client asks for the next part.
 VIEW_KEPT_S = 10.0
 
 _FULL = (ErrorCode.NOT_READY, "the answer is full")
@@ -54,10 +54,10 @@ class _Call:
     queries: Sequence[QueryRequest]
     snapshot: SnapshotAt | None
     done: asyncio.Future[None]
-    # On the loop's clock: from then on, the replies so far are enough
+    # The loop time after which the call returns with the replies that it has so far.
     until_s: float = inf
     view: View | None = None
-    # Why there is no view
+    # The error code and message, if the view could not be built.
     refusal: tuple[str, str] | None = None
     replies: list[QueryReply] = field(default_factory=list)
     bytes: int = 0
@@ -69,7 +69,7 @@ class _Call:
 
 
 class QueryServer:
-    """Runs queries in jobs of the store's writer; the calls that wait take turns."""
+    """Runs queries as jobs of the store's writer, sharing the time among the waiting calls."""
 
     def __init__(
         self,
@@ -82,7 +82,8 @@ class QueryServer:
         self._service, self._queries = service, queries
         self._store, self._writer, self._quarantine = store, writer, quarantine
         self._calls: deque[_Call] = deque()
-        # By history and sequence, the views of snapshots that have more parts, and their timers
+        # The views of snapshots that have more parts, with their expiry timers, by history and
+        # sequence.
         self._kept: dict[tuple[str, int], tuple[View, asyncio.TimerHandle]] = {}
         self._waiting = 0
         self._running = False
@@ -130,7 +131,7 @@ class QueryServer:
         return call.replies
 
     def _start_job(self) -> None:
-        # In the thread always: a query may take long
+        # Always use the writer's thread, because a query may take a long time.
         self._running = True
         self._limit_time(self._limit.check())
         calls = list(self._calls)
@@ -143,7 +144,7 @@ class QueryServer:
         )
 
     def _run(self, calls: Sequence[_Call]) -> int:
-        """Answer queries for one turn, and return how many calls have had a part in it."""
+        """Answer queries for one time slice, and return how many calls were served."""
         self._store.tables.confirm()
         began_s = time.perf_counter()
         for count, call in enumerate(calls, 1):
@@ -167,7 +168,7 @@ class QueryServer:
             self._answer_call(call, state, until_s)
 
     def _finished(self, view: View) -> View:
-        """Run a view's handlers before any query, which is not to blame if they hang or crash."""
+        """Run a view's handlers first, so that no query is blamed if they hang or crash."""
         finished = self._limit.run(partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler
@@ -204,7 +205,7 @@ class QueryServer:
         for call in self._calls:
             if call.is_answered(now_s) and not call.done.done():
                 call.done.set_result(None)
-        # Nobody waits for a call whose connection broke
+        # Drop the calls that are done, including those whose connection has broken.
         self._calls = deque(call for call in self._calls if not call.done.done())
         if self._calls:
             self._start_job()

@@ -59,9 +59,9 @@ from raytx.orchestrator.wire.messages import (
 
 T = TypeVar("T")
 
-# A waiter's key is repeated in replies, reports and errors
+# Keys are shortened to this length, because they appear in replies, reports and errors.
 KEY_SHOWN_CHARS_MAX: Final = 256
-# Looking up a member of an enum costs as much as a call
+# These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _COMMIT, _ROLLBACK = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -80,17 +80,17 @@ class SerializableRunner(BatchRunner):
     ) -> None:
         super().__init__(service, operations, store, provider)
         self.locks = LockTable(store.lock_rows())
-        # Of the steps that have waited for locks and then ran
+        # The wait times of the steps that have waited for locks and then run.
         self.wait_ms = Histogram()
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
-        """See `BatchRunner`; the outcomes include those of earlier steps that have waited."""
+        """See `BatchRunner`. The outcomes include earlier steps that were waiting for locks."""
         try:
             outcomes = super().run(works, retention, now_ms, admitting=admitting)
         except BaseException:
-            # On a full disk, the batch runs again
+            # Undo the lock changes, because the batch runs again if the disk is full.
             self.locks = self.locks.undone()
             raise
         self.locks.settle()
@@ -114,7 +114,7 @@ class SerializableRunner(BatchRunner):
         return self._inquiries(self.locks.take_wounds())
 
     def repeated_wounds(self) -> list[Inquiry]:
-        """Inquiries about all holders that others wait for; those of the younger ones wound."""
+        """Return inquiries about all blocking holders, wounding the younger ones."""
         return self._inquiries(self.locks.in_the_way())
 
     def waits(self, limit: int) -> list[dict[str, Any]]:
@@ -128,7 +128,7 @@ class SerializableRunner(BatchRunner):
         return found
 
     def _inquiries(self, holders: Mapping[str, Contest]) -> list[Inquiry]:
-        """One for each execution of a holder, since the answer applies to all of its rows."""
+        """Return one inquiry per execution of a holder, as the answer covers all its rows."""
         return [
             self._inquiry(lock, contest)
             for holder, contest in holders.items()
@@ -169,7 +169,8 @@ class SerializableRunner(BatchRunner):
             return ledger.fenced(command)
         reply = self._handle(waiter.work, batch, runs)
         if again := self.locks.waiters_of(command.transaction).get(command.step):
-            # On the new values, it needs other keys
+            # The values have changed, and the step now needs other keys. Keep its original waiting
+            # time.
             again.since_ms = waiter.since_ms
             self.locks.set_back(again, waiter.setbacks, again.blocked_on)
         else:
@@ -187,7 +188,7 @@ class SerializableRunner(BatchRunner):
         return super()._handle(work, batch, runs)
 
     def _answer_known(self, work: Work) -> Reply | None:
-        """Answer a prepare whose step holds or awaits locks; None if it has to run."""
+        """Answer a prepare whose step holds or awaits locks; return None if it has to run."""
         command = work.command
         lock = self.locks.rows_of(command.transaction).get(command.step)
         waiter = self.locks.waiters_of(command.transaction).get(command.step)
@@ -206,7 +207,7 @@ class SerializableRunner(BatchRunner):
         if waiter.execution < command.execution or blocker is None:
             self.locks.leave(waiter)
             return None
-        # The vote goes to the latest attempt
+        # Address the vote to the latest attempt.
         if command.attempt >= waiter.work.command.attempt:
             waiter.work = work
         return _waiting(command, blocker)
@@ -215,14 +216,15 @@ class SerializableRunner(BatchRunner):
         """Run a step, and vote if it can lock every key that it has used."""
         command = work.command
         operation, request = self._read(command, accepted=False)
-        # Only for simulated latency
+        # A serializable operation makes an asynchronous call only to simulate latency.
         if operation.asks and work.answer is UNASKED:
             return None
         used = KeysUsed(self._seen_by(command, batch), operation.name)
         try:
             result = used.run(operation, command, request, work.answer)
         except BaseException as error:
-            # Like a refusal, it may rest on a value that another transaction is changing
+            # Like a refusal, the exception may be caused by a value that another transaction is
+            # changing, so wait for the locks first.
             if not is_fatal(error) and (reply := self._wait(work, used.modes(command), batch)):
                 return reply
             raise
@@ -239,13 +241,13 @@ class SerializableRunner(BatchRunner):
         return ledger.vote(command, row)
 
     def _seen_by(self, command: Command, batch: ServiceBatch) -> BatchState:
-        """The committed state, with the buffered writes of the step's own execution."""
+        """Return the committed state, plus the buffered writes of the step's own execution."""
         if not self.locks.rows_of(command.transaction):
             return batch.state
         return batch.state.layered(self.locks.buffered(command.transaction, command.execution), [])
 
     def _wait(self, work: Work, modes: Modes, batch: ServiceBatch) -> Reply | None:
-        """Queue the step if one of its locks is not available; None if all are."""
+        """Queue the step if any of its locks is unavailable; otherwise return None."""
         command = work.command
         blocker = self.locks.blocker(command.transaction, modes)
         if blocker is None:
@@ -255,14 +257,15 @@ class SerializableRunner(BatchRunner):
         return _waiting(command, blocker)
 
     def _refuse(self, command: Command, _batch: ServiceBatch, code: str, message: str) -> Reply:
-        """Store nothing: a refusal keeps no locks, and may be that of a superseded execution."""
+        """Refuse without a row, since a refusal holds no locks and may be superseded."""
         return ledger.answer(command, Status.NO, code, message)
 
     def _commit(self, command: Command, batch: ServiceBatch) -> Reply:
         """Apply all rows of the decided execution in the order in which they ran; drop the rest."""
         key = (command.transaction, command.step)
         own = self.locks.rows_of(command.transaction).get(command.step)
-        # An inquiry may have been about a step that the decided execution does not have
+        # Skip this check for an inquiry reply (attempt 0), which may concern a step that the
+        # decided execution does not have.
         if command.attempt and (own is None or own.execution != command.execution):
             row, action = self._ledger_action(command, batch)
             if action is Action.VIOLATION:
@@ -282,9 +285,11 @@ class SerializableRunner(BatchRunner):
         if action is Action.VIOLATION:
             return reply_for(action, row, command)
         dropped = self.locks.release(command.transaction, ALL_EXECUTIONS)
-        # The watermark refuses the late prepares of an expired transaction, whose rows are purged
+        # An expired transaction needs no rows. They would be purged, and the watermark already
+        # rejects its late prepares.
         if not self._has_expired(command.transaction):
-            # The answer to an inquiry names no operation; the shard's own rollback follows it
+            # An inquiry reply (attempt 0) names no operation, so leave the tombstone to the shard's
+            # own rollback, which follows.
             if action is Action.TOMBSTONE and command.attempt:
                 batch.put(ledger.tombstone(command, batch.now_ms))
             for lock in dropped:
@@ -307,7 +312,7 @@ class SerializableRunner(BatchRunner):
 
 
 class KeysUsed:
-    """A `Layer` that notes the keys which one step reads, and keeps the step's writes."""
+    """A `Layer` that records the keys that one step reads, and buffers the step's writes."""
 
     __slots__ = ("_below", "_has_ended", "_operation", "key_length_max", "reads", "writes")
 
@@ -320,7 +325,7 @@ class KeysUsed:
     def run(
         self, operation: Operation, command: Command, request: BaseModel, answer: Any
     ) -> bytes | Refused:
-        """Run the handler and encode its result, whose generators or serializers may read too."""
+        """Run the handler and encode its result, since encoding may read the state too."""
         state = OperationState(self)
         try:
             result = operation.start(command, state, request, answer)
@@ -336,7 +341,7 @@ class KeysUsed:
     def stored(self, key: str) -> bytes | None:
         if self._has_ended:
             refuse_late_use()
-        # An absent key is locked too. The key may be a member of an enum.
+        # A key is locked even if it is absent. An enum member is converted to a plain string.
         self.reads[key if type(key) is str else str.__str__(key)] = SHARED
         return self._below.value(key)
 
@@ -352,7 +357,7 @@ class KeysUsed:
             yield key, value
 
     def modes(self, command: Command, committed: BatchState | None = None) -> Modes:
-        """The locks that the step needs; raises `RefusedRequest` if they are too many."""
+        """Return the locks that the step needs, or raise `RefusedRequest` if there are too many."""
         modes = dict.fromkeys(self.reads, EXCLUSIVE) if command.exclusive else dict(self.reads)
         modes.update(dict.fromkeys(self.writes, EXCLUSIVE))
         self._check_count(modes)
@@ -404,7 +409,7 @@ def check_size(lock: LockRow) -> None:
 
 
 def _shown(key: LockKey) -> LockKey:
-    """A key as operators and clients see it: without secrets, and short."""
+    """Return a key redacted and shortened, for display to operators and clients."""
     return key and clipped(redact(key), KEY_SHOWN_CHARS_MAX)
 
 

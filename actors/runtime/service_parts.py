@@ -18,7 +18,7 @@ class ServiceParts:
     Args:
         owner: reaches the shard that owns a transaction.
         writer: runs the jobs that use the database or the lock table.
-        spawn: starts a task whose failure ends the actor.
+        spawn: starts a task whose failure stops the actor.
         obey: queues the commits and rollbacks in the shards' answers.
     """
 

@@ -28,13 +28,14 @@ from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
 from raytx.orchestrator.user_code import describe_failure
 from raytx.orchestrator.wire.messages import Reply, Status
 
-# After a step has waited for a lock in vain, no step waits for so many times `lock_timeout_ms`
+# After a lock wait times out, steps stop waiting for locks for this multiple of `lock_timeout_ms`.
 NO_WAIT_FACTOR: Final = 10
-# The shortest `lock_timeout`: 0 turns it off
+# The shortest possible `lock_timeout`, since 0 disables the timeout.
 NO_WAIT_MS: Final = 1
-# A step during which the connection is lost so often is taken for the cause
+# If the connection is lost this many times during one step, that step is assumed to be the cause.
 LOSSES_MAX: Final = 2
-# The server ends a query's statement before the query's time limit has to close the connection
+# This is below the query time limit, so that the server cancels a slow statement before the
+# connection has to be closed.
 QUERY_STATEMENT_MS_MAX: Final = int(QUERY_S_MAX * 900)
 
 
@@ -61,17 +62,19 @@ class SqlBatchRunner(BatchRunner):
         self.batch_max, self._state_of = service.batch_max, self._new_savepoint
         self._tables = cast("AppTables", store.tables)
         self._usual = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
-        # When the batch began, and when steps do not wait for locks; Unix ms
+        # The batch's start time, and the period during which steps do not wait for locks, in Unix
+        # ms.
         self._now_ms, self._no_wait_ms = 0, range(0)
         self._savepoint: _Savepoint | None = None
-        # The steps of this batch during which its transaction was lost, and those that are left out
+        # How often the database transaction was lost during each step of this batch, and the steps
+        # that are therefore skipped.
         self._losses: Counter[Key] = Counter()
         self._left_out: dict[Key, Reply] = {}
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
-        """See `BatchRunner`; a batch whose transaction is lost runs again."""
+        """See `BatchRunner`. If the database transaction is lost, the batch runs again."""
         works, pause_s = list(works), 0.0
         self._now_ms, self._losses, self._left_out = now_ms, Counter(), {}
         while True:
@@ -81,7 +84,8 @@ class SqlBatchRunner(BatchRunner):
             except TransactionLostError:
                 self._store.rollback()
             if self._losses.total() == blamed:
-                # The commit failed, as it does for as long as the server's disk is full
+                # The commit failed. Pause, since it will keep failing while the server's disk is
+                # full.
                 time.sleep(pause_s)
                 pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
             self.reload_epochs()
@@ -121,8 +125,8 @@ class SqlBatchRunner(BatchRunner):
         savepoint.unsettled.undo()
 
     def _timeouts_after(self, began_s: float) -> Timeouts:
-        """The timeouts that follow a handler which was called at this time, monotonic."""
-        # By the time, since the handler may have caught the error
+        """Return the timeouts to use after a handler that started at this monotonic time."""
+        # Detect a lock timeout from the elapsed time, since the handler may have caught the error.
         if (time.monotonic() - began_s) * 1_000 >= self._usual.lock_ms:
             self._stop_waiting()
         return self._timeouts()
@@ -130,7 +134,7 @@ class SqlBatchRunner(BatchRunner):
     def _failed(self, work: Work, error: BaseException) -> Reply:
         if is_conflict(error):
             if self._now_ms in self._no_wait_ms:
-                # The first of them is in the event log
+                # The first conflict has already been logged, so do not log this one.
                 text = describe_failure(error)
                 return answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, text)
             self._stop_waiting()
@@ -145,7 +149,7 @@ class SqlBatchRunner(BatchRunner):
 
 
 def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]:
-    """The operations of a `SqlService` as `SqlBatchRunner` calls them."""
+    """Wrap a `SqlService`'s operations in the form that `SqlBatchRunner` calls."""
     return {
         name: one
         if one.is_async
@@ -170,7 +174,7 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
             try:
                 return tables.read(timeouts, query.run, request)
             except TransactionLostError as error:
-                # The client asks again
+                # The client retries after E_NOT_READY.
                 raise DefiniteError(ErrorCode.NOT_READY, f"query_{query.name} {error}") from None
 
         return replace(query, run=run)
@@ -181,10 +185,10 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
 
 
 class _Savepoint(OperationState):
-    """Stands in for one step's state.
+    """Takes the place of the state for one step of a `SqlService`.
 
-    `unsettled` is the transaction from the call of a handler, at monotonic time `began_s`, until
-    its writes are kept.
+    `unsettled` is the database transaction, set from the moment a handler is called (`began_s`, in
+    monotonic time) until its writes are kept.
     """
 
     def __init__(

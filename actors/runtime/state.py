@@ -1,4 +1,4 @@
-"""A service's state as its handlers see it; their writes count only if they succeed."""
+"""A service's state as its handlers see it. A handler's writes are kept only if it succeeds."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, w
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_value = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
-# No value is encoded so: msgpack does not use this byte
+# This sentinel cannot be an encoded value, because msgpack never uses this byte.
 _UNREAD: Final = b"\xc1"
-# How msgpack begins bytes of up to 255, up to 65,535 and more bytes
+# The msgpack type markers for binary data of up to 255 bytes, up to 65,535 bytes, and more.
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 # Up to this many new keys are inserted into a sorted list one by one
 _INSERTS_MAX = 64
@@ -30,7 +30,8 @@ _PAGE_MIN, _PAGE_MAX = 16, 1_024
 
 # Keys with their encoded values, in key order
 Items = Iterator[tuple[str, bytes]]
-# Takes the arguments of `State.scan`. The limit is only a hint: it goes on if more is asked for.
+# A function with the arguments of `State.scan`. The limit is only a hint, so the iterator continues
+# past it if the caller wants more.
 Scan = Callable[[str, str | None, int], Items]
 
 
@@ -86,7 +87,7 @@ def _checked_bound(name: str, text: object) -> str:
 
 
 def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Scan:
-    """Make a scan of a function that reads one page; pages grow as the caller asks for more."""
+    """Build a scan from a function that reads one page; pages grow as the caller reads on."""
 
     def scan(prefix: str, after: str | None, limit: int) -> Items:
         size = _PAGE_MIN if limit == ALL_ROWS else max(min(limit, _PAGE_MAX), 1)
@@ -103,7 +104,8 @@ def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Sc
 def checked_key(key: object) -> str:
     """Return a key as plain text, which for a `(str, Enum)` member is its value.
 
-    Any other key is rejected: a database would find "42" for 42, but a cache would not.
+    Keys of any other type are rejected, because a database would treat 42 as "42" but a cache would
+    not.
     """
     if not isinstance(key, str):
         remedy = "key.value" if isinstance(key, Enum) else "key"
@@ -124,14 +126,14 @@ def encode_value(key: str, value: Any) -> bytes:
 
 
 class Layer(Protocol):
-    """What an operation's state rests on; `writes` hides `stored`, and None means absent."""
+    """The data beneath an operation's state. `writes` overrides `stored`; None means absent."""
 
     writes: dict[str, bytes | None]
     key_length_max: int
 
     @property
     def stored(self) -> Callable[[str], bytes | None]:
-        """Reads an encoded value."""
+        """The function that reads an encoded value."""
 
     def keys(self) -> Iterator[str]:
         """All keys, in order."""
@@ -179,7 +181,7 @@ class BatchState:
         return _overlaid(stored, self._written(prefix, after))
 
     def layered(self, writes: dict[str, bytes | None], index: list[str]) -> BatchState:
-        """This state with further writes; `index` is empty, or was used with these writes."""
+        """Overlay more writes. `index` must be empty, or must belong to these writes."""
         above = BatchState(self.value, self.keys, self.key_length_max, self.scan)
         above.writes, above._index = writes, index
         return above
@@ -191,7 +193,7 @@ class BatchState:
 def _writes_in_range(
     writes: dict[str, bytes | None], index: list[str], prefix: str, after: str | None
 ) -> Iterator[tuple[str, bytes | None]]:
-    """The writes in a range, in order; `index` keeps their keys sorted from call to call."""
+    """Yield the writes in a key range, in order. `index` caches their sorted keys between calls."""
     new = list(islice(reversed(writes), len(writes) - len(index)))
     if len(new) > _INSERTS_MAX:
         index += new
@@ -243,7 +245,7 @@ class QueryState(State):
         self._stored = BatchState(read, keys, ANY_LENGTH, scan)
 
     def end(self) -> None:
-        """Refuse any further use, which would be outside the query's view of the data."""
+        """Reject any further use, which would fall outside the query's view of the data."""
         self.__class__ = _EndedQueryState
 
     def __getitem__(self, key: str) -> Any:
@@ -276,8 +278,8 @@ def _refuse_write(key: object) -> NoReturn:
 class OperationState(State):
     """The state as one operation sees it.
 
-    `merge` adds its writes to the batch; without it they are lost. Keys are text. A value is copied
-    when it is read and when it is assigned.
+    `merge` adds the operation's writes to the batch; otherwise they are discarded. Keys are text. A
+    value is copied when it is read and when it is assigned.
     """
 
     __slots__ = ("_batch", "_index", "_stored", "_writes", "_written")
@@ -288,7 +290,7 @@ class OperationState(State):
         self._index: list[str] | None = None
 
     def merge(self) -> None:
-        """Add the writes to the batch: the operation has succeeded."""
+        """Add the writes to the batch, once the operation has succeeded."""
         self._written.update(self._writes)
 
     def end(self) -> None:
@@ -302,7 +304,7 @@ class OperationState(State):
         return decode_value(value)
 
     def get(self, key: str, default: Any = None) -> Any:
-        # Like `_read`, without a call: handlers use this most
+        # `_read` is inlined here, because handlers call this method most often.
         if type(key) is not str:
             key = checked_key(key)
         value = self._writes.get(key, _UNREAD)
@@ -326,13 +328,13 @@ class OperationState(State):
                 f"{self._batch.key_length_max}: use a hash of it"
             )
         try:
-            # Most values have only types that msgpack has
+            # Try the fast path first, since most values contain only msgpack's native types.
             packed = packb(value, None, NATIVE_ONLY)
         except TypeError:
             packed = encode_value(key, value)
         else:
-            # A bytearray is packed as bytes, but needs an extension. To look for three numbers is
-            # faster than a regular expression.
+            # msgpack packs a bytearray as bytes, but it needs an extension type to keep its type.
+            # Searching for the three markers is faster than a regular expression.
             if _BIN_8 in packed or _BIN_16 in packed or _BIN_32 in packed:
                 packed = encode_value(key, value)
         self._writes[key] = packed
@@ -357,7 +359,7 @@ class OperationState(State):
     def _own_writes(
         self, prefix: str, after: str | None, limit: int
     ) -> list[tuple[str, bytes | None]]:
-        """The writes that a scan may reach; copied, since the handler may write while it scans."""
+        """Copy the writes that a scan may reach, since the handler may write during the scan."""
         if self._index is None:
             self._index = []
         found = []
@@ -387,7 +389,7 @@ def refuse_late_use(*_: object) -> NoReturn:
 
 
 class _Ended:
-    """A state becomes one of these by a change of its class, so that other uses need no check."""
+    """A state's class is switched to this when it ends, so that live states need no check."""
 
     __slots__ = ()
     __getitem__ = __setitem__ = __delitem__ = __contains__ = __iter__ = refuse_late_use

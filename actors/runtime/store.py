@@ -29,18 +29,19 @@ from raytx.orchestrator.storage.tables import (
     lock_row,
 )
 
-# Sizes of the caches
+# The size limits of the caches.
 STATE_ENTRIES_MAX = 50_000
 PREPARED_ROWS_MAX = 50_000
 NEW_IDS_MAX = 40_000
 READ_TRANSACTIONS_MAX = 10_000
-# Keys of the state that are read at once
+# How many state keys are read in one query.
 KEYS_PAGE = 1_000
-# Values that are read at once: the cache keeps them until the batch has used them
+# How many values are read ahead at once. The cache must be able to keep them until the batch uses
+# them.
 READ_AHEAD_MAX = 12_000
-# To look up a member of an enum for every row would take longer
+# These members are cached, because looking them up for every row would be slower.
 _ASKED, _PREPARED = RowState.ASKED, RowState.PREPARED
-# No value is encoded so: msgpack does not use this byte
+# This sentinel cannot be an encoded value, because msgpack never uses this byte.
 _MISS: Final = b"\xc1"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -48,10 +49,10 @@ _decode_lock = msgspec.msgpack.Decoder(LockRow).decode
 
 
 class Retention(msgspec.Struct, frozen=True):
-    """Which ledger rows may be purged; the log says so, and the watermark only rises.
+    """Which ledger rows may be purged, as determined by the log. The watermark only rises.
 
     Attributes:
-        watermark_ms: transactions that began before it have ended, Unix ms.
+        watermark_ms: transactions that began before this time (Unix ms) have ended.
         exempt: older transactions that have not ended; none of their rows is purged.
     """
 
@@ -59,10 +60,10 @@ class Retention(msgspec.Struct, frozen=True):
     exempt: frozenset[str] = frozenset()
 
     def joined(self, watermark_ms: int, exempt: Iterable[str]) -> Retention:
-        """Combine with what another sender says: the newer watermark counts.
+        """Merge another sender's retention into this one; the newer watermark wins.
 
-        If both are equal, the exempt transactions of both count. A transaction may begin below the
-        watermark, where its shard's clock is behind, and the other shards learn of it later.
+        If the watermarks are equal, the exempt sets are combined. A transaction may begin below the
+        watermark if its shard's clock is behind, and the other shards learn of it only later.
         """
         if watermark_ms > self.watermark_ms:
             return Retention(watermark_ms, frozenset(exempt))
@@ -80,7 +81,7 @@ def value_crc(key: str, value: bytes) -> int:
 
 
 def row_of(columns: tuple[object, ...]) -> Row | None:
-    """Make a row of the columns read from the ledger; None where they are damaged."""
+    """Build a row from its ledger columns, or return None if they are damaged."""
     *content, crc = columns
     try:
         row = msgspec.convert(content, Row)
@@ -90,7 +91,7 @@ def row_of(columns: tuple[object, ...]) -> Row | None:
 
 
 def lock_of(columns: Columns) -> LockRow | None:
-    """Decode the columns of a lock row; None where they are damaged."""
+    """Decode the columns of a lock row, or return None if they are damaged."""
     try:
         return _decode_lock(columns[4]) if is_whole_lock(columns) else None
     except msgspec.MsgspecError:
@@ -108,19 +109,19 @@ class Store:
         self.tables = tables
         self._values: LruCache[str, bytes | None] = LruCache(STATE_ENTRIES_MAX)
         self._prepared: LruCache[Key, Row | None] = LruCache(PREPARED_ROWS_MAX)
-        # All stored steps of the transactions whose rows were read. Without it, each further step
-        # of a saga would read the rows of all steps before it.
+        # The names of all stored steps of each transaction whose rows have been read. Without this
+        # cache, every step of a saga would reread the rows of all earlier steps.
         self._steps: dict[str, set[str]] = {}
         self._guesser: KeyGuesser | None = None
         self._locks: Mapping[Key, LockRow | None] = {}
         self.open_rows = OpenRows()
-        # How the batch that is being written changes their count
+        # The change that the current batch makes to the number of open rows.
         self._open_change = 0
         try:
             self.retention = self._stored_retention = _retention(tables)
             self._new = RecentIds(tables.newest_transaction(), NEW_IDS_MAX)
         except BaseException:
-            # The caller may try again
+            # Close the tables, because the caller may try to open them again.
             tables.close()
             raise
 
@@ -151,7 +152,7 @@ class Store:
         self._locks = locks
 
     def still_open(self, keys: Iterable[Key]) -> list[Key]:
-        """Those of the keys whose rows are PREPARED or ASKED."""
+        """Return the given keys whose rows are PREPARED or ASKED."""
         return [key for key, row in self.load(keys).items() if row.is_open]
 
     def forget(self, key: Key) -> None:
@@ -164,12 +165,12 @@ class Store:
         self.tables.begin()
 
     def rollback(self) -> None:
-        """Undo the transaction, if one is open, and go back to the retention that is stored."""
+        """Roll back the open transaction, if any, and restore the stored retention."""
         self.retention, self._locks = self._stored_retention, {}
         self.tables.rollback()
 
     def expect(self, requests: Iterable[bytes]) -> None:
-        """Note a batch's requests: where reads are round trips, their keys are read together."""
+        """Record a batch's requests, so that a remote store can read their keys together."""
         if self.tables.is_remote:
             self._guesser = KeyGuesser(requests)
 
@@ -192,7 +193,7 @@ class Store:
 
     def value(self, key: str) -> bytes | None:
         """Return the encoded value of a key, or None."""
-        # Looked up here first, without a call: handlers use this most
+        # Check the cache inline first, because handlers call this method most often.
         value = self._values.young.get(key, _MISS)
         if value is _MISS:
             value = self._values.get(key, _MISS)
@@ -214,23 +215,23 @@ class Store:
         return found
 
     def value_for_query(self, key: str) -> bytes | None:
-        """Like `value`, but the cache stays as the handlers have left it."""
+        """Like `value`, but without changing the cache that the handlers use."""
         value = self._values.peek(key, _MISS)
         return self._read_value(key) if value is _MISS else value
 
     def sorted_keys(self) -> Iterator[str]:
-        """All keys of the state in order; each is read when it is asked for."""
+        """Yield all keys of the state in order, reading them on demand."""
         start = ""
         while True:
             page = self.tables.keys_from(start, KEYS_PAGE)
             yield from page
             if len(page) < KEYS_PAGE:
                 return
-            # The next text after this key
+            # This is the smallest string that sorts after the last key.
             start = page[-1] + "\0"
 
     def scan(self, prefix: str, after: str | None, limit: int) -> Items:
-        """See `state.Scan`; it fills the cache, since handlers often change what they find."""
+        """See `state.Scan`. This fills the cache, since handlers often update scanned keys."""
         return paged(self._cache_page)(prefix, after, limit)
 
     def scan_for_query(self, prefix: str, after: str | None, limit: int) -> Items:
@@ -255,7 +256,7 @@ class Store:
         voted = [
             _columns(row) for key, row in rows.items() if key in was and was[key].state is _ASKED
         ]
-        # In the order of the table, which is quicker; with `value_crc` written out
+        # Writing in key order is faster, and `value_crc` is inlined for speed.
         put = [
             (key, bytearray(value), zlib.crc32(value, zlib.crc32(key.encode())))
             for key in sorted(values)
@@ -305,7 +306,7 @@ class Store:
         return purged or joined is not self._stored_retention
 
     def save_meta(self, name: str, value: bytes) -> None:
-        """Commit a named value separately, unless the disk is full; raises as `commit`."""
+        """Commit a named value separately, unless the disk is full. See `commit` for errors."""
         for _ in range(2):
             try:
                 self.tables.begin()

@@ -1,4 +1,4 @@
-"""Reads a service's database while the service runs or not: ledger rows, state and audit."""
+"""Reads a service's ledger rows and state, and audits them, whether or not it is running."""
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
@@ -47,15 +47,15 @@ class StoreReader:
         return self._rows([]) if transaction is None else self.rows_of([transaction])
 
     def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
-        """The rows of some transactions, in id order; on a server that is one round trip."""
+        """Return the rows of several transactions in id order, in a single round trip."""
         found = map(ledger_row, self._sql.rows_in(f"{self._select} WHERE txn IN", transactions))
         return iter(sorted(filter(None, found), key=attrgetter("transaction", "step")))
 
     def states(self) -> Iterator[StepState]:
-        """The state of every step, in id order; checksums are not verified here, but by `audit`.
+        """Yield every step's state in id order. Only `audit` verifies the checksums.
 
         Raises:
-            DefiniteError: E_STORE_REFUSED where the ledger cannot be read to its end.
+            DefiniteError: E_STORE_REFUSED if the ledger cannot be read completely.
         """
         query = f"SELECT txn, step, operation, state FROM {self._sql.prefix}ledger"
         try:
@@ -70,7 +70,7 @@ class StoreReader:
             raise self._sql.damaged(f"its ledger cannot be read: {error}") from error
 
     def held(self) -> Iterator[LedgerRow]:
-        """The rows that are PREPARED, in id order; fast also with a long history."""
+        """Yield the PREPARED rows in id order. This is fast even with a long history."""
         rows = self._sql.stream(f"{self._select} WHERE state = 0 ORDER BY txn, step")
         return filter(None, map(ledger_row, rows))
 
@@ -87,7 +87,7 @@ class StoreReader:
         return dict(self._sql.stream(f"SELECT partition, epoch FROM {self._sql.prefix}epochs"))
 
     def purged(self) -> bool:
-        """Whether rows were purged, so that the others do not add up to the state."""
+        """Whether rows were purged, so that the remaining ones do not add up to the state."""
         return PURGED in self._sql.meta
 
     def audit(self) -> ServiceAudit:
@@ -184,13 +184,13 @@ class _StreamedItems(ItemsView[str, Any]):
 
 
 def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
-    """Decode the columns of a ledger row; None where they are damaged."""
+    """Decode the columns of a ledger row, or return None if they are damaged."""
     row = row_of(columns)
     return None if row is None else _plain_row(row)
 
 
 def locked_step(columns: tuple[object, ...]) -> LockedStep | None:
-    """Decode the columns of a lock row; None where they are damaged."""
+    """Decode the columns of a lock row, or return None if they are damaged."""
     lock = lock_of(columns)
     if lock is None:
         return None

@@ -29,7 +29,7 @@ class ServiceSpans:
         self.broken = False
 
     def arrived(self, commands: Iterable[Command]) -> None:
-        """Start the spans of messages that have arrived; a retry joins the span of its message."""
+        """Start spans for newly arrived messages. A retry joins the original message's span."""
         if self.broken:
             return
         try:
@@ -61,7 +61,7 @@ class ServiceSpans:
             self._fail(error)
 
     def span_of(self, command: Command) -> Span:
-        """The span of a message that is being handled; if not traced, one that records nothing."""
+        """Return the span of a message being handled, or a no-op span if it is not traced."""
         return self._open.get(_key(command), trace.INVALID_SPAN)
 
     def within(self, operations: Mapping[str, Operation]) -> dict[str, Operation]:
@@ -119,13 +119,13 @@ class _TracedOperation(Operation):
 
 
 def open_service_spans(path: str, service: str, data_dir: Path) -> ServiceSpans | None:
-    """Make a service's spans; None where the function that the setting `tracing` names fails."""
+    """Create a service's spans, or return None if the `tracing` setting's function fails."""
     tracer = open_tracer(path, f"service-{service}", data_dir)
     return ServiceSpans(tracer, service) if tracer else None
 
 
 def _current(span: Span) -> Any:
-    """Make a span the current one, without the text of exceptions, which may have secrets."""
+    """Make a span current, without recording exception texts, which may contain secrets."""
     return trace.use_span(span, record_exception=False, set_status_on_exception=False)
 
 

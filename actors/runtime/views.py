@@ -21,19 +21,19 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.user_code import context_maker, is_app_error
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
 
-# How far the undo log reaches back
+# How far back the undo log reaches.
 UNDO_MS: Final = 2_000
-# A service stops keeping one after this time without a snapshot
+# A service stops keeping an undo log after this time without a snapshot.
 UNDO_IDLE_S: Final = 60.0
-# Each one costs a call of a handler, while transactions wait
+# The number of holds is limited, because each needs a handler call while transactions wait.
 HOLDS_MAX: Final = 10_000
 
 
 class Before(NamedTuple):
-    """What one or more batches have changed, as it was before them; None for absent."""
+    """The previous contents of the data that some batches have changed; None means absent."""
 
     values: Writes
-    # Only PREPARED rows
+    # Only PREPARED rows are recorded.
     holds: dict[Key, Row | None]
     locks: dict[Key, LockRow | None]
 
@@ -42,21 +42,23 @@ class UndoLog:
     """The state before each recent batch; used from the store's writer.
 
     Attributes:
-        history: of the log's database, to which all stamps belong.
-        floor: the lowest position that it reaches back to.
-        views: those in use, which keep their state however long that takes.
-        stamp: of the running batch: the highest log sequence that any shard had reported.
+        history: the history id of the log's database, to which all stamps belong.
+        floor: the lowest position that the undo log can restore.
+        views: the views in use, which keep their state for as long as they are needed.
+        stamp: the running batch's stamp, which is the highest log sequence that any shard had
+            reported.
     """
 
     def __init__(self, history: str, floor: int) -> None:
         self.history, self.floor, self.stamp = history, floor, floor
         self.is_valid = True
-        # Stamp and Unix ms of each batch; stamps never fall
+        # Each entry has a batch's stamp, its time in Unix ms, and its undo data. Stamps never
+        # decrease.
         self._batches: deque[tuple[int, int, Before]] = deque()
         self.views: WeakSet[View] = WeakSet()
 
     def add(self, before: Before, now_ms: int) -> None:
-        """Note a batch before it is written; if it then fails, the entry changes no view."""
+        """Record a batch before it is written. If the write fails, the entry is harmless."""
         for view in self.views:
             view.keep(before.values)
         if self.stamp > self.floor:
@@ -70,7 +72,7 @@ class UndoLog:
         )
 
     def back_to(self, position: Position) -> Before:
-        """Undo the batches from the first one whose stamp is above the position."""
+        """Undo all batches, starting with the first whose stamp is above the position."""
         found = Before({}, {}, {})
         for stamp, _, before in reversed(self._batches):
             if stamp <= position.sequence:
@@ -82,9 +84,9 @@ class UndoLog:
 
 
 class Stamps:
-    """Follows the stamps of shards while there are snapshots; used from the event loop.
+    """Tracks the shards' stamps while snapshots are being taken; used from the event loop.
 
-    A service that takes part in no snapshots has no `undo`, and its batches pay nothing.
+    A service that takes part in no snapshots has no `undo`, so its batches have no overhead.
     """
 
     def __init__(
@@ -95,11 +97,12 @@ class Stamps:
         self.highest = 0
         self._used_s = 0.0
         self._starting = asyncio.Lock()
-        # While the log is asked for its position: the highest stamp of each history
+        # The highest stamp seen for each history while the request for the log's position is in
+        # flight.
         self._heard: dict[str, int] | None = None
 
     def note(self, batch: CommandBatch) -> None:
-        """Note the stamp of commands before they are queued."""
+        """Record the stamp of some commands before they are queued."""
         if self._heard is not None:
             self._heard[batch.history] = max(self._heard.get(batch.history, 0), batch.stamp)
         if self.undo is None:
@@ -110,7 +113,7 @@ class Stamps:
             self.highest = max(self.highest, batch.stamp)
 
     async def undo_for(self, position: Position) -> UndoLog | None:
-        """The undo log, started if need be; raises `IndefiniteError` if the log does not answer."""
+        """Return the undo log, started on demand. Raises `IndefiniteError` if the log is down."""
         self._used_s = self._monotonic_s()
         async with self._starting:
             if self.undo is None or self.undo.history != position.history:
@@ -118,7 +121,7 @@ class Stamps:
         return self.undo
 
     async def _start(self) -> None:
-        """Start at the log's present position, which no stamp that arrived earlier is above."""
+        """Start at the log's current position, which is at least as high as any earlier stamp."""
         heard: dict[str, int] = {}
         self._heard = heard
         try:
@@ -128,25 +131,26 @@ class Stamps:
         if self.undo is not None and self.undo.history == now.history:
             return
         self._stop()
-        # After a failover, sequence numbers recur, and which history is the later one is unknown
+        # Start only if all stamps belong to one history. After a failover, sequence numbers repeat,
+        # and there is no way to tell which history is newer.
         if heard.keys() <= {now.history}:
             self.highest = max(now.sequence, heard.get(now.history, 0))
             self.undo = UndoLog(now.history, self.highest)
 
     def _stop(self) -> None:
         if self.undo is not None:
-            # A snapshot that is queued may still refer to it
+            # Invalidate the undo log, because a queued snapshot may still refer to it.
             self.undo.is_valid, self.undo = False, None
 
 
 class View:
     """The state at one position, on a scratch copy that later batches do not change.
 
-    Call `finish` before the next batch. `finished` has the marks of the handlers that it has run
-    under a quarantine.
+    Call `finish` before the next batch. `finished` lists the marks of the handlers that the view
+    has run under a quarantine.
 
     Raises:
-        DefiniteError: E_EXPIRED, take a new position; E_OVERLOADED.
+        DefiniteError: E_EXPIRED (retry at a new position) or E_OVERLOADED.
     """
 
     def __init__(
@@ -188,7 +192,7 @@ class View:
             self._scratch.writes.setdefault(key, value)
 
     def state(self) -> QueryState:
-        """The state until the next batch; raises E_EXPIRED if the undo log has stopped."""
+        """Return the state, valid until the next batch; E_EXPIRED if the undo log stopped."""
         if not self._undo.is_valid:
             raise _expired(self._service)
         return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
@@ -207,7 +211,7 @@ class View:
         return sorted(holds, key=lambda row: (row.prepared_ms, row.transaction, row.step))
 
     def _apply_lock_rows(self, locks: LockTable, before: Before) -> None:
-        """Apply the writes of decided executions; all other lock rows have changed nothing."""
+        """Apply the writes of decided executions; other lock rows have had no effect."""
         rows: dict[Key, LockRow | None] = {
             (transaction, step): lock
             for transaction in self._committing

@@ -24,7 +24,7 @@ class _Skipping(selectors.DefaultSelector):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """Runs a coroutine to its end at once, however long it sleeps."""
+    """Runs a coroutine to completion without real delays, however long it sleeps."""
 
     def __init__(self) -> None:
         self._clock = _Skipping()

@@ -20,7 +20,7 @@ class WoundSender:
         self._parts, self._runner = parts, runner
         self._unsent: list[Inquiry] = []
         self._is_sending = self._is_repeating = False
-        # The steps that waited when the wounds were last repeated
+        # The steps that were waiting when the wounds were last resent.
         self._waits: list[dict[str, Any]] = []
 
     def send_new(self) -> None:
@@ -42,14 +42,14 @@ class WoundSender:
         return self._waits if is_batch_running else self._runner.waits(WAITS_SHOWN_MAX)
 
     async def _send_unsent(self) -> None:
-        """Make one call at a time; if a shard hangs, `repeat` still reaches the others."""
+        """Send the unsent wounds, one call at a time. If a shard hangs, `repeat` still works."""
         while self._unsent:
             wounds, self._unsent = self._unsent, []
             await self._ask_holders(wounds)
         self._is_sending = False
 
     async def _repeat(self) -> None:
-        # One queued job is enough while the writer waits for its database
+        # Do not queue a second job while the first is still waiting for the writer.
         if self._is_repeating:
             return
         self._is_repeating = True
