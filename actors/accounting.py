@@ -121,7 +121,7 @@ class StoredAccounts:
 
 def refuse_currency(name: str, have: str, asked: str) -> Refused:
     return Refused(
-        RefusalCode.CURRENCY_MISMATCH, f"account {name} is in {have}, the amount in {asked}"
+        RefusalCode.CURRENCY_MISMATCH, f"account {name} is in {have}, but the amount is in {asked}"
     )
 
 
@@ -149,12 +149,14 @@ class AuditChecks:
     def within(self, where: str, what: str, value: int, most: int) -> None:
         """Check that a value is between 0 and `most`, inclusive."""
         if not 0 <= value <= most:
-            self.add(f"{where}: {what}: {value} is not within 0 and {most}")
+            self.add(f"{where}: {what}: {value} is not between 0 and {most}")
 
     def matches_rows(self, where: str, what: str, state: int, rows: int) -> None:
         """Check that the finished ledger rows add up to the total in the state."""
         if rows > state or (rows < state and not self._purged):
-            self.add(f"{where}: {what}: the state says {state}, the ledger's rows add up to {rows}")
+            self.add(
+                f"{where}: {what}: the state says {state}, but the ledger's rows add up to {rows}"
+            )
 
     @property
     def violations(self) -> list[str]:

@@ -98,10 +98,12 @@ class HttpService(Service):
         prepared, performed = _models(name, operations), _models(name, after_commit)
         if both := prepared.keys() & performed.keys():
             raise _argument_error(
-                name, "operations", f"has {min(both)!r}, which after_commit has too"
+                name,
+                "operations",
+                f"and after_commit both contain {min(both)!r}: list it in only one of them",
             )
         if not prepared and not performed:
-            raise _argument_error(name, "operations", "must name at least one")
+            raise _argument_error(name, "operations", "must name at least one operation")
         # Only the bound operations refer to the participant. Storing it in an attribute would look
         # like a service that keeps data outside its state.
         self._bound = {
@@ -128,7 +130,10 @@ class _Participant:
             body = _encode(message, call, request=request)
         except ValueError as error:
             # The request cannot be encoded, so it was never sent and it is safe to refuse it.
-            return Refused(ErrorCode.INVALID_INPUT, f"{message}: not possible as JSON: {error}")
+            return Refused(
+                ErrorCode.INVALID_INPUT,
+                f"{message}: the request cannot be encoded as JSON: {error}",
+            )
         answer = await self._post(message, call, body)
         if answer.status == HTTPStatus.ACCEPTED:
             return NotYet(f"{self._connections.origin} has not decided yet", answer.retry_after_ms)
@@ -143,9 +148,9 @@ class _Participant:
                 # back.
                 _encode(message, call, result=read)
         except ValidationError as error:
-            raise self._error(message, f"its result is wrong: {describe(error)}") from None
+            raise self._error(message, f"its result is invalid: {describe(error)}") from None
         except ValueError as error:
-            raise self._error(message, f"its result is wrong: {error}") from None
+            raise self._error(message, f"its result is invalid: {error}") from None
         return read
 
     async def commit(
@@ -159,7 +164,10 @@ class _Participant:
     ) -> None:
         found = await self._finish(message, call, request, result)
         if isinstance(found, Refused):
-            problem = f"refused, which a rollback must not be: {found.code} {found.message}"
+            problem = (
+                f"the service refused, but a rollback must never be refused: {found.code} "
+                f"{found.message}"
+            )
             raise self._error(message, problem.rstrip())
 
     async def _finish(
@@ -170,7 +178,10 @@ class _Participant:
         except ValueError as error:
             # The prepare may have been sent with an earlier version of the model, so the service
             # may still hold something.
-            problem = f"not possible as JSON: {error}; fix the model, or resolve the step"
+            problem = (
+                f"the message cannot be encoded as JSON: {error}; fix the model, or resolve the "
+                "step"
+            )
             raise self._error(message, problem) from None
         answer = await self._post(message, call, body)
         if answer.status == HTTPStatus.ACCEPTED:
@@ -190,7 +201,9 @@ class _Participant:
                 return Refused(code, text)
         except ValueError:
             pass
-        raise self._error(message, "answered 409 without a code, a word of at most 64 characters")
+        raise self._error(
+            message, "answered 409 without a valid code (one word of at most 64 characters)"
+        )
 
     def _read(self, message: str, call: Call, answer: HttpAnswer) -> dict[str, Any]:
         """Parse an answer, and check that it carries the key of this step."""
@@ -218,12 +231,18 @@ class _Participant:
         """Describe an unexpected HTTP status."""
         answered = f"answered {status} {responses.get(status, '')}".rstrip()
         if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST:
-            return f"{answered}: redirects are not followed, so give the service the URL itself"
+            return (
+                f"{answered}: redirects are not followed, so configure the service with the final "
+                "URL"
+            )
         if status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             return answered
         if self._signer is not None:
-            return f"{answered}: compare the secret ({self._variable}) and the clock of both sides"
-        return f"{answered}: the requests are not signed, set {self._variable}"
+            return (
+                f"{answered}: check that both sides have the same secret ({self._variable}) and "
+                "that their clocks agree"
+            )
+        return f"{answered}: the requests are not signed: set {self._variable}"
 
     def _error(
         self, message: str, problem: str, answer: HttpAnswer | None = None
@@ -261,7 +280,8 @@ def _models(service: str, declared: Iterable[str] | Mapping[str, _Models]) -> di
             raise _argument_error(
                 service,
                 "operations",
-                f"has {name!r}: a name has lower-case letters, digits and _, at most 64",
+                f"contains the invalid name {name!r}: use at most 64 lower-case letters, digits "
+                "and _",
             )
         models = declared[name] if isinstance(declared, Mapping) else (JsonObject, JsonObject)
         if (

@@ -55,7 +55,7 @@ Identifier = Annotated[
     str,
     Field(strict=True, max_length=255, pattern=r"^[^\s\p{C}]+( [^\s\p{C}]+)*$"),
     ErrorMessage(
-        "must be 1 to 255 visible characters, with no space at the ends and no two in a row"
+        "must be 1 to 255 visible characters, without leading, trailing or repeated spaces"
     ),
 ]
 Sku = Identifier
@@ -155,34 +155,34 @@ class RefusalCode(StrEnum):
 # The descriptions from which docs/reference/example-shop.md lists the codes.
 REFUSALS: dict[RefusalCode, str] = {
     RefusalCode.OUT_OF_STOCK: (
-        "a SKU has fewer units available than ordered; the message names it and what is missing"
+        "a SKU has fewer units available than ordered; the message names the SKU and the shortfall"
     ),
     RefusalCode.UNKNOWN_SKU: "a SKU of the order was never received into stock",
-    RefusalCode.DUPLICATE_ORDER: "the order id has reserved stock before, under another key",
+    RefusalCode.DUPLICATE_ORDER: "the order id has already reserved stock under another key",
     RefusalCode.UNKNOWN_ORDER: "a return or a query names an order that the service does not know",
     RefusalCode.RETURN_EXCEEDS: (
         "more units of a SKU are returned than the order bought and has not returned yet"
     ),
-    RefusalCode.DUPLICATE_RETURN: "the return id was used for this order before, under another key",
+    RefusalCode.DUPLICATE_RETURN: "the return id was already used for this order under another key",
     RefusalCode.INSUFFICIENT_FUNDS: (
-        "the account's balance less its holds does not cover the amount"
+        "the account's balance minus its holds does not cover the amount"
     ),
     RefusalCode.UNKNOWN_ACCOUNT: "the account was never opened by a deposit",
-    RefusalCode.ACCOUNT_BLOCKED: "the account is blocked: it neither pays nor holds",
-    RefusalCode.CURRENCY_MISMATCH: "the amount's currency is not the account's",
-    RefusalCode.DUPLICATE_PAYMENT: "the order id has a payment already, under another key",
+    RefusalCode.ACCOUNT_BLOCKED: "the account is blocked: it cannot pay or place holds",
+    RefusalCode.CURRENCY_MISMATCH: "the amount's currency differs from the account's currency",
+    RefusalCode.DUPLICATE_PAYMENT: "the order id already has a payment under another key",
     RefusalCode.UNKNOWN_PAYMENT: "a refund names an order that this account has not paid for",
     RefusalCode.REFUND_EXCEEDS: (
-        "more is refunded than is left of what was captured, or of what a line cost"
+        "the refund exceeds the remaining captured amount, or the remaining cost of a line"
     ),
     RefusalCode.UNDELIVERABLE: "the address has no country, or one that shipping does not serve",
-    RefusalCode.DUPLICATE_SHIPMENT: "the order id has a shipment already, under another key",
+    RefusalCode.DUPLICATE_SHIPMENT: "the order id already has a shipment under another key",
     RefusalCode.CARD_DECLINED: "the card's bank has declined the payment; the message says why",
     RefusalCode.PAYMENT_REFUSED: (
-        "the payment provider refuses what was asked for; the message has its code"
+        "the payment provider refused the request; the message has its code"
     ),
     RefusalCode.EMAIL_REFUSED: (
-        "the mail server refuses the address or the message for good (parks the step)"
+        "the mail server permanently rejected the address or the message (parks the step)"
     ),
     RefusalCode.SIMULATED_DECLINE: (
         "a simulated failure declined the operation (only where faults are configured)"

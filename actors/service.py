@@ -108,7 +108,7 @@ class Service:
         except AttributeError:
             method = "__post_init__" if is_dataclass(self) else "__init__"
             raise definition_error(
-                type(self), method, "must call super().__init__(), once self.name is set"
+                type(self), method, "must call super().__init__() after setting self.name"
             ) from None
 
     @property

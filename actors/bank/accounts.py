@@ -158,7 +158,7 @@ class Accounts(Service):
                 totals[total] += account[total]
             _check_account(checks, name, account, ledger)
         for name in sorted(ledger.names() - names):
-            checks.add(f"account {name}: named by ledger rows, absent from the accounts")
+            checks.add(f"account {name}: it appears in ledger rows, but does not exist")
         return ServiceAudit({**totals, "accounts": len(names)}, checks.violations)
 
 
@@ -171,11 +171,11 @@ def _check_account(
 ) -> None:
     where, prepared, committed = f"account {name}", ledger.prepared, ledger.committed
     balance, held, announced, opened, sent, received = (account[total] for total in _TOTALS)
-    checks.within(where, "held of the balance", held, balance)
-    checks.equal(where, "opened + received and balance + sent", opened + received, balance + sent)
-    checks.equal(where, "held and prepared rows", held, prepared["withdraw"][name])
-    checks.equal(where, "announced and prepared rows", announced, prepared["deposit"][name])
-    checks.equal(where, "openings and prepared rows", account["openings"], prepared["open"][name])
+    checks.within(where, "amount held, limited by the balance", held, balance)
+    checks.equal(where, "opened + received vs. balance + sent", opened + received, balance + sent)
+    checks.equal(where, "amount held vs. prepared rows", held, prepared["withdraw"][name])
+    checks.equal(where, "amount announced vs. prepared rows", announced, prepared["deposit"][name])
+    checks.equal(where, "openings vs. prepared rows", account["openings"], prepared["open"][name])
     checks.matches_rows(where, "sent", sent, committed["withdraw"][name])
     checks.matches_rows(where, "received", received, committed["deposit"][name])
     checks.matches_rows(where, "opened", opened, committed["open"][name])

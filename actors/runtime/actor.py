@@ -179,7 +179,7 @@ class ServiceActor(Actor):
         try:
             undo = await self._stamps.undo_for(position)
         except IndefiniteError as error:
-            message = f"service {name!r} waits for the transaction log: {error.message}"
+            message = f"service {name!r} is waiting for the transaction log: {error.message}"
             return refuse_all(batch.queries, ErrorCode.NOT_READY, message)
         view = partial(View, name, self._operations, self._store, position, undo=undo)
         snapshot = SnapshotAt(position, lambda: view(locks=self._runner.locks))
@@ -257,7 +257,7 @@ class ServiceActor(Actor):
         await self._register()
         await self._open_quarantine()
         self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
-        self._watchdog.watch("calls to the outside", thread.progress, lambda: thread.ident)
+        self._watchdog.watch("external calls", thread.progress, lambda: thread.ident)
         self._watchdog.start()
         self._start_serving()
         log_event(

@@ -195,8 +195,8 @@ class BatchRunner:
         if not calling:
             return ""
         return (
-            f"its operation {calling[0]!r} makes external calls, and a snapshot could not undo "
-            "their effects"
+            f"its operation {calling[0]!r} makes external calls, and a snapshot cannot undo their "
+            "effects"
         )
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
@@ -260,7 +260,7 @@ class BatchRunner:
                 self.fence.see(partition, work.command.epoch)
                 valid.append((partition, work))
             else:
-                message = "this is not the id of a transaction"
+                message = "the transaction id is invalid"
                 reply = ledger.answer(
                     work.command, Status.VIOLATION, ErrorCode.INVALID_INPUT, message
                 )
@@ -433,7 +433,7 @@ class BatchRunner:
         request = operation.read_stored_request(row.request)
         result = operation.start(call, state, request, work.answer)
         if isinstance(result, NotYet):
-            message = f"what was begun outside has not ended yet: {result.reason}"
+            message = f"the external operation has not finished yet: {result.reason}"
             return ledger.answer(
                 work.command, Status.NOT_YET, ErrorCode.SERVICE_UNAVAILABLE, message
             )
@@ -455,8 +455,8 @@ class BatchRunner:
         operation = self._operations.get(row.operation)
         if operation is None or not operation.prepares:
             raise _NoOperationError(
-                f"service {self._service!r} no longer has the operation {row.operation!r}: "
-                "deploy one that has"
+                f"service {self._service!r} no longer has the operation {row.operation!r}: deploy "
+                "a version that has it"
             )
         return operation
 
@@ -465,8 +465,8 @@ class BatchRunner:
         operation = self._operation_of(row)
         if not operation.calls_outside:
             raise _NoOperationError(
-                f"service {self._service!r}: {row.operation!r} no longer calls outside: "
-                "deploy one that does"
+                f"service {self._service!r}: {row.operation!r} no longer makes external calls: "
+                "deploy a version that does"
             )
         return operation
 
@@ -489,7 +489,7 @@ class BatchRunner:
     def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply:
         """Refuse new work without writing a row, which would need space; nothing is held."""
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
-        message = f"the disk of service {self._service!r} is full: make room"
+        message = f"the disk of service {self._service!r} is full: free some space"
         return ledger.answer(work.command, status, ErrorCode.DISK_FULL, message)
 
     def _read(self, command: Command, *, accepted: bool) -> tuple[Operation, BaseModel]:
@@ -702,7 +702,7 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
             ErrorCode.SERVICE_DEFINITION, clipped(f"{operation.name}: its result: {error}")
         ) from None
     if len(encoded) > RESULT_BYTES_MAX:
-        message = f"{operation.name} returned {len(encoded)} bytes, at most {RESULT_BYTES_MAX}"
+        message = f"{operation.name} returned {len(encoded)} bytes; the limit is {RESULT_BYTES_MAX}"
         raise RefusedRequest(ErrorCode.TOO_LARGE, message)
     return encoded, decoded
 

@@ -21,8 +21,8 @@ _OUTSIDE = frozenset(
     {"socket.connect", "socket.getaddrinfo", "socket.gethostbyname", "socket.sendto"}
 )
 _REMEDY = (
-    "give the service a stand-in for what it asks, as an argument of its __init__, in an app for "
-    "tests; `raytx test MODULE:SAGA --app MODULE:APP` takes that app"
+    "create a test app that passes a stand-in for the external system to the service's __init__, "
+    "and run `raytx test MODULE:SAGA --app MODULE:APP`"
 )
 _EVERY_THREAD = 0
 
@@ -69,7 +69,7 @@ def _is_blocked() -> bool:
 
 def _refusal(what: str) -> OutsideCall:
     return OutsideCall(
-        f"{what}, but time is simulated here and nothing outside is called: {_REMEDY}"
+        f"{what}, but time is simulated here and external calls are blocked: {_REMEDY}"
     )
 
 

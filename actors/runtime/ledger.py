@@ -109,10 +109,10 @@ EXPIRED_TABLE: Final[dict[Kind, Action]] = {
 _REFUSALS: Final = {
     Action.LATE_PREPARE: (
         ErrorCode.LATE_PREPARE,
-        "the step was rolled back before this prepare came",
+        "the step was rolled back before this prepare arrived",
     ),
     Action.EXPIRED: (ErrorCode.EXPIRED, "the transaction is older than the retention period"),
-    Action.OTHER_REQUEST: (ErrorCode.FINGERPRINT, "the step was prepared with another request"),
+    Action.OTHER_REQUEST: (ErrorCode.FINGERPRINT, "the step was prepared with a different request"),
 }
 
 
@@ -175,7 +175,7 @@ def reply_for(action: Action, row: Row | None, command: Command) -> Reply:
         return answer(command, Status.NO, *_REFUSALS[action])
     assert action is Action.VIOLATION, action
     found = "no row" if row is None else f"a row {row.state.name}"
-    message = f"{command.kind.name} met {found}; nothing was changed"
+    message = f"{command.kind.name} found {found}; nothing was changed"
     return answer(command, Status.VIOLATION, ErrorCode.VIOLATION, message)
 
 

@@ -166,7 +166,7 @@ class JournalReader:
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         for columns in self._contents.rows(transaction):
             row = ledger_row(columns)
-            assert row is not None, f"the checksum of ledger row {columns[:2]} does not fit"
+            assert row is not None, f"the checksum of ledger row {columns[:2]} does not match"
             yield row
 
     def states(self) -> Iterator[StepState]:
@@ -176,7 +176,7 @@ class JournalReader:
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
         for columns in self._contents.lock_rows(None if transaction is None else [transaction]):
             step = locked_step(columns)
-            assert step is not None, f"the checksum of lock row {columns[:2]} does not fit"
+            assert step is not None, f"the checksum of lock row {columns[:2]} does not match"
             yield step
 
     def audit(self) -> ServiceAudit:

@@ -44,13 +44,13 @@ _MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _GENERATORS = (types.GeneratorType, types.AsyncGeneratorType)
 _STATE_AND_REQUEST = 2
-_NAME_RULE = "name has lower-case letters, digits and _ only"
+_NAME_RULE = "name may contain only lower-case letters, digits and _"
 _BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
-_HAS_YIELD = "has a yield, and nobody iterates over it: return instead"
+_HAS_YIELD = "contains a yield, but raytx does not iterate over handlers: use return instead"
 # For each kind of method that takes the state and a request: the error text for a bad name, and the
 # reason why it cannot be `async def`.
 _STATE_METHODS = {
-    "query": (f"is no query, whose {_NAME_RULE}", "a query only reads the state"),
+    "query": (f"is not a query: a query's {_NAME_RULE}", "a query only reads the state"),
     "transact": (
         _BAD_NAME,
         "a serializable service makes no external calls (move them to a Service)",
@@ -83,7 +83,7 @@ class Refused(NoResult):
     def __post_init__(self) -> None:
         if not 1 <= len(self.code) <= CODE_CHARS_MAX or has_control_characters(self.code):
             raise ValueError(
-                f"a refusal's code is a plain word of 1 to {CODE_CHARS_MAX} characters"
+                f"a refusal's code must be a plain word of 1 to {CODE_CHARS_MAX} characters"
             )
         # Convert to a plain string, because an enum member would print its name instead of its
         # value.
@@ -298,7 +298,9 @@ def bind_operations(service: object) -> dict[str, Operation]:
 def check_service_name(cls: type, name: object) -> None:
     if not isinstance(name, str) or not NAME.fullmatch(name):
         raise definition_error(
-            cls, "name", f"must be lower-case letters, digits and _, at most 64; got {name!r}"
+            cls,
+            "name",
+            f"must consist of at most 64 lower-case letters, digits and _; got {name!r}",
         )
 
 
@@ -472,7 +474,8 @@ def _check_complete(cls: type, name: str, have: set[str]) -> None:
         raise definition_error(
             cls,
             f"perform_{name}",
-            f"is not allowed beside prepare_{name}: an operation either prepares or performs",
+            f"is not allowed together with prepare_{name}: an operation either prepares or "
+            "performs",
         )
     if "prepare" not in have and "perform" not in have:
         method = f"{min(have)}_{name}"
@@ -481,7 +484,7 @@ def _check_complete(cls: type, name: str, have: set[str]) -> None:
             cls,
             method,
             f"has neither prepare_{name} nor perform_{name}: "
-            f"{advice or 'rename it if it is no handler'}",
+            f"{advice or 'rename it if it is not a handler'}",
         )
     wanted = {"prepare", "commit", "rollback"} if "prepare" in have else {"perform"}
     for part in sorted(wanted - have):
@@ -492,7 +495,9 @@ def _check_complete(cls: type, name: str, have: set[str]) -> None:
         raise definition_error(cls, f"{part}_{name}", f"is missing: {advice}")
     for part in sorted(have - wanted - {"ask"}):
         raise definition_error(
-            cls, f"{part}_{name}", f"is not allowed beside perform_{name}, which is never undone"
+            cls,
+            f"{part}_{name}",
+            f"is not allowed together with perform_{name}, which is never undone",
         )
 
 
@@ -508,7 +513,10 @@ def _check_method(cls: type, part: str, name: str, arguments: int, *, is_async: 
     if part == "ask":
         if is_async:
             raise definition_error(
-                cls, method, "is not allowed beside handlers that are `async def`: call out there"
+                cls,
+                method,
+                "is not allowed together with `async def` handlers: make the external call "
+                "in those handlers",
             )
         if not any(map(inspect.iscoroutinefunction, functions)):
             raise definition_error(cls, method, "must be `async def`")
@@ -528,7 +536,7 @@ def _suggest_rename(cls: type, *names: str) -> str:
     ]
     for name in names:
         for found in get_close_matches(name, others, 1, _SIMILARITY_MIN):
-            return f"rename {found} if that is meant"
+            return f"rename {found} if that is the method you meant"
     return ""
 
 
@@ -572,7 +580,7 @@ def check_state_method(cls: type, method: str) -> None:
     given = len(signature_of(function).parameters) - 1
     if given != _STATE_AND_REQUEST:
         raise definition_error(
-            cls, method, f"takes {given} arguments after self, must take 2: {right}"
+            cls, method, f"takes {given} arguments after self, but must take 2: {right}"
         )
     _check_arguments(cls, method, name, function, _STATE_AND_REQUEST)
 
@@ -582,8 +590,8 @@ def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any])
         raise definition_error(
             cls,
             method,
-            "must be `async def` and take `call: Call`, since another handler of "
-            f"{name} does: an operation works outside or on the state",
+            f"must be `async def` and take `call: Call`, since another handler of {name} does: an "
+            "operation cannot mix sync and async handlers",
         )
     first = _first_argument(functions[-1])
     if first is None or not (first.name == "call" or _is_call(first)):
@@ -591,8 +599,8 @@ def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any])
             cls,
             method,
             f"is `async def`, so it has no state: write `async def {method}(self, call: Call, "
-            f"...)` to work outside. To work on the state, write `def {method}`; what must be "
-            f"waited for goes into `async def ask_{name}(self, request)`, which runs first",
+            f"...)` to call an external system. To work on the state, write `def {method}`; put "
+            f"any code that awaits into `async def ask_{name}(self, request)`, which runs first",
         )
 
 
@@ -619,10 +627,10 @@ def _check_synchronous(cls: type, method: str, name: str, functions: list[Any]) 
         raise definition_error(
             cls,
             method,
-            f"is `async def`, and not all handlers of {name} are: write `def {method}`; what must "
-            f"be waited for goes into `async def ask_{name}(self, request)`, which runs first"
+            f"is `async def`, but not all handlers of {name} are: write `def {method}`; put any "
+            f"code that awaits into `async def ask_{name}(self, request)`, which runs first"
             if asynchronous
-            else f"takes a call, so it must be `async def`, as all handlers of {name}",
+            else f"takes a call, so it must be `async def`, like all handlers of {name}",
         )
     if any(map(inspect.isgeneratorfunction, functions)):
         raise definition_error(cls, method, _HAS_YIELD)
@@ -636,13 +644,15 @@ def _check_arguments(cls: type, method: str, name: str, function: Any, arguments
         raise definition_error(
             cls,
             method,
-            f"takes {len(names)} arguments after self, must take {arguments}"
-            f"{advice and f': {advice}'}",
+            f"takes {len(names)} arguments after self, but must take "
+            f"{arguments}{advice and f': {advice}'}",
         )
     for parameter in given.values():
         if parameter.kind not in _POSITIONAL:
             raise definition_error(
-                cls, method, f"must take {parameter.name!r} by its position: drop the * before it"
+                cls,
+                method,
+                f"must take {parameter.name!r} as a positional argument: drop the * before it",
             )
     # A decorator that uses `functools.wraps` reports the wrapped function's signature, so check its
     # own signature too.

@@ -78,7 +78,7 @@ class Provider:
     @property
     def problem(self) -> str:
         """Why new prepares wait or are refused."""
-        return f"the provider of {self._service} does not answer: {self._breaker.last_error}"
+        return f"the provider of {self._service} is not responding: {self._breaker.last_error}"
 
     @property
     def retry_after_ms(self) -> int:

@@ -60,8 +60,8 @@ class Query:
         if len(encoded) > RESULT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
-                f"query_{self.name} returned {len(encoded)} bytes, at most {RESULT_BYTES_MAX}: "
-                "return less at once",
+                f"query_{self.name} returned {len(encoded)} bytes; the limit is "
+                f"{RESULT_BYTES_MAX}: return less data per query",
             )
         return answer, encoded
 

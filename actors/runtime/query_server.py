@@ -118,7 +118,7 @@ class QueryServer:
 
     async def _queue(self, call: _Call) -> list[QueryReply]:
         if self._waiting + len(call.queries) > WAITING_MAX:
-            message = f"{self._waiting} queries wait for service {self._service!r}"
+            message = f"{self._waiting} queries are already waiting for service {self._service!r}"
             return refuse_all(call.queries, ErrorCode.OVERLOADED, message, RETRY_AFTER_MS)
         self._waiting += len(call.queries)
         self._calls.append(call)
@@ -238,8 +238,8 @@ class QueryServer:
         return QueryReply(
             query.number,
             code=ErrorCode.SERVICE_ERROR,
-            message=f"query_{query.query} took longer than {self._limit.seconds:g} s{where}: "
-            "transactions wait meanwhile, so let it look up a few keys that it knows",
+            message=f"query_{query.query} took longer than {self._limit.seconds:g} s{where}: a query "
+            "blocks transactions while it runs, so make it read only a few known keys",
         )
 
 

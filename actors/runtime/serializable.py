@@ -402,9 +402,9 @@ def check_size(lock: LockRow) -> None:
     largest = max(parts, key=parts.__getitem__)
     raise RefusedRequest(
         ErrorCode.TOO_LARGE,
-        f"transact_{row.operation} needs {size} bytes until its commit, at most "
-        f"{LOCK_ROW_BYTES_MAX}; {parts[largest]} are for {largest}: "
-        "store less, or split the work into several steps",
+        f"transact_{row.operation} needs {size} bytes until its commit, but the limit is "
+        f"{LOCK_ROW_BYTES_MAX}; {parts[largest]} are for {largest}: store less, or split the work "
+        "into several steps",
     )
 
 

@@ -82,7 +82,7 @@ def _checked_bound(name: str, text: object) -> str:
     if not isinstance(text, str):
         raise TypeError(f"state.scan: {name} must be text; got {text!r}: write str({name})")
     if not (text.isascii() or is_encodable(text)):
-        raise ValueError(f"state.scan: {name} has half of a character: remove it")
+        raise ValueError(f"state.scan: {name} contains an unpaired surrogate character: remove it")
     return str.__str__(text)
 
 
@@ -321,11 +321,13 @@ class OperationState(State):
         if type(key) is not str:
             key = checked_key(key)
         if not (key.isascii() or is_encodable(key)):
-            raise ValueError(f"state[{key!r}]: the key has half of a character: remove it")
+            raise ValueError(
+                f"state[{key!r}]: the key contains an unpaired surrogate character: remove it"
+            )
         if len(key) > self._batch.key_length_max:
             raise ValueError(
-                f"state[{key[:40]!r}...]: the key has {len(key)} characters, this database takes "
-                f"{self._batch.key_length_max}: use a hash of it"
+                f"state[{key[:40]!r}...]: the key has {len(key)} characters, but this database "
+                f"allows at most {self._batch.key_length_max}: use a hash of the key"
             )
         try:
             # Try the fast path first, since most values contain only msgpack's native types.
@@ -383,8 +385,8 @@ class OperationState(State):
 
 def refuse_late_use(*_: object) -> NoReturn:
     raise RuntimeError(
-        "the handler that got this state has ended: do not keep a state or its iterators, and use "
-        "the `state` argument of the running handler"
+        "the handler that received this state has returned: do not keep a state or its "
+        "iterators, and use the `state` argument of the running handler"
     )
 
 

@@ -119,15 +119,15 @@ class StoreReader:
         try:
             yield from self._rows(damaged)
         except StoreError as error:
-            damaged.append(f"the ledger cannot be read to its end: {error}")
+            damaged.append(f"the ledger cannot be read completely: {error}")
 
     def _rows(self, damaged: list[str]) -> Iterator[LedgerRow]:
         for columns in self._sql.stream(f"{self._select} ORDER BY txn, step"):
             row = ledger_row(columns)
             if row is None:
                 damaged.append(
-                    f"the ledger row of {columns[0]} {columns[1]} is damaged: "
-                    "its checksum does not fit"
+                    f"the ledger row of {columns[0]} {columns[1]} is damaged: its checksum does "
+                    "not match"
                 )
             else:
                 yield row
@@ -138,15 +138,17 @@ class StoreReader:
                 f"SELECT key, value, crc FROM {self._sql.prefix}state ORDER BY key"
             ):
                 if type(key) is not str or type(value) is not bytes or value_crc(key, value) != crc:
-                    yield f"the state's value of {key!r} is damaged: its checksum does not fit"
+                    yield f"the state's value of {key!r} is damaged: its checksum does not match"
         except StoreError as error:
-            yield f"the state cannot be read to its end: {error}"
+            yield f"the state cannot be read completely: {error}"
 
     def _damaged_locks(self) -> Iterator[str]:
         try:
             for row in load_lock_rows(self._sql):
                 if lock_of(row) is None:
-                    yield f"the lock row of {row[0]} {row[1]} is damaged: its checksum does not fit"
+                    yield (
+                        f"the lock row of {row[0]} {row[1]} is damaged: its checksum does not match"
+                    )
         except StoreError as error:
             yield f"the lock rows cannot be read: {error}"
 

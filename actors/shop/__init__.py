@@ -80,7 +80,9 @@ class PlaceOrder(Message):
         for line in self.lines:
             if is_goods(line):
                 return self
-        raise ValueError("lines: give at least one of goods besides vouchers and fees")
+        raise ValueError(
+            "lines: give at least one line of goods, in addition to any vouchers and fees"
+        )
 
 
 class ReturnItems(Message):
@@ -128,8 +130,8 @@ def _check_amount(amount_minor: int, lines: Iterable[OrderLine], shipping_minor:
     if amount_minor > total:
         parts = "lines and shipping" if shipping_minor else "lines"
         raise ValueError(
-            f"amount_minor is {amount_minor}, but the {parts} add up to {total}: "
-            "it may be less (a discount), not more"
+            f"amount_minor is {amount_minor}, but the {parts} add up to {total}: the amount may "
+            "be lower (a discount), but not higher"
         )
 
 

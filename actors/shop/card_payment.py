@@ -148,7 +148,7 @@ class CardPayment(Service):
         key = f"payment/{request.order_id}"
         if key in state:
             return Refused(
-                RefusalCode.DUPLICATE_PAYMENT, f"order {request.order_id} has a payment already"
+                RefusalCode.DUPLICATE_PAYMENT, f"order {request.order_id} already has a payment"
             )
         state[key] = _payment(request, HELD)
         return Recorded(authorization=request.authorization)
@@ -203,7 +203,10 @@ class CardPayment(Service):
         for name in sorted(ledger.names().union(payments.held, payments.captured)):
             where, claimed = f"account {name}", payments.claimed[name]
             checks.equal(
-                where, "held and prepared rows", payments.held[name], prepared["record"][name]
+                where,
+                "amount held vs. prepared rows",
+                payments.held[name],
+                prepared["record"][name],
             )
             checks.matches_rows(
                 where, "captured", payments.captured[name], committed["record"][name]

@@ -119,7 +119,7 @@ class MailServer:
         """
         sender, recipient = _mailbox(self._sender), _mailbox(address)
         if not recipient:
-            return _refused("it is no e-mail address")
+            return _refused("it is not a valid e-mail address")
         message = _message(sender, recipient, subject, text, message_id)
         options = [] if message.isascii() else ["SMTPUTF8", "BODY=8BITMIME"]
         with self._session(sender.rpartition("@")[2]) as server:

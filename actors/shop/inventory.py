@@ -142,7 +142,7 @@ class Inventory(Service):
         if state.get(order) is not None:
             return Refused(
                 RefusalCode.DUPLICATE_ORDER,
-                f"order {request.order_id} has reserved its stock before",
+                f"order {request.order_id} has already reserved its stock",
             )
         units = sum_units(request.lines)
         reserved: dict[str, list[int]] = {}
@@ -191,10 +191,10 @@ class Inventory(Service):
         if order is None:
             return _refuse_unknown(request.order_id)
         if order == RESERVED:
-            return NotYet(f"order {request.order_id} is reserved and not sold yet")
+            return NotYet(f"order {request.order_id} is reserved but not sold yet")
         if request.return_id in order["returns"]:
             return Refused(
-                RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} was used before"
+                RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} has already been used"
             )
         units, refunds = sum_units(request.lines), _refunds(request)
         refusal = _check_units(request.order_id, units, order) or _check_refunds(
@@ -280,10 +280,10 @@ class Inventory(Service):
             _check_sku(checks, sku, units, orders, ledger)
         named = ledger.names().union(orders.sold, orders.claimed)
         for sku in sorted(named - stock.keys()):
-            checks.add(f"sku {sku}: named by orders or ledger rows, absent from the stock")
+            checks.add(f"sku {sku}: it appears in orders or ledger rows, but not in the stock")
         checks.equal(
             "inventory",
-            "open reservations in the state and prepared rows",
+            "open reservations in the state vs. prepared rows",
             orders.reserved,
             ledger.rows["reserve", PREPARED],
         )
@@ -312,7 +312,7 @@ def sum_units(lines: Iterable[tuple[str, int]]) -> dict[str, int]:
 
 
 def _refuse_unknown(order_id: str) -> Refused:
-    return Refused(RefusalCode.UNKNOWN_ORDER, f"inventory knows no order {order_id}")
+    return Refused(RefusalCode.UNKNOWN_ORDER, f"inventory has no order {order_id}")
 
 
 def _refuse_shortage(state: State, units: Mapping[str, int]) -> Refused:
@@ -356,7 +356,7 @@ def _check_units(
 ) -> Refused | None:
     """Refuse a return of more units than the order has bought and not yet returned."""
     excess = [
-        f"{quantity} of {sku}, {left} can be returned"
+        f"cannot return {quantity} of {sku}: only {left} can be returned"
         for sku, quantity in units.items()
         if quantity > (left := order["sold"].get(sku, 0) - _returned(order, sku))
     ]
@@ -378,7 +378,8 @@ def _check_refunds(
         left = highest_cost(costs.get(sku, ()), returned) - order["refunded"].get(sku, 0)
         if minor > left:
             excess.append(
-                f"{minor} for {sku or 'fees'}, of which {left} minor units can be refunded"
+                f"cannot refund {minor} for {sku or 'fees'}: only {left} minor units can be "
+                "refunded"
             )
     if not excess:
         return None
@@ -448,15 +449,15 @@ def _check_sku(
 ) -> None:
     where, prepared, committed = f"sku {sku}", ledger.prepared, ledger.committed
     on_hand, reserved, sold, returned, received = units
-    checks.within(where, "units reserved of those on hand", reserved, on_hand)
+    checks.within(where, "units reserved, limited by the units on hand", reserved, on_hand)
     checks.equal(
-        where, "received + returned and on hand + sold", received + returned, on_hand + sold
+        where, "received + returned vs. on hand + sold", received + returned, on_hand + sold
     )
-    checks.equal(where, "units reserved and prepared rows", reserved, prepared["reserve"][sku])
-    checks.equal(where, "units sold and its orders", sold, orders.sold[sku])
+    checks.equal(where, "units reserved vs. prepared rows", reserved, prepared["reserve"][sku])
+    checks.equal(where, "units sold vs. orders", sold, orders.sold[sku])
     checks.equal(
         where,
-        "units claimed back and returned + returning",
+        "units claimed back vs. returned + returning",
         orders.claimed[sku],
         returned + prepared["restock"][sku],
     )

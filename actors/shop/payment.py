@@ -132,7 +132,7 @@ class Payment(Service):
             return refusal
         key = f"payment/{order_id}"
         if state.get(key) is not None:
-            return Refused(RefusalCode.DUPLICATE_PAYMENT, f"order {order_id} has a payment already")
+            return Refused(RefusalCode.DUPLICATE_PAYMENT, f"order {order_id} already has a payment")
         state[key] = stored_payment(request, HELD)
         code = blake2b(order_id.encode(), digest_size=6, person=b"authorization").hexdigest()
         return Authorized(
@@ -230,9 +230,7 @@ class Payment(Service):
             _check_account(checks, name, account, payments, ledger)
         named = ledger.names().union(payments.held, payments.captured)
         for name in sorted(named - accounts.keys()):
-            checks.add(
-                f"account {name}: named by payments or ledger rows, absent from the accounts"
-            )
+            checks.add(f"account {name}: it appears in payments or ledger rows, but does not exist")
         totals = ("captured", "refunded", "held", "balance", "deposited")
         return ServiceAudit(
             {
@@ -253,7 +251,7 @@ def claim_refund(state: State, request: RefundRequest) -> dict[str, Any] | Refus
             f"account {request.account} has no payment for order {request.order_id}",
         )
     if payment["phase"] == HELD:
-        return NotYet(f"the payment of order {request.order_id} is held and not captured yet")
+        return NotYet(f"the payment of order {request.order_id} is held but not captured yet")
     refusal = _check_refund(payment, request)
     if refusal is not None:
         return refusal
@@ -274,15 +272,17 @@ def drop_claim(state: State, request: RefundRequest) -> None:
 
 def _check_refund(payment: Mapping[str, Any], request: RefundRequest) -> Refused | None:
     if request.return_id in payment["returns"]:
-        return Refused(RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} was used before")
+        return Refused(
+            RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} has already been used"
+        )
     if payment["currency"] != request.currency:
         return refuse_currency(request.account, payment["currency"], request.currency)
     left = payment["amount_minor"] - payment["claimed_minor"]
     if request.amount_minor > left:
         return Refused(
             RefusalCode.REFUND_EXCEEDS,
-            f"order {request.order_id}: refund of {request.amount_minor}, "
-            f"{left} {request.currency} minor units are left",
+            f"order {request.order_id}: cannot refund {request.amount_minor}: only {left} "
+            f"{request.currency} minor units are left",
         )
     return None
 
@@ -352,25 +352,25 @@ def _check_account(
         account[f"{part}_minor"]
         for part in ("balance", "held", "deposited", "captured", "refunded")
     )
-    checks.within(where, "held of the balance", held, balance)
+    checks.within(where, "amount held, limited by the balance", held, balance)
     checks.equal(
         where,
-        "deposited + refunded and balance + captured",
+        "deposited + refunded vs. balance + captured",
         deposited + refunded,
         balance + captured,
     )
-    checks.equal(where, "held and its payments on hold", held, payments.held[name])
-    checks.equal(where, "held and prepared rows", held, prepared["authorize"][name])
-    checks.equal(where, "captured and its payments captured", captured, payments.captured[name])
+    checks.equal(where, "amount held vs. payments on hold", held, payments.held[name])
+    checks.equal(where, "amount held vs. prepared rows", held, prepared["authorize"][name])
+    checks.equal(where, "amount captured vs. captured payments", captured, payments.captured[name])
     checks.equal(
         where,
-        "claimed back and refunded + refunding",
+        "amount claimed back vs. refunded + refunding",
         payments.claimed[name],
         refunded + prepared["refund"][name],
     )
     checks.equal(
         where,
-        "open deposits and prepared rows",
+        "open deposits vs. prepared rows",
         account["deposits_open"],
         prepared["deposit"][name],
     )

@@ -102,7 +102,9 @@ class PaymentIntents:
         if not key:
             raise config_error(f"set {KEY_VARIABLE} to your secret key at the payment provider")
         if not (key.isascii() and key.isprintable()) or " " in key:
-            raise config_error(f"{KEY_VARIABLE} must be one word of letters, digits and signs")
+            raise config_error(
+                f"{KEY_VARIABLE} must be a single word of letters, digits and punctuation"
+            )
 
     async def authorize(
         self, key: str, amount_minor: int, currency: str, card_token: SecretStr
@@ -174,7 +176,7 @@ class PaymentIntents:
         found = await self._send(f"payment_intents/{payment}")
         if found.get("status") == "requires_capture":
             # Refunding an uncaptured payment would release the entire hold.
-            return NotYet(f"{payment} is held and not captured yet")
+            return NotYet(f"{payment} is held but not captured yet")
         refund = await self._find_refund(key, payment) if is_old else None
         return _outcome_of(refund or await self._create_refund(key, payment, amount_minor))
 
@@ -206,7 +208,7 @@ class PaymentIntents:
             page = await self._send(f"{path}?{urlencode({**query, 'limit': 100, **cursor})}")
             listed = page.get("data")
             if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
-                raise UnknownEffectError(f"{path}: the answer has no list")
+                raise UnknownEffectError(f"{path}: the answer does not contain a list")
             for one in listed:
                 yield one
             if not page.get("has_more"):
@@ -217,7 +219,9 @@ class PaymentIntents:
             elif listed:
                 cursor = {"starting_after": _id_of(listed[-1])}
             if cursor == previous:
-                raise UnknownEffectError(f"{path}: the answer does not lead to its next page")
+                raise UnknownEffectError(
+                    f"{path}: the answer does not say how to fetch the next page"
+                )
 
     async def _create(self, key: str, amount_minor: int, currency: str) -> str | dict[str, Any]:
         """Create or find the payment for this key, and return its id or the error."""
@@ -232,7 +236,7 @@ class PaymentIntents:
         if "error" in created:
             return dict(created["error"])
         if created.get("metadata") != {"key": key} or created.get("amount") != amount_minor:
-            raise UnknownEffectError(f"create: the answer is for another payment than {key}")
+            raise UnknownEffectError(f"create: the answer is for a payment other than {key}")
         return _id_of(created)
 
     async def _change(
@@ -288,7 +292,7 @@ class PaymentIntents:
             else isinstance(found.get("error"), dict)
         )
         if not is_valid or _is_mistake(found):
-            raise UnknownEffectError(f"{what}: answered {answer.status} with something unknown")
+            raise UnknownEffectError(f"{what}: answered {answer.status} with an unrecognized body")
         return found
 
 

@@ -78,7 +78,7 @@ class Shipping(Service):
         key = f"shipment/{request.order_id}"
         if state.get(key) is not None:
             return Refused(
-                RefusalCode.DUPLICATE_SHIPMENT, f"order {request.order_id} has a shipment already"
+                RefusalCode.DUPLICATE_SHIPMENT, f"order {request.order_id} already has a shipment"
             )
         code = blake2b(request.order_id.encode(), digest_size=6, person=b"tracking").hexdigest()
         created = Created(
@@ -113,7 +113,7 @@ class Shipping(Service):
         checks = AuditChecks(purged=purged)
         for what in ("shipments", "units"):
             created, dispatched = stored[CREATED][what], stored[DISPATCHED][what]
-            checks.equal(self.name, f"{what} created and prepared rows", created, prepared[what])
+            checks.equal(self.name, f"{what} created vs. prepared rows", created, prepared[what])
             checks.matches_rows(self.name, f"{what} dispatched", dispatched, committed[what])
         totals = {
             "shipments_dispatched": stored[DISPATCHED]["shipments"],

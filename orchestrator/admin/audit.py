@@ -310,7 +310,7 @@ class _Audit:
                 continue
             owner = owners.setdefault(summary.key, summary.transaction)
             if owner != summary.transaction:
-                text = f"its idempotency key is also that of {owner}"
+                text = f"it has the same idempotency key as {owner}"
                 self.report.add(Violation(Check.UNIQUE_KEY, summary.transaction, text))
 
     def finish(self) -> AuditReport:

@@ -365,7 +365,7 @@ class _Case(NamedTuple):
             )
             return Violation(Check.ORPHAN_HOLD, transaction, f"{text}: {effect}")
         if self.row_state in _DECIDED_ROWS and state is TransactionState.PREPARING:
-            text += ": it acted on a decision that is not stored"
+            text += ": it acted on a decision that is not in the log"
             return Violation(Check.DURABILITY, transaction, text)
         return Violation(Check.ATOMICITY, transaction, text)
 

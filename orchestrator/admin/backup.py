@@ -138,7 +138,7 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         manifest, record = directory.manifest(), directory.record()
         if manifest is None:
             raise DefiniteError(
-                ErrorCode.DATA_DIR, f"{directory.path}: no deployment ever ran there"
+                ErrorCode.DATA_DIR, f"{directory.path}: no deployment has ever run there"
             )
         code = record.code if record else ""
         if code and not (draft / FOLDER / code).exists():
@@ -226,12 +226,12 @@ def copy_deployment(
     if source.running() is not None:
         raise DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
-            f"FROM: a deployment runs on {source.data}: stop it first (`raytx down`)",
+            f"FROM: a deployment is running on {source.data}: stop it first (`raytx down`)",
         )
     if target.exists():
         raise DefiniteError(
             ErrorCode.DATA_DIR,
-            f"TO: {target.data} has a deployment already: name a new directory or ?schema=NAME",
+            f"TO: {target.data} already has a deployment: name a new directory or ?schema=NAME",
         )
     if not target.is_shared:
         refuse_own_tables(app.services, "it cannot move into a directory: name a URL as TO")
@@ -247,10 +247,10 @@ def copy_deployment(
         left_out = own_tables_of(app)
         if left_out and not tables_match and (before.open or not _same_tables(source, target)):
             raise config_error(
-                f"the copy would leave out {' and '.join(left_out)}. With tables of another moment "
-                "than its ledger, steps would be applied or rolled back twice. Restore those "
-                "tables in the database of TO as they were at the last commit of FROM, then "
-                "confirm that with --tables-match"
+                f"the copy would leave out {' and '.join(left_out)}. If the tables and the ledger "
+                "are from different points in time, steps would be applied or rolled back twice. "
+                "Restore those tables in the database of TO as they were at the last commit of "
+                "FROM, then confirm that with --tables-match"
             )
         with loaded(source, draft, lambda kind: progress(f"copying {kind}")):
             progress("comparing every row")
@@ -316,8 +316,8 @@ def _audited(place: Place, app: App, which: str) -> AuditReport:
     if report.first_violation is not None:
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,
-            f"the audit of {which} finds {report.violations} violations, so nothing was copied; "
-            f"the first: {report.first_violation.text}; `raytx audit` shows them",
+            f"the audit of {which} found {report.violations} violations, so nothing was copied; "
+            f"the first is: {report.first_violation.text}; run `raytx audit` to see them all",
         )
     return report
 
@@ -328,8 +328,8 @@ def _compare(source: Place, target: Place) -> None:
             if kind not in copies or digest_of(kind, original) != digest_of(kind, copies[kind]):
                 raise DefiniteError(
                     ErrorCode.STORE_REFUSED,
-                    f"the copy of {kind} differs from the original, so it was removed: see that "
-                    "nothing runs on either place, and copy again",
+                    f"the copy of {kind} differs from the original, so it was removed: make sure "
+                    "that nothing is running at either location, and copy again",
                 )
 
 
@@ -337,7 +337,7 @@ def _problem_of(source: Path, target: Path, what: str) -> str:
     """Say why a directory cannot be the target, or return ""."""
     problem = ""
     if target.is_relative_to(source):
-        problem = f"it lies inside the data directory {source}: name another place"
+        problem = f"it is inside the data directory {source}: name another location"
     elif target.exists() and not target.is_dir():
         problem = "it is a file: name a new directory"
     elif target.is_dir() and any(target.iterdir()):
@@ -348,8 +348,8 @@ def _problem_of(source: Path, target: Path, what: str) -> str:
         problem = f"there is no directory {target.parent}: create it first"
     elif kind := unsafe_file_system(target):
         problem = (
-            f"it lies on {kind}, {danger_of(kind)}: name a directory on a disk of this machine, "
-            f"and copy the complete {what} from there"
+            f"it is on {kind}, {danger_of(kind)}: name a directory on a disk of this machine, and "
+            f"copy the complete {what} from there"
         )
     return problem
 
@@ -380,7 +380,7 @@ def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
     except OSError as error:
         reason = error.strerror or str(error)
         if error.errno in (errno.ENOTEMPTY, errno.EEXIST):
-            reason = "another program has written there meanwhile"
+            reason = "another program has written there in the meantime"
         place = target.parent if draft is None else "it"
         raise _refused(what, target, f"{place} cannot be written: {reason}") from error
     finally:

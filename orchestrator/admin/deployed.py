@@ -22,7 +22,8 @@ def existing(data: Path) -> Place:
     if not place.exists():
         raise DefiniteError(
             ErrorCode.DATA_DIR,
-            f"{place.data}: no deployment ever ran there; name its data directory with --data",
+            f"{place.data}: no deployment has ever run there; specify the data directory with "
+            "--data",
         )
     return place
 

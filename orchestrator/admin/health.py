@@ -119,8 +119,9 @@ def describe_loss(loss: Loss) -> Advice:
     return Advice(
         Severity.BAD if loss.turns else Severity.WARN,
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
-        f"outcomes that callers got from {iso(loss.kept_ms)} until then may not hold: submit "
-        "their keys again, and compare with external systems (docs/how-to/failover.md)",
+        f"outcomes reported to callers between {iso(loss.kept_ms)} and the failover or restore "
+        "may no longer be valid: submit their keys again, and compare with external systems "
+        "(docs/how-to/failover.md)",
     )
 
 

@@ -146,7 +146,7 @@ class Operator:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
         if not reason.strip():
-            raise invalid_input("reason: say how the step was finished by hand")
+            raise invalid_input("reason: describe how the step was finished by hand")
         return self._act(ActKind.RESOLVE, [transaction], who, reason, step=step)[0]
 
     def pause(
@@ -266,7 +266,7 @@ class Operator:
     ) -> None:
         problem = check_act(who, reason)
         if (saga is None) == (service is None):
-            problem = "name either a saga or a service"
+            problem = "specify either a saga or a service"
         elif kind is ActKind.PAUSE and not reason.strip():
             problem = "reason: a pause needs a reason"
         if problem is not None:
@@ -297,7 +297,7 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
         ]
     texts = dict.fromkeys(selection)
     if len(texts) > IDS_MAX:
-        raise invalid_input(f"at most {IDS_MAX} ids at once; got {len(texts)}")
+        raise invalid_input(f"at most {IDS_MAX} ids can be given at once; got {len(texts)}")
     ids = list(dict.fromkeys(map(log.identify, texts)))
     stored = {one.begun.transaction: one for one in log.load([], ids)}
     return [

@@ -319,7 +319,7 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
 
     match record := stored.record:
         case Begun(saga=""):
-            yield _BEGUN, event("key bound by a cancel before its submit")
+            yield _BEGUN, event("key cancelled before it was submitted")
         case Begun():
             yield _BEGUN, event(f"begun: {record.saga} version {record.version}")
         case Decided():
@@ -360,8 +360,8 @@ def _identified(log: LogReader, text: str, notes: list[str]) -> str:
     if len(found) == 1 or not found or found[0].startswith(text.strip().lower()):
         return log.identify(text)
     notes.append(
-        f"{len(found)} transactions have the key {redact(text)}, this is the newest; "
-        f"the older ones: {', '.join(found[1:])}"
+        f"{len(found)} transactions have the key {redact(text)}; showing the newest. The older "
+        f"ones are {', '.join(found[1:])}"
     )
     return found[0]
 

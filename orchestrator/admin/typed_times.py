@@ -63,14 +63,16 @@ def parse_moment(option: str, text: str) -> Moment:
         midnight_ms = now_ms - now_ms % _DAY_MS - (_DAY_MS if typed.lower() == "yesterday" else 0)
         return Moment(midnight_ms, midnight_ms + _DAY_MS - 1, without_zone=True)
     if _SLASHES.match(typed):
-        raise _invalid_time(option, text, "does not say which part is the month: write 2026-12-18")
+        raise _invalid_time(
+            option, text, "is ambiguous about which part is the month: write it like 2026-12-18"
+        )
     found = _calendar(typed)
     if found is None:
         raise _invalid_time(
             option,
             text,
-            "is neither a time (2026-12-18T10:00 is UTC, 2026-12-18T10:00+01:00 is not) "
-            "nor an age (15m, 2h)",
+            "is neither a time (2026-12-18T10:00 in UTC, or 2026-12-18T10:00+01:00) nor an age "
+            "(15m, 2h)",
         )
     return found
 
@@ -95,8 +97,8 @@ def utc_remark(option: str, text: str | None) -> str:
     if not moment.without_zone or not (is_local or moment.first_ms > now_ms):
         return ""
     return (
-        f"{option} {text} is UTC, where it is {datetime.now(UTC):%H:%M} now; a time may have an "
-        "offset, such as +01:00"
+        f"{option} {text} is read as UTC, where it is {datetime.now(UTC):%H:%M} now; for local "
+        "time, add an offset, such as +01:00"
     )
 
 

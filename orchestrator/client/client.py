@@ -400,7 +400,7 @@ class Client:
         is_query = isinstance(query, tuple | list) and len(query) in (2, 3)
         if not isinstance(label, str) or not is_query:
             raise invalid_input(
-                f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a name for "
+                f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a label that maps to "
                 "(service, query) or (service, query, request)"
             )
         return self._checked_query(*query)
@@ -604,7 +604,7 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
         assert key is not None
         return _checked_key(key), ""
     if not is_id(transaction):
-        raise invalid_input("transaction: an id is 32 lower-case hexadecimal digits")
+        raise invalid_input("transaction: an id must be 32 lower-case hexadecimal digits")
     return "", transaction
 
 

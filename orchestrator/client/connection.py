@@ -129,7 +129,7 @@ def open_connection(deployment: Deployment) -> Connection:
 
 
 def _no_queries(service: str) -> ActorPort:
-    raise NotImplementedError(f"this connection has no way to service {service}")
+    raise NotImplementedError(f"this connection cannot reach service {service}")
 
 
 def _may_sleep(request: Request | None) -> bool:
@@ -216,7 +216,7 @@ class Connection:
         """
         if (sent := len(self._handles) - len(self._admission)) >= self._waiting_max:
             return OverloadedError(
-                f"{sent} requests of this client are still unanswered", FULL_RETRY_MS
+                f"this client already has {sent} unanswered requests", FULL_RETRY_MS
             )
         if not self._full_until_s and not self._down_until_s:
             return None
@@ -306,8 +306,8 @@ class Connection:
     def leave_to_parent(self) -> None:
         """After a fork, fail the child's copies of pending handles."""
         error = unreachable_error(
-            "the request belongs to the process that this one was forked from, which gets its "
-            "outcome: retry here with the same key"
+            "the request was made before a fork, so only the parent process receives its "
+            "outcome: retry in this process with the same key"
         )
         for handle in list(self._handles.values()):
             handle.leave_to_parent(error)

@@ -415,4 +415,4 @@ def _until_accepted(request: Request, number: int) -> LookupRequest:
 
 
 def _abandoned() -> IndefiniteError:
-    return unreachable_error("the request was abandoned before its answer")
+    return unreachable_error("the request was abandoned before it was answered")

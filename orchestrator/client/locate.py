@@ -11,8 +11,8 @@ from raytx.orchestrator.storage.postgres.url import is_url
 
 MAIN = "__main__"
 _REMEDY = (
-    "write services and sagas into a file of their own, say shop.py (in a notebook with "
-    '%%writefile shop.py), and then connect(..., app="shop:app")'
+    "put the services and sagas in a file of their own, such as shop.py (in a notebook with "
+    '%%writefile shop.py), and then call connect(..., app="shop:app")'
 )
 
 
@@ -55,7 +55,8 @@ def named_directory(data: str | Path) -> Path:
         raise DefiniteError(
             ErrorCode.DATA_DIR,
             f"data directory {path}: a Ray task or actor does not run in its driver's directory: "
-            f"pass the absolute path, in the driver str(Path({str(path)!r}).absolute())",
+            "pass an absolute path, computed in the driver with "
+            f"str(Path({str(path)!r}).absolute())",
         )
     return directory / path
 
@@ -94,8 +95,8 @@ def _path_of(app: App) -> str:
     ]
     if not candidates:
         raise config_error(
-            "app: actors import it by name, but it has none: assign it to a variable at the top "
-            "level of a module"
+            "app: actors import the app by name, but this app has no name: assign it to a "
+            "variable at the top level of a module"
         )
     parts = [
         *(type(service).__module__ for service in app.services),

@@ -99,7 +99,7 @@ class QuerySender:
                 self._queue.append(QueryRequest(number, query, request))
                 wake, self._woken = not self._woken, True
         if is_full:
-            text = f"{WAITING_MAX} queries of this client are still unanswered"
+            text = f"this client already has {WAITING_MAX} unanswered queries"
             handle.settle(None, OverloadedError(text, RETRY_AFTER_MS))
         elif wake:
             self._loop.call_soon_threadsafe(self._flush)
@@ -178,7 +178,7 @@ class SnapshotReader:
 
     async def read(self, queries: Mapping[str, SnapshotQuery], timeout_s: float) -> Snapshot:
         """Retry with a new log position until every service can answer at the same one."""
-        problem, attempt = "the transaction log or a service does not answer", _Attempt()
+        problem, attempt = "the transaction log or a service is not responding", _Attempt()
         # A service starts its journal only at the first snapshot request, so a second attempt is
         # routine and needs no delay.
         delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))

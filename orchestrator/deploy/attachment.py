@@ -252,7 +252,9 @@ def _find(place: Place, app_path: str | None) -> Deployment | None:
     if record is None:
         return None
     if app_path is not None and not same_app(app_path, record.app):
-        raise config_error(f"app: {record.app!r} runs on {place.data}, not {app_path!r}")
+        raise config_error(
+            f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
+        )
     try:
         return _attach(place, used=not is_actor_of(record.namespace))
     except IndefiniteError:
@@ -273,7 +275,8 @@ def _start(
     app_path = app_path or (last.app if last else None)
     if app_path is None:
         raise config_error(
-            f"app: nothing ever ran on {place.data}: give the app as package.module:attribute"
+            f"app: no deployment has ever run on {place.data}: give the app as "
+            "package.module:attribute"
         )
     code = "" if app else add_deployed_code(place, app_path)
     app = app or load_app(app_path)

@@ -79,7 +79,9 @@ def check_deploy(
             try:
                 _run(task(before.app, None), entries, entries_of(place.path, old), lambda _: None)
             except DefiniteError as error:
-                progress(f"requests that are not sent yet cannot be compared: {error.message}")
+                progress(
+                    f"requests that have not been sent yet cannot be compared: {error.message}"
+                )
         deployed = entries_of(place.path, code) if code else code_path()
         _run(task(app_path, digest), entries, deployed, progress)
 
@@ -123,7 +125,7 @@ def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> s
             raise
     if not started[-1]:
         raise config_error(
-            "app: the process that checks it against open transactions ended with exit code "
+            "app: the process that checks the app against open transactions exited with code "
             f"{process.returncode}: see above"
         )
     return started[-1]

@@ -162,7 +162,7 @@ class CodeCopier:
         digest, code = read_result(self._answer), self._process.wait()
         if digest is None:
             raise config_error(
-                f"app: the process that imports it ended with exit code {code}: see above"
+                f"app: the process that imports the app exited with code {code}: see above"
             )
         found = read_code(self._data_dir, digest)
         assert found is not None
@@ -327,7 +327,7 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
     if not 0 < total <= BYTES_MAX:
         what = f"more than {BYTES_MAX >> 20} MiB" if total else "no code"
         raise config_error(
-            f"--working-dir: {top} has {what}: name a folder with the app's code alone"
+            f"--working-dir: {top} has {what}: name a folder that contains only the app's code"
         )
     return project
 
@@ -421,9 +421,9 @@ def _warnings(left_out: Sequence[Path]) -> list[str]:
     if not left_out:
         return []
     text = (
-        f"{len(left_out)} of the app's files, {left_out[-1]} for example, are not copied, since "
-        f"only {BYTES_MAX >> 20} MiB are: actors read them as they are now, changed or not. Keep "
-        "large data outside of packages"
+        f"{len(left_out)} of the app's files, such as {left_out[-1]}, were not copied, because "
+        f"the copy is limited to {BYTES_MAX >> 20} MiB. Actors read the originals, including any "
+        "later changes. Keep large data outside of packages"
     )
     return [text]
 

@@ -488,7 +488,7 @@ class _Replay:
     def _other_request(self, step: Step, than: str, old: bytes, new: bytes) -> DefiniteError:
         field, _ = next(_differences(decode_plain(old), decode_plain(new)), ("", None))
         return self._refusal(
-            f"the builder of step {step.name!r} gives another request than {than}: "
+            f"the builder of step {step.name!r} builds a request that differs from {than}: "
             + (f"field {field!r} differs" if field else "its form or the order of fields differs")
         )
 

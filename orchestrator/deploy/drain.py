@@ -93,7 +93,7 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
                 return DrainReport(at_rest, left, parked, round(seconds, 2), sleeping)
         if len(left) != reported:
             reported = len(left)
-            aside = f" ({how_many(parked, LEFT_MAX)} parked are left)" if parked else ""
+            aside = f" ({how_many(parked, LEFT_MAX)} more are parked)" if parked else ""
             progress(f"waiting for {how_many(left, LEFT_MAX)} open transactions{aside}")
         time.sleep(POLL_S)
 

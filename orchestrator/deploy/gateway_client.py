@@ -149,7 +149,7 @@ class GatewayTransport:
             raise
         if self._presence.done():
             session.end()
-            raise unreachable_error(f"the deployment on {self._place.data} is about to end")
+            raise unreachable_error(f"the deployment on {self._place.data} is about to stop")
 
     def _running(self) -> DeploymentRecord:
         """Return the record of the serving deployment, or raise E_UNREACHABLE."""
@@ -159,9 +159,12 @@ class GatewayTransport:
             raise unreachable_error(error.message) from None
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
-            raise unreachable_error(f"no deployment serves on {self._place.data}")
+            raise unreachable_error(f"no deployment is serving on {self._place.data}")
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
-            text = f"another version of raytx runs on {self._place.data} now: restart this program"
+            text = (
+                f"another version of raytx is now running on {self._place.data}: restart this "
+                "program"
+            )
             self._ended(text)
             raise unreachable_error(text)
         return record
@@ -170,8 +173,8 @@ class GatewayTransport:
         path, now_s = self._place.data, time.monotonic()
         if not self._record.keeper and not is_alive(self._record.owner):
             self._ended(
-                f"the deployment on {path} has ended "
-                f"(process {self._record.owner.pid}, see {self._place.path}/logs)"
+                f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
+                f"{self._place.path}/logs)"
             )
         elif restarts:
             self._absent_since_s = 0.0
@@ -230,7 +233,7 @@ def ask(
             sock.settimeout(timeout_s)
             sock.connect(address.path or (address.host, address.port))
             if not is_same_user(sock):
-                raise ConnectionRefusedError("another user's process listens there")
+                raise ConnectionRefusedError("another user's process is listening at that address")
             sock.sendall(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))
             for number, (method, payload) in enumerate(requests):
                 sock.sendall(frame(Request(number, method, payload)))

@@ -35,7 +35,7 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
         pids = ", ".join(str(process.pid) for process in left)
         raise DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
-            f"processes of an earlier run cannot be ended: {pids}; end them, then try again",
+            f"processes from an earlier run could not be killed: {pids}; stop them, then try again",
         )
     # If this process owns the record, the deployment is about to restart and clients are waiting
     # for it.

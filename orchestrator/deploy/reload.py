@@ -46,7 +46,7 @@ def reload_code(
         found = _reload_here(place, record, progress)
     if found is not None and found.reload_error:
         raise config_error(
-            f"the new code does not start, the old code runs again: {found.reload_error}"
+            f"the new code failed to start, so the old code is running again: {found.reload_error}"
         )
     return found
 
@@ -55,7 +55,9 @@ def _reload_here(
     place: Place, record: DeploymentRecord, progress: Callable[[str], None]
 ) -> DeploymentRecord | None:
     if not is_local(record.owner):
-        raise config_error(f"the deployment on {place.data} runs on {record.host}: reload there")
+        raise config_error(
+            f"the deployment on {place.data} runs on {record.host}: run the reload on that host"
+        )
     if read_code(place.path, record.code) is None:
         raise config_error(
             f"the deployment on {place.data} has no copy of its code: use `raytx down` and "
@@ -81,7 +83,7 @@ def wanted_code(data_dir: Path) -> DeployedCode:
     digest = path.read_text(encoding="utf-8") if path.is_file() else ""
     code = read_code(data_dir, digest) if digest else None
     if code is None:
-        raise config_error("the copy of the new code is missing: repeat `raytx reload`")
+        raise config_error("the copy of the new code is missing: run `raytx reload` again")
     return code
 
 

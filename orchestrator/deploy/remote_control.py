@@ -52,8 +52,8 @@ def reload_cluster(
     working_dir = working_dir or before.working_dir
     if working_dir and not Path(working_dir).is_dir():
         raise config_error(
-            f"--working-dir: the code came from {working_dir}, which this machine lacks: name the "
-            "folder with the new code"
+            f"--working-dir: the code came from {working_dir}, which does not exist on this "
+            "machine: name the folder with the new code"
         )
     progress("checking the app's code")
     with closing(CodeCopier(place.path, record.app, import_path(), working_dir)) as copying:

@@ -65,7 +65,7 @@ def bring_up(
     if not _await_serving(supervisor, pipe, progress):
         status, why = supervisor.wait(), "" if foreground else _end_of_log(place)
         raise unreachable_error(
-            f"the supervisor ended with exit code {status} before it served{why}"
+            f"the supervisor exited with code {status} before it began serving{why}"
         )
     record = place.running()
     if record is None:
@@ -99,7 +99,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
             return True
         progress(f"stopping supervisor {record.owner.pid}")
         if not ask_to_end(record.owner, STOP_S_MAX):
-            progress(f"supervisor {record.owner.pid} does not exit: killing it")
+            progress(f"supervisor {record.owner.pid} has not exited: killing it")
             end_process(record.owner, KILL_S_MAX)
     if not place.path.is_dir():
         return False
@@ -123,8 +123,8 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else ""
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
-        f"the deployment on {place.data} was started by a program, and ends with the last one "
-        f"that uses it: end these programs{pids and f' (pid {pids})'}",
+        f"the deployment on {place.data} was started by a program, and stops when the last "
+        f"program that uses it exits: stop those programs{pids and f' (pid {pids})'}",
     )
 
 

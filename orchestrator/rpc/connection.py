@@ -288,7 +288,7 @@ async def open_session(address: ActorAddress, session: Session) -> None:
     else:
         raise OSError("the actor has no address")
     if not session.open:
-        raise ConnectionRefusedError("another user's process listens there")
+        raise ConnectionRefusedError("another user's process is listening at that address")
     session.send(Handshake(SCHEMA_VERSION, address.incarnation, address.token))
 
 

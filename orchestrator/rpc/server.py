@@ -86,7 +86,9 @@ class Endpoint:
             server = await asyncio.shield(listening)
         except OSError as error:
             log_event(
-                "not_listening", level="WARNING", message=f"no process can connect for now: {error}"
+                "not_listening",
+                level="WARNING",
+                message=f"temporarily unable to accept connections: {error}",
             )
             if self._servers.get(same_host) is listening:
                 # The next request for the address tries again

@@ -119,7 +119,7 @@ class RemoteLog:
             rest = replace(request, after=taken.open[-1].begun.transaction)
             part = _TAKE.decode(await self._take.call(encode(rest)))
             if part.epochs != taken.epochs:
-                raise unreachable_error("the partitions changed their owner during the takeover")
+                raise unreachable_error("the partitions changed owner during the takeover")
             taken = replace(part, open=taken.open + part.open)
         return taken
 

@@ -169,7 +169,7 @@ class Actor:
         """Report in the status why the database cannot be opened, and log the first failure."""
         if not self._detail:
             log_event("store_unavailable", level="ERROR", service=service, message=failure)
-        self._detail = f"the database cannot be opened for now: {failure}"
+        self._detail = f"the database is temporarily unavailable: {failure}"
 
     async def _confirm_regularly(self, confirm: Callable[[], Awaitable[object]]) -> None:
         """Check ownership even when idle, since a successor or a failover may have ended it."""

@@ -89,7 +89,7 @@ class App:
             known = ", ".join(sorted({s.name for s in self.sagas}))
             which = name if version is None else f"{name} version {version}"
             raise DefiniteError(
-                ErrorCode.UNKNOWN_SAGA, f"saga: no {which!r} in this app; it has {known}"
+                ErrorCode.UNKNOWN_SAGA, f"saga: this app has no saga {which!r}; it has {known}"
             )
         return max(found, key=lambda s: s.version)
 
@@ -159,10 +159,10 @@ class App:
                 name = min(between)
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION,
-                    f"saga {saga.name!r}: step {name!r} at {saga.by_name[name].service!r} lies "
+                    f"saga {saga.name!r}: step {name!r} at {saga.by_name[name].service!r} is "
                     f"between the locking steps {min(plan.locking & saga.ancestors[name])!r} and "
-                    f"{step.name!r}, and a lock conflict cannot undo it: change `after` so that it "
-                    "comes before or after all steps at serializable services",
+                    f"{step.name!r}, and a lock conflict cannot undo it: change `after` so that "
+                    "it comes before or after all steps at serializable services",
                 )
 
     def _check_flow(self, flow: Flow) -> None:

@@ -69,9 +69,9 @@ class FieldCheck:
     def _refusal(self, field: str, *, is_deployed: bool) -> DefiniteError:
         module = self._saga.input.__module__
         where = (
-            f"the deployment but not in this process, which imported {module} before it was "
-            "edited: restart the program (in a notebook, the kernel) or import the module again "
-            "(importlib.reload)"
+            f"the deployment but not in this process, which imported {module} before that module "
+            "was edited: restart the program (in a notebook, the kernel) or import the module "
+            "again (importlib.reload)"
             if is_deployed
             else f"this process but not in the deployment, which was deployed before {module} was "
             "edited: run `raytx reload` to deploy the new code"

@@ -17,7 +17,8 @@ from raytx.orchestrator.storage.tables import StoreSnapshot
 
 # These texts complete the error message of `refuse_own_tables`.
 NOT_ON_A_DIRECTORY = (
-    "it cannot run on a data directory: name the database of these tables, --data postgresql://..."
+    "it cannot run on a data directory: specify the database that has those tables, with --data "
+    "postgresql://..."
 )
 NOT_IN_MEMORY = (
     "it cannot run in memory: test it with raytx.testing.SqlServiceBench(service, url), and its "

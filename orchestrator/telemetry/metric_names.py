@@ -107,7 +107,7 @@ _SERVICE = (
     _gauge("lock_waiters", "Steps waiting for a lock", "service"),
     _gauge("locked_keys", "Keys that are locked", "service"),
     _histogram("lock_wait_ms", "Time that a step waited for locks", "service"),
-    _counter("wounds", "Requests that a younger lock holder give way", "service"),
+    _counter("wounds", "Requests for a younger holder to release its locks", "service"),
 )
 _STORED = (
     _histogram("commit_ms", "Duration of a database commit, including fsync"),

@@ -109,7 +109,8 @@ class Tracer:
         self._tracer: Any = provider.get_tracer("raytx", version("raytx"))
         if not (hasattr(self._tracer, "id_generator") and hasattr(self._tracer, "sampler")):
             raise config_error(
-                f"tracing: a {type(provider).__name__} is no TracerProvider of OpenTelemetry's SDK"
+                f"tracing: a {type(provider).__name__} is not a TracerProvider from the "
+                "OpenTelemetry SDK"
             )
         # Import this here, because the SDK is known to be installed only after the check above.
         from opentelemetry.sdk.trace.sampling import ALWAYS_ON  # noqa: PLC0415

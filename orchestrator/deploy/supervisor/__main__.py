@@ -174,7 +174,7 @@ def _reload(
     """Restart everything with the requested code, falling back to the old code."""
     asked_to_end = threading.Event()
     _on_stop_signals(lambda *_: asked_to_end.set())
-    log_event("reloading", message=f"the deployed code {code.digest} is replaced")
+    log_event("reloading", message=f"replacing the deployed code {code.digest}")
     deployment.stop(again=True)
     if asked_to_end.is_set():
         raise Stopped
@@ -241,16 +241,26 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--app", required=True)
     parser.add_argument("--settings", default="{}", help="JSON")
-    parser.add_argument("--address", help="of a Ray cluster to join")
+    parser.add_argument("--address", help="the address of a Ray cluster to join")
     parser.add_argument("--working-dir", default="", help="folder with the code for a cluster")
     parser.add_argument("--dashboard", action="store_true")
-    parser.add_argument("--embedded", action="store_true", help="exit with the last user")
-    parser.add_argument("--code", default="", help="the copy of the code; default: a new one")
-    parser.add_argument("--code-before", default="", help="the copy to run if that one fails")
+    parser.add_argument(
+        "--embedded", action="store_true", help="exit when the last user disconnects"
+    )
+    parser.add_argument(
+        "--code", default="", help="the copy of the code to run; by default a new copy is made"
+    )
+    parser.add_argument(
+        "--code-before", default="", help="the copy to run if --code fails to start"
+    )
     parser.add_argument("--reload-error", default="", help="why the last `raytx reload` failed")
-    parser.add_argument("--lock-fd", type=int, help="holds the data directory's lock")
+    parser.add_argument(
+        "--lock-fd", type=int, help="the file descriptor that holds the data directory's lock"
+    )
     parser.add_argument("--report-fd", type=int)
-    parser.add_argument("--failures", type=int, default=0, help="starts that failed in a row")
+    parser.add_argument(
+        "--failures", type=int, default=0, help="the number of consecutive failed starts"
+    )
     return parser.parse_args(arguments)
 
 

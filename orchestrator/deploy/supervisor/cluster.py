@@ -337,7 +337,9 @@ class _Supervisor:
         )
         self._place.write_record(record)
         log_serving(record)
-        self._note_start("the actors outlive this supervisor: `raytx down` stops them")
+        self._note_start(
+            "the actors keep running after this supervisor exits: `raytx down` stops them"
+        )
         actors = ActorRepair(launcher, lambda: self._lease.is_current)
         while True:
             self._pause(LOOK_S)
@@ -352,7 +354,7 @@ class _Supervisor:
             self._exit(_DONE)
         if not request:
             return
-        log_event("reloading", message=f"the deployed code {record.code} is replaced")
+        log_event("reloading", message=f"replacing the deployed code {record.code}")
         record = replace(record, state="starting", gateway=None, reload_error="")
         if self._lease.write(BEGIN_S_MAX, record=record):
             kill_actors(record.namespace, actor_names(record))
@@ -435,8 +437,8 @@ def refuse_other_options(
     ]
     if other:
         raise config_error(
-            f"{', '.join(other)}: the deployment on {place.data} runs with another value: leave "
-            "the option out to add a supervisor, or run `raytx down` first"
+            f"{', '.join(other)}: the deployment on {place.data} is running with a different "
+            "value: omit the option to add a supervisor, or run `raytx down` first"
         )
 
 

@@ -424,7 +424,8 @@ class Launcher:
         for name, resource in (("store_resource", stores), ("shard_resource", shards)):
             if not nodes_with(resource):
                 raise config_error(
-                    f"{name}: no node has {resource!r}: give it to some (`ray start --resources`)"
+                    f"{name}: no node has the resource {resource!r}: add it to at least one node "
+                    "(`ray start --resources`)"
                 )
         nodes = nodes_with(stores, shards)
         progress(f"checking code and database on {len(nodes)} nodes")
@@ -488,7 +489,7 @@ class Launcher:
             if status["state"] == "serving":
                 del waiting[name]
                 count = len(self._handles)
-                progress(f"{name} serves ({count - len(waiting)} of {count})")
+                progress(f"{name} is serving ({count - len(waiting)} of {count})")
             else:
                 yield name, status
 
@@ -549,14 +550,14 @@ def _import_problem(answer: Any) -> str:
     except GetTimeoutError:
         return ""
     except RayError as error:
-        return f"app: the importing process exits: {_last_line(error)}"
+        return f"app: the process exits while importing the app: {_last_line(error)}"
 
 
 def _fails_in_actor(message: str) -> DefiniteError:
     return config_error(
-        f"{message}. This happens only in an actor. Every actor imports the app, on a joined "
-        "cluster outside the main thread: move the failing code into a handler, and check the "
-        "actors' environment"
+        f"{message}. This happens only in an actor. Every actor imports the app, and on a joined "
+        "cluster it does so outside the main thread. Move the failing code into a handler, and "
+        "check the actors' environment"
     )
 
 
@@ -602,8 +603,8 @@ def check_own_address(address: str) -> None:
     except OSError as error:
         raise config_error(
             f"--address: Ray assigns this process to the node {address}, where it cannot listen "
-            f"({error.strerror}): run it on a node, in a container that sees no other node's "
-            "processes"
+            f"({error.strerror}): run it on a cluster node, in a container that cannot see the "
+            "processes of other nodes"
         ) from None
 
 
@@ -631,8 +632,9 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
         place_at(data).exists()
     except RaytxError as error:
         return (
-            f"cannot use the database ({error.message}): a node takes the password from "
-            "RAYTX_DATA, PGPASSWORD, ~/.pgpass or a service file of its own `ray start`"
+            f"cannot use the database ({error.message}): each node reads the password from "
+            "RAYTX_DATA, PGPASSWORD, ~/.pgpass or a service file, in the environment of its own "
+            "`ray start`"
         )
     try:
         for service in services:

@@ -398,11 +398,11 @@ def cluster_id(address: str) -> bytes:
 def _refusal(error: grpc.RpcError) -> str:
     if error.code() is grpc.StatusCode.UNAUTHENTICATED:
         return (
-            "asks for its authentication token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
-            "to the file that has it (Ray's default is ~/.ray/auth_token)"
+            "requires an authentication token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
+            "to the file that contains it (Ray's default is ~/.ray/auth_token)"
         )
     return (
-        f"does not answer as the head of a cluster ({error.details()}): give the address that "
+        f"does not respond like the head of a cluster ({error.details()}): give the address that "
         "`ray start --head` prints"
     )
 
@@ -454,8 +454,8 @@ def _private_directory() -> Path:
             with suppress(OSError):
                 return Path(tempfile.mkdtemp(prefix=ray_worker.HEAD_PREFIX, dir=base))
     raise config_error(
-        "no directory for Ray's sockets: set TMPDIR to one that can be written, at most "
-        f"{_BASE_LENGTH_MAX} characters long"
+        "no directory for Ray's sockets: set TMPDIR to a writable directory whose path is at "
+        f"most {_BASE_LENGTH_MAX} characters long"
     )
 
 
