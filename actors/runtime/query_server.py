@@ -238,8 +238,8 @@ class QueryServer:
         return QueryReply(
             query.number,
             code=ErrorCode.SERVICE_ERROR,
-            message=f"query_{query.query} took longer than {self._limit.seconds:g} s{where}: a query "
-            "blocks transactions while it runs, so make it read only a few known keys",
+            message=f"query_{query.query} took longer than {self._limit.seconds:g} s{where}: "
+            "a query blocks transactions while it runs, so make it read only a few known keys",
         )
 
 

@@ -373,7 +373,7 @@ def _retention(tables: ServiceTables) -> Retention:
     try:
         watermark_ms, exempt = msgspec.msgpack.decode(stored, type=tuple[int, list[str]])
     except (msgspec.MsgspecError, TypeError) as error:
-        raise tables.damaged(f"its metadata value 'retention' is damaged: {error}") from error
+        raise tables.damaged(f"it is damaged: its meta value 'retention': {error}") from error
     return Retention(watermark_ms, frozenset(exempt))
 
 

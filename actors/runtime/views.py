@@ -248,9 +248,9 @@ class View:
         operation, state = self._operations.get(row.operation), OperationState(self._scratch)
         try:
             if operation is None or not operation.prepares:
-                raise LookupError(
+                raise LookupError(  # noqa: TRY301 - reported like a handler's error
                     "the service no longer has this operation: deploy a version that has it"
-                )  # noqa: TRY301 - reported like a handler's error
+                )
             request = operation.read_stored_request(row.request)
             operation.finish(command, state, request, operation.read_result(row.result))
         except BaseException as error:

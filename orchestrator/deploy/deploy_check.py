@@ -454,7 +454,7 @@ class _Replay:
             return
         old = self._as_read(step, previous.request)
         if decode_plain(old) != decode_plain(new) and self._is_pure(step, context):
-            raise self._other_request(step, "the previous code", old, new)
+            raise self._other_request(step, "the previous code's", old, new)
 
     def _as_read(self, step: Step | LoggedStep, request: bytes, *, must_fit: bool = False) -> bytes:
         """Return a request as its service decodes it, so that a new default is not a difference.

@@ -56,7 +56,7 @@ EVENTS: Final = {
     "ERROR": {
         "flow_failed": "a flow's function raised an unexpected exception or broke a rule",
         "parked": "a step needs an operator",
-        "quarantined": "a step or query has crashed or hung its service repeatedly, so it is refused",
+        "quarantined": "a step or query keeps crashing or hanging its service, so it is refused",
         "violation": "a message contradicts the ledger",
         "refused": "an actor cannot serve because its database was refused",
         "store_refused": "a database is missing, damaged or an older copy",

@@ -102,7 +102,7 @@ async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
     remote = RemoteLog(lambda *_: SimpleNamespace(call=take))
     request = TakeRequest(1, 0, "second", [7], 1, "run")
     # The first part may be stale once another incarnation has owned the partition
-    with pytest.raises(IndefiniteError, match="changed their owner"):
+    with pytest.raises(IndefiniteError, match="changed owner"):
         await remote.take(request)
     assert [one.begun.transaction for one in (await remote.take(request)).open] == ids
     assert max(sizes) < BYTES_MAX

@@ -17,7 +17,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
     [
         ("raises", r"main thread.*fails_in_actors.py, line \d+, in __init__: signal.signal"),
         ("exits", r"SystemExit: no licence .*fails_in_actors.py, line \d+"),
-        ("dies", "the importing process exits"),
+        ("dies", "the process exits while importing the app"),
     ],
 )
 @pytest.mark.slow

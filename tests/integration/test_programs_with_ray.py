@@ -136,7 +136,7 @@ def without_the_drivers_directory():
     moved = here.rename(here.with_name("moved"))
     told = ray.get(in_a_task.remote())
     moved.rename(here)
-    return "pass the absolute path" in str(told)
+    return "pass an absolute path" in str(told)
 
 client = connect("data")
 kept = ray.put("kept")

@@ -127,7 +127,9 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
         monkeypatch.setattr(reload, "check_deploy", lambda *_: None)
         renamed = APP.replace('name="stamp"', 'name="frank", operation="stamp"')
         data.with_name("office.py").write_text(renamed)
-        with pytest.raises(DefiniteError, match=r"old code runs again: .* 'stamp' was removed"):
+        with pytest.raises(
+            DefiniteError, match=r"old code is running again: .* 'stamp' was removed"
+        ):
             reload.reload_code(DataDirectory(data))
         assert stamp() == "first blue"
 

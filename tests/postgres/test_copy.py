@@ -69,10 +69,10 @@ def test_copy_refuses_an_occupied_target_and_a_running_source(tmp_path, postgres
     lock = place_at(source).lock()
     assert "E_DATA_DIR_IN_USE" in copy(source, postgres_url)[1]
     lock.release()
-    assert "no deployment ever ran" in copy(postgres_url, tmp_path / "new")[1]
+    assert "no deployment has ever run" in copy(postgres_url, tmp_path / "new")[1]
     assert "not empty" in copy(source, tmp_path)[1]
     place_at(postgres_url).create_stores([])
-    assert "has a deployment already" in copy(source, postgres_url)[1]
+    assert "already has a deployment" in copy(source, postgres_url)[1]
 
 
 def test_damaged_data_is_not_copied(tmp_path, postgres_url):

@@ -63,7 +63,7 @@ def test_the_longest_key_is_stored_and_a_longer_one_refused_at_its_assignment(st
     longest = "".join(chr(0x10000 + n * 1_237) for n in range(limit))
     write(store, {longest: b"\1"})
     assert state[longest] == 1
-    with pytest.raises(ValueError, match="601 characters, this database takes 600"):
+    with pytest.raises(ValueError, match="601 characters, but this database allows at most 600"):
         state[longest + "x"] = 1
 
 

@@ -276,7 +276,9 @@ async def test_a_possible_external_hold_is_kept_if_the_handlers_cannot_undo_it(
     for kind in (Kind.PREPARE, Kind.ROLLBACK):
         reply = await office.ask(kind)
         assert reply.status is Status.ERROR
-        assert "'charge' no longer calls outside: deploy one that does" in reply.message
+        assert (
+            "'charge' no longer makes external calls: deploy a version that does" in reply.message
+        )
         assert office.row() is RowState.ASKED
     assert (await office.ask(Kind.ROLLBACK, resolved=True)).status is Status.ACK
 
@@ -385,7 +387,7 @@ async def test_while_the_probes_fail_new_transactions_are_refused(office: Office
     reply = await office.ask(Kind.PREPARE, 2, number=9)
     assert (reply.status, reply.code) == (Status.NO, "E_UNAVAILABLE")
     # What the error says is about another transaction
-    assert reply.message == "the provider of cards does not answer: ConnectionRefusedError"
+    assert reply.message == "the provider of cards is not responding: ConnectionRefusedError"
     assert office.row(9) is None
     # New transactions find out that it answers again
     office.now_s += 10

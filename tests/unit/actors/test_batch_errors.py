@@ -230,7 +230,7 @@ def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: 
             "E_SERVICE_ERROR",
             RowState.PREPARED,
         )
-        assert "deploy one that has" in reply.message
+        assert "deploy a version that has it" in reply.message
     assert rig.one(F, number=3).status is Status.ERROR
     rig.runner = BatchRunner("desk", Desk().bound, rig.store)
     assert rig.one(C).status is Status.ACK
@@ -286,7 +286,7 @@ def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: Rig) -> 
         "E_INVALID_INPUT",
         {},
     )
-    assert "not the id" in reply.message
+    assert "id is invalid" in reply.message
 
 
 def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:

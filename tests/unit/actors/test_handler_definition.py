@@ -117,7 +117,7 @@ def refusal(make):
         ({"prepare_sit": async_yielding}, "prepare_sit", "write `def prepare_sit`"),
         ({"commit_sit": by_name}, "commit_sit", "drop the * before it"),
         ({"prepare_sit": any_number}, "prepare_sit", "drop the * before it"),
-        ({"commit_sit": prepare}, "commit_sit", "takes 2 arguments after self, must take 3"),
+        ({"commit_sit": prepare}, "commit_sit", "takes 2 arguments after self, but must take 3"),
         (
             {"commit_sit": narrow(finish)},
             "commit_sit",

@@ -134,7 +134,10 @@ async def test_refusals_and_not_yet_answers_are_recognized() -> None:
     async with served(no("CLOSED")) as server:
         service = award(server.url)
         assert await ask(service, Kind.COMMIT) == Refused("CLOSED")
-        with pytest.raises(IndefiniteError, match="refused, which a rollback must not be: CLOSED"):
+        with pytest.raises(
+            IndefiniteError,
+            match="the service refused, but a rollback must never be refused: CLOSED",
+        ):
             await ask(service, Kind.ROLLBACK)
 
 
@@ -162,14 +165,14 @@ def other_step(_: Request) -> bytes:
         (answer(200, b"\x1f\x8b", "content-encoding: gzip"), "without a JSON object$", False),
         (answer(200, {"result": {}}), "answered 200 without the step's key$", False),
         (other_step, "answered 200 for another step$", False),
-        (yes([]), "its result is wrong: input: Input should be a valid dictionary$", False),
+        (yes([]), "its result is invalid: input: Input should be a valid dictionary$", False),
         (answer(409, b"locked"), "answered 409 without a JSON object$", False),
-        (no(""), "answered 409 without a code", False),
-        (no(5), "answered 409 without a code", False),
-        (no("x" * 65), "answered 409 without a code", False),
+        (no(""), "answered 409 without a valid code", False),
+        (no(5), "answered 409 without a valid code", False),
+        (no("x" * 65), "answered 409 without a valid code", False),
         (answer(307, b"", "location: /other"), "Redirect: redirects are not followed", False),
-        (answer(401), "answered 401 Unauthorized: the requests are not signed, set RAYTX_", False),
-        (answer(403), "answered 403 Forbidden: the requests are not signed, set RAYTX_", False),
+        (answer(401), "answered 401 Unauthorized: the requests are not signed: set RAYTX_", False),
+        (answer(403), "answered 403 Forbidden: the requests are not signed: set RAYTX_", False),
         (
             b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\nconnection: close\r\n\r\n{",
             "no whole answer",
@@ -256,7 +259,7 @@ async def test_requests_are_signed_and_the_secret_is_never_shown(
         for service in (award(server.url), award(server.url, secret=SECRET)):
             await ask(service, Kind.PREPARE)
         server.answers[:] = [answer(401)]
-        with pytest.raises(IndefiniteError, match=r"compare the secret .* and the clock") as raised:
+        with pytest.raises(IndefiniteError, match=r"the same secret .* clocks agree") as raised:
             await ask(service, Kind.PREPARE)
     for one in server.requests:
         assert one.headers["webhook-id"] == one.headers["idempotency-key"]
@@ -277,10 +280,14 @@ async def test_requests_are_signed_and_the_secret_is_never_shown(
         (URL, {"call_ms_max": 0}, "call_ms_max must be a whole number of ms"),
         (URL, {"operations": []}, "operations must name at least one"),
         (URL, {"operations": "award"}, r"write \['award'\]"),
-        (URL, {"operations": ["Award"]}, "operations has 'Award': a name has lower-case letters"),
+        (
+            URL,
+            {"operations": ["Award"]},
+            "operations contains the invalid name 'Award': use at most 64",
+        ),
         (URL, {"operations": {"award": Award}}, r"two pydantic models for 'award': \(request, res"),
         (URL, {"operations": {"award": (Award, dict)}}, "two pydantic models for 'award'"),
-        (URL, {"after_commit": ["award"]}, "operations has 'award', which after_commit has too"),
+        (URL, {"after_commit": ["award"]}, "operations and after_commit both contain 'award'"),
     ],
 )
 def test_a_wrong_argument_is_refused_when_the_service_is_made(
@@ -327,7 +334,7 @@ def test_a_simulation_names_the_stand_in_that_is_missing() -> None:
         app = saga(award(url_of(server)))
         with pytest.raises((OutsideCall, BaseExceptionGroup)) as raised:
             check_app(app, cases=1)
-    assert "give the service a stand-in" in describe_failure(raised.value)
+    assert "create a test app" in describe_failure(raised.value)
 
 
 class Mixed(HttpService):
@@ -430,5 +437,5 @@ async def test_a_login_is_sent_and_never_shown() -> None:
 async def test_half_a_surrogate_pair_in_a_refusal_can_be_stored() -> None:
     async with served(no("CLOSED", "cut \ud83d"), no("\ud83d")) as server:
         assert (await ask(award(server.url), Kind.PREPARE)).message.encode().startswith(b"cut ")
-        with pytest.raises(IndefiniteError, match="without a code"):
+        with pytest.raises(IndefiniteError, match="without a valid code"):
             await ask(award(server.url), Kind.PREPARE)

@@ -128,7 +128,7 @@ def test_a_write_during_encoding_is_locked_and_committed(send) -> None:
 def test_a_state_cannot_be_used_after_its_handler(send, use) -> None:
     _, reply = send(prepare(1, operation="keep"), prepare(2, use, operation="reuse"))
     assert reply.status is Status.ERROR
-    assert "the handler that got this state has ended" in reply.message
+    assert "the handler that received this state has returned" in reply.message
 
 
 def test_a_result_does_not_alias_the_state(send) -> None:

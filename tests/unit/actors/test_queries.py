@@ -328,8 +328,8 @@ def no_answer(self: Any, state: State, request: Owned) -> None: ...
     ("name", "method", "says"),
     [
         ("query_x", asynchronous, "query_x is `async def`, but a query only reads the state"),
-        ("query_x", yielding, "query_x has a yield"),
-        ("query_x", without_request, "takes 1 arguments after self, must take 2: write `def"),
+        ("query_x", yielding, "query_x contains a yield"),
+        ("query_x", without_request, "takes 1 arguments after self, but must take 2: write `def"),
         ("query_x", staticmethod(right), "must be a plain method"),
         ("query_X", right, "lower-case letters"),
         ("query_x", plain_answer, "one answer besides Refused with a pydantic model"),

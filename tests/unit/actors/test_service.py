@@ -173,7 +173,7 @@ GOOD = {"prepare_x": _prepare, "commit_x": _finish, "rollback_x": _finish}
         ({"ask_x": _other_ask}, "ask_x has neither"),
         (
             {"perform_x": _prepare, "rollback_x": _finish},
-            "rollback_x is not allowed beside perform_x",
+            "rollback_x is not allowed together with perform_x",
         ),
         ({**GOOD, "perform_x": _prepare}, "an operation either prepares or performs"),
         ({**GOOD, "prepare_x": _no_model}, "prepare_x must annotate its request"),
@@ -183,8 +183,11 @@ GOOD = {"prepare_x": _prepare, "commit_x": _finish, "rollback_x": _finish}
             {**GOOD, "commit_x": _other_models},
             "commit_x must take (state, request: Hold, result: Held)",
         ),
-        ({**GOOD, "prepare_x": _too_few}, "prepare_x takes 1 arguments after self, must take 2"),
-        ({**GOOD, "ask_x": _plain_ask}, "prepare_x takes 2 arguments after self, must take 3"),
+        (
+            {**GOOD, "prepare_x": _too_few},
+            "prepare_x takes 1 arguments after self, but must take 2",
+        ),
+        ({**GOOD, "ask_x": _plain_ask}, "prepare_x takes 2 arguments after self, but must take 3"),
         (
             {**GOOD, "prepare_x": Vault.prepare_slow, "ask_x": _plain_ask},
             "ask_x must be `async def`",
@@ -195,8 +198,8 @@ GOOD = {"prepare_x": _prepare, "commit_x": _finish, "rollback_x": _finish}
         ),
         ({**GOOD, "prepare_x": _unresolved}, "prepare_x has an annotation that cannot be resolved"),
         ({**GOOD, "prepare_x": staticmethod(_prepare)}, "prepare_x must be a plain method"),
-        ({**GOOD, "name": ""}, "name must be lower-case"),
-        ({**GOOD, "name": "Bad Name"}, "name must be lower-case"),
+        ({**GOOD, "name": ""}, "name must consist of at most 64"),
+        ({**GOOD, "name": "Bad Name"}, "name must consist of at most 64"),
     ],
 )
 def test_a_wrong_definition_names_class_and_method(methods, told):
@@ -456,7 +459,7 @@ def test_a_removed_operation_keeps_its_holds(rig, occurred):
     for kind in (C, R):
         reply = rig.run(message(kind))[0]
         assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
-        assert "no longer has the operation 'hold': deploy one that has" in reply.message
+        assert "no longer has the operation 'hold': deploy a version that has it" in reply.message
     assert [row.state for row in rig.rows().values()] == ["PREPARED"]
     rig.runner = BatchRunner("vault", rig.service.bound, rig.store)
     assert rig.run(message(C))[0].status is Status.ACK

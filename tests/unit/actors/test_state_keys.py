@@ -76,5 +76,5 @@ def test_a_member_of_a_text_enum_reads_its_value(states):
 
 def test_the_bench_refuses_the_keys_that_a_deployment_refuses(states):
     for name in ("handler", "bench"):
-        with pytest.raises(ValueError, match="half of a character"):
+        with pytest.raises(ValueError, match="unpaired surrogate"):
             states[name]["\ud800"] = 1

@@ -97,7 +97,7 @@ def test_every_state_iterates_in_key_order(states) -> None:
     [
         ({"prefix": 4}, r"prefix must be text; got 4: write str\(prefix\)"),
         ({"after": b"a"}, "after must be text"),
-        ({"after": "\ud800"}, "after has half of a character"),
+        ({"after": "\ud800"}, "after contains an unpaired surrogate"),
         ({"limit": -1}, "limit must be a whole number"),
         ({"limit": 2.0}, "limit must be a whole number"),
     ],

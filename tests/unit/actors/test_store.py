@@ -224,7 +224,7 @@ def test_damage_is_reported_even_if_it_breaks_the_services_audit(path, sql, told
         (
             "ledger",
             [
-                "the ledger cannot be read to its end",
+                "the ledger cannot be read completely",
                 "the state's value of 'b'",
                 "its checks failed with DecodeError",
             ],
@@ -233,7 +233,7 @@ def test_damage_is_reported_even_if_it_breaks_the_services_audit(path, sql, told
             "state",
             [
                 "the ledger row of",
-                "the state cannot be read to its end",
+                "the state cannot be read completely",
                 "its checks failed with StoreError",
             ],
         ),

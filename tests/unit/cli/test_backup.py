@@ -55,10 +55,10 @@ def test_the_summary_is_printed_as_text_and_as_json(run, data: Path, tmp_path: P
 def test_usage_errors_are_refused(run, data: Path, tmp_path: Path) -> None:
     inside = run(data / "copy", "--data", data)
     assert inside.exit_code == 2
-    assert inside.stderr.startswith(f"error E_DATA_DIR: backup {data}/copy: it lies inside")
+    assert inside.stderr.startswith(f"error E_DATA_DIR: backup {data}/copy: it is inside")
     nothing = run(tmp_path / "copy", "--data", tmp_path / "other")
     assert nothing.exit_code == 2
-    assert "no deployment ever ran" in nothing.stderr
+    assert "no deployment has ever run" in nothing.stderr
     DataDirectory(data).service_path("payment").unlink()
     lost = run(tmp_path / "copy", "--data", data)
     assert lost.exit_code == 2

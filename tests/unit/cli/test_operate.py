@@ -220,11 +220,11 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
         ),
         (
             lambda operator: operator.resolve(PARKED, "pay", who="ann", reason=" "),
-            "reason: say how the step was finished by hand",
+            "reason: describe how the step was finished by hand",
         ),
         (
             lambda operator: operator.pause(who="ann", reason="why"),
-            "name either a saga or a service",
+            "specify either a saga or a service",
         ),
         (lambda operator: operator.pause(saga="zoo", who="ann", reason="why"), "saga: no 'zoo'"),
         (

@@ -182,7 +182,8 @@ def test_show_accepts_a_key_and_lists_its_other_transactions(data: Path) -> None
     told = " ".join(run("show", "order-5", "--data", data).stdout.split())
     assert told.startswith(IDS[5])
     assert (
-        f"2 transactions have the key order-5, this is the newest; the older ones: {IDS[4]}" in told
+        f"2 transactions have the key order-5; showing the newest. The older ones are {IDS[4]}"
+        in told
     )
 
 

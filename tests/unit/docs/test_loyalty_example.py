@@ -64,7 +64,7 @@ def test_the_example_accepts_only_requests_signed_with_one_of_its_secrets(tmp_pa
         assert send(url, Kind.PREPARE, "one", 1) == {"left": 999}
         assert send(url, Kind.PREPARE, "two", 1, NEW) == {"left": 998}
         other = f"whsec_{base64.b64encode(bytes(32)).decode()}"
-        with pytest.raises(IndefiniteError, match="compare the secret"):
+        with pytest.raises(IndefiniteError, match="have the same secret"):
             send(url, Kind.PREPARE, "three", 1, other)
         with pytest.raises(IndefiniteError, match="requests are not signed"):
             send(url, Kind.PREPARE, "three", 1, "")

@@ -106,9 +106,9 @@ def test_amounts_are_positive_integers(amount):
 @pytest.mark.parametrize(
     ("what", "told"),
     [
-        ("balance", "opened + received and balance + sent"),
-        ("held", "held and prepared rows"),
-        ("announced", "announced and prepared rows"),
+        ("balance", "opened + received vs. balance + sent"),
+        ("held", "amount held vs. prepared rows"),
+        ("announced", "amount announced vs. prepared rows"),
         ("sent", "the ledger's rows add up to 0"),
         ("received", "the ledger's rows add up to 0"),
         ("opened", "the ledger's rows add up to 1000"),
@@ -123,10 +123,13 @@ def test_the_audit_sees_a_penny_too_many(bench, what, told):
 def test_the_audit_sees_an_overdraft_and_an_account_that_is_gone(bench):
     account = bench.state["account/ada"]
     bench.state["account/ada"] = account | {"balance_minor": -1, "sent_minor": 1_001}
-    assert "account ada: held of the balance: 0 is not within 0 and -1" in bench.audit().violations
+    assert (
+        "account ada: amount held, limited by the balance: 0 is not between 0 and -1"
+        in bench.audit().violations
+    )
     del bench.state["account/ada"]
     assert bench.audit().violations == [
-        "account ada: named by ledger rows, absent from the accounts"
+        "account ada: it appears in ledger rows, but does not exist"
     ]
 
 

@@ -307,8 +307,8 @@ async def test_a_wrong_api_key_is_an_error_and_not_a_refusal(shop: Shop) -> None
         ("https://user:word@pay.example.org", "sk", "without a password"),
         ("https://[", "sk", "must begin with https://"),
         ("https://pay.example.org", "", "set RAYTX_PAYMENT_SECRET"),
-        ("https://pay.example.org", "s k", "must be one word"),
-        ("https://pay.example.org", "sk\r\nHost: x", "must be one word"),
+        ("https://pay.example.org", "s k", "must be a single word"),
+        ("https://pay.example.org", "sk\r\nHost: x", "must be a single word"),
     ],
 )
 def test_wrong_settings_are_named(url: str, key: str, problem: str) -> None:

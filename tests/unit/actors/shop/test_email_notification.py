@@ -82,7 +82,7 @@ async def test_a_permanent_refusal_parks_the_step_and_other_failures_are_retried
         with pytest.raises(smtplib.SMTPRecipientsRefused):
             await sends.ask_send(REQUEST)
         odd = await sends.ask_send(REQUEST.model_copy(update={"email": "a,b@example.org"}))
-        assert "no e-mail address" in odd.message
+        assert "not a valid e-mail address" in odd.message
     with pytest.raises(OSError, match="refused"):
         await sends.ask_send(REQUEST)
     assert mailbox.messages == []
@@ -215,11 +215,11 @@ async def test_international_addresses_are_delivered(address: str, sent_to: str)
     ("address", "problem"),
     [
         ("jörg@example.org", "the server lacks SMTPUTF8"),
-        ("=?utf-8?q?a=0D=0AX-Extra=3A1?=@example.org", "no e-mail address"),
-        ("ann(comment)@example.org", "no e-mail address"),
-        ("ann@example.org>", "no e-mail address"),
-        ('"a\x00"@example.org', "no e-mail address"),
-        ("ann@ü..example", "no e-mail address"),
+        ("=?utf-8?q?a=0D=0AX-Extra=3A1?=@example.org", "not a valid e-mail address"),
+        ("ann(comment)@example.org", "not a valid e-mail address"),
+        ("ann@example.org>", "not a valid e-mail address"),
+        ('"a\x00"@example.org', "not a valid e-mail address"),
+        ("ann@ü..example", "not a valid e-mail address"),
     ],
 )
 async def test_an_address_that_cannot_be_used_is_refused(address: str, problem: str) -> None:

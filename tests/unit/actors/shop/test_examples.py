@@ -43,7 +43,10 @@ def test_a_wrong_example_is_reported_at_first_use(made: Saga, says: str) -> None
     ("opening", "says"),
     [
         ([("open_books", {})], "opening 0 of the app: open_books: input: .*give at least one line"),
-        ([app.opening[0], ("nothing", {})], "opening 1 of the app: saga: no 'nothing' in this app"),
+        (
+            [app.opening[0], ("nothing", {})],
+            "opening 1 of the app: saga: this app has no saga 'nothing'",
+        ),
         ([{"stock": []}], r"opening 0 of the app: write \(saga name, input\)"),
     ],
 )

@@ -164,7 +164,9 @@ def test_returns_never_exceed_the_sale_even_while_others_are_open(bench):
     bench.prepare("t2", "restock", restock("o1", "r1", ("A", 3)))
     refused = bench.prepare("t3", "restock", restock("o1", "r2", ("A", 2), ("A", 1), ("B", 1)))
     assert refused == Refused(
-        RefusalCode.RETURN_EXCEEDS, "order o1: 3 of A, 2 can be returned; 1 of B, 0 can be returned"
+        RefusalCode.RETURN_EXCEEDS,
+        "order o1: cannot return 3 of A: only 2 can be returned; "
+        "cannot return 1 of B: only 0 can be returned",
     )
     bench.rollback("t2", "restock")
     bench.done("t4", "restock", restock("o1", "r1", ("A", 5)))
@@ -192,13 +194,13 @@ def books(bench):
 @pytest.mark.parametrize(
     ("stock", "found"),
     [
-        ([8, 2, 4, 1, 10], "received + returned and on hand + sold"),
-        ([7, 3, 4, 1, 10], "units reserved and prepared rows"),
-        ([7, 8, 4, 1, 10], "units reserved of those on hand"),
-        ([-1, 2, 12, 1, 10], "units reserved of those on hand"),
-        ([6, 2, 5, 1, 10], "units sold and its orders"),
-        ([8, 2, 4, 2, 10], "units claimed back and returned"),
-        ([8, 2, 4, 1, 11], "units received: the state says 11, the ledger's rows add up to 10"),
+        ([8, 2, 4, 1, 10], "received + returned vs. on hand + sold"),
+        ([7, 3, 4, 1, 10], "units reserved vs. prepared rows"),
+        ([7, 8, 4, 1, 10], "units reserved, limited by the units on hand"),
+        ([-1, 2, 12, 1, 10], "units reserved, limited by the units on hand"),
+        ([6, 2, 5, 1, 10], "units sold vs. orders"),
+        ([8, 2, 4, 2, 10], "units claimed back vs. returned"),
+        ([8, 2, 4, 1, 11], "units received: the state says 11, but the ledger's rows add up to 10"),
     ],
 )
 def test_the_audit_finds_a_broken_sku(books, stock, found):
@@ -208,10 +210,10 @@ def test_the_audit_finds_a_broken_sku(books, stock, found):
 
 def test_the_audit_finds_a_broken_order_record(books):
     books.state["order/o1"] = {"sold": {"A": 4}, "claimed": {"A": 5}, "returns": []}
-    assert "order/o1: units of A claimed back: 5 is not within 0 and 4" in books.audit().violations
+    assert "order/o1: units of A claimed back: 5 is not between 0 and 4" in books.audit().violations
     del books.state["order/o2"]
     assert (
-        "inventory: open reservations in the state and prepared rows: 0 is not 1"
+        "inventory: open reservations in the state vs. prepared rows: 0 is not 1"
         in books.audit().violations
     )
 
@@ -219,7 +221,8 @@ def test_the_audit_finds_a_broken_order_record(books):
 def test_the_audit_finds_a_sku_that_vanished(books):
     del books.state["sku/B"]
     assert (
-        "sku B: named by orders or ledger rows, absent from the stock" in books.audit().violations
+        "sku B: it appears in orders or ledger rows, but not in the stock"
+        in books.audit().violations
     )
 
 

@@ -95,7 +95,7 @@ def test_the_amount_cannot_exceed_the_sum_of_the_lines():
     refused(
         place_order,
         order(amount_minor=400),
-        "amount_minor is 400, but the lines add up to 399: it may be less",
+        "amount_minor is 400, but the lines add up to 399: the amount may be lower",
     )
     refused(
         place_order,
@@ -111,7 +111,7 @@ def test_an_order_must_contain_goods():
     refused(
         place_order,
         order(lines=[line("SHIPPING", 1, 500)], amount_minor=500),
-        "at least one of goods",
+        "at least one line of goods",
     )
     refused(place_order, order(lines=[line("V", 1, -5)], amount_minor=0), "add up to -5")
 

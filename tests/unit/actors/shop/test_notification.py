@@ -59,13 +59,13 @@ def test_the_audit_finds_an_extra_and_a_missing_message(bench):
     bench.perform("t2", "send", send("o2"))
     bench.state["outbox/o3/email"] = ["eve@example.org", "hello"]
     assert bench.audit().violations == [
-        "notification: messages in the outbox: the state says 3, the ledger's rows add up to 2"
+        "notification: messages in the outbox: the state says 3, but the ledger's rows add up to 2"
     ]
     assert bench.audit(purged=True).violations == []
     del bench.state["outbox/o3/email"]
     del bench.state["outbox/o1/email"]
     assert bench.audit(purged=True).violations == [
-        "notification: messages in the outbox: the state says 1, the ledger's rows add up to 2"
+        "notification: messages in the outbox: the state says 1, but the ledger's rows add up to 2"
     ]
 
 

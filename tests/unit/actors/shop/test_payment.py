@@ -199,7 +199,7 @@ def test_refunds_never_exceed_the_capture_even_while_others_are_open(bench):
     bench.done("t1", "authorize", authorize("o1", 600))
     bench.prepare("t2", "refund", refund("o1", "r1", 500))
     assert bench.prepare("t3", "refund", refund("o1", "r2", 101)) == Refused(
-        RefusalCode.REFUND_EXCEEDS, "order o1: refund of 101, 100 GBP minor units are left"
+        RefusalCode.REFUND_EXCEEDS, "order o1: cannot refund 101: only 100 GBP minor units are left"
     )
     bench.rollback("t2", "refund")
     bench.done("t4", "refund", refund("o1", "r1", 600))
@@ -237,26 +237,26 @@ def books(bench):
 @pytest.mark.parametrize(
     ("change", "found"),
     [
-        ({"balance_minor": 801}, "deposited + refunded and balance + captured: 1100 is not 1101"),
-        ({"held_minor": 199}, "held and prepared rows: 199 is not 200"),
-        ({"held_minor": 199}, "held and its payments on hold: 199 is not 200"),
-        ({"held_minor": 801}, "held of the balance: 801 is not within 0 and 800"),
-        ({"held_minor": -1}, "held of the balance"),
+        ({"balance_minor": 801}, "deposited + refunded vs. balance + captured: 1100 is not 1101"),
+        ({"held_minor": 199}, "amount held vs. prepared rows: 199 is not 200"),
+        ({"held_minor": 199}, "amount held vs. payments on hold: 199 is not 200"),
+        ({"held_minor": 801}, "amount held, limited by the balance: 801 is not between 0 and 800"),
+        ({"held_minor": -1}, "amount held, limited by the balance"),
         (
             {"captured_minor": 600, "balance_minor": 500},
-            "captured and its payments captured: 600 is not 300",
+            "amount captured vs. captured payments: 600 is not 300",
         ),
         (
             {"captured_minor": 600, "balance_minor": 500},
-            "captured: the state says 600, the ledger's rows add up to 300",
+            "captured: the state says 600, but the ledger's rows add up to 300",
         ),
         (
             {"refunded_minor": 200, "balance_minor": 900},
-            "claimed back and refunded + refunding: 150 is not 250",
+            "amount claimed back vs. refunded + refunding: 150 is not 250",
         ),
         ({"refunded_minor": 200, "balance_minor": 900}, "refunded: the state says 200"),
         ({"deposited_minor": 2_000, "balance_minor": 1_800}, "deposited: the state says 2000"),
-        ({"deposits_open": 0}, "open deposits and prepared rows: 0 is not 1"),
+        ({"deposits_open": 0}, "open deposits vs. prepared rows: 0 is not 1"),
     ],
 )
 def test_the_audit_finds_a_broken_account(books, change, found):
@@ -271,7 +271,7 @@ def test_the_audit_finds_an_order_captured_twice(books):
     account = books.state["account/ada"]
     books.state["account/ada"] = {**account, "balance_minor": 500, "captured_minor": 600}
     assert (
-        "account ada: captured and its payments captured: 600 is not 300"
+        "account ada: amount captured vs. captured payments: 600 is not 300"
         in books.audit().violations
     )
 
@@ -279,14 +279,14 @@ def test_the_audit_finds_an_order_captured_twice(books):
 def test_the_audit_finds_a_claim_beyond_the_payment(books):
     books.state["payment/o1"] = {**books.state["payment/o1"], "claimed_minor": 301}
     assert (
-        "payment/o1: amount claimed back: 301 is not within 0 and 300" in books.audit().violations
+        "payment/o1: amount claimed back: 301 is not between 0 and 300" in books.audit().violations
     )
 
 
 def test_the_audit_finds_an_account_that_vanished(books):
     del books.state["account/ada"]
     assert (
-        "account ada: named by payments or ledger rows, absent from the accounts"
+        "account ada: it appears in payments or ledger rows, but does not exist"
         in books.audit().violations
     )
 

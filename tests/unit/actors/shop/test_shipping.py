@@ -92,14 +92,18 @@ def books(bench):
 @pytest.mark.parametrize(
     ("order", "change", "found"),
     [
-        ("o1", {"phase": "CREATED"}, "shipments created and prepared rows: 2 is not 1"),
+        ("o1", {"phase": "CREATED"}, "shipments created vs. prepared rows: 2 is not 1"),
         (
             "o2",
             {"phase": "DISPATCHED"},
-            "shipments dispatched: the state says 2, the ledger's rows add up to 1",
+            "shipments dispatched: the state says 2, but the ledger's rows add up to 1",
         ),
-        ("o1", {"units": 4}, "units dispatched: the state says 4, the ledger's rows add up to 3"),
-        ("o2", {"units": 4}, "units created and prepared rows: 4 is not 3"),
+        (
+            "o1",
+            {"units": 4},
+            "units dispatched: the state says 4, but the ledger's rows add up to 3",
+        ),
+        ("o2", {"units": 4}, "units created vs. prepared rows: 4 is not 3"),
     ],
 )
 def test_the_audit_finds_a_broken_shipment(books, order, change, found):
@@ -110,7 +114,7 @@ def test_the_audit_finds_a_broken_shipment(books, order, change, found):
 def test_the_audit_finds_a_lost_row_unless_rows_were_purged(books):
     del books.rows["t1", "create"]
     assert (
-        "shipping: shipments dispatched: the state says 1, the ledger's rows add up to 0"
+        "shipping: shipments dispatched: the state says 1, but the ledger's rows add up to 0"
         in books.audit().violations
     )
     assert books.audit(purged=True).violations == []

@@ -167,8 +167,8 @@ def test_correct_rows_pass(saga: str, state: str, rows: str) -> None:
         ),
         ("transfer", "committing", "north:take=LOCKED", "atomicity", "'give' at south has no row"),
         ("transfer", "committing", "north:take=LOCKED south:give=OLD", "atomicity", "has no row"),
-        ("transfer", "preparing", "north:take=COMMITTED", "durability", "is not stored"),
-        ("transfer", "preparing", "north:take=ROLLED_BACK", "durability", "is not stored"),
+        ("transfer", "preparing", "north:take=COMMITTED", "durability", "is not in the log"),
+        ("transfer", "preparing", "north:take=ROLLED_BACK", "durability", "is not in the log"),
         ("transfer", "preparing", "north:take=PREPARED", "definition", "service is serializable"),
         ("send", "preparing", "post:book=LOCKED", "definition", "service is not serializable"),
         (

@@ -113,7 +113,7 @@ def test_an_oversell_is_found_after_a_purge(shop: Shop) -> None:
     report = audit(shop.path, app)
     assert found(report) == {"conservation"}
     assert any(
-        "units reserved of those on hand: 0 is not within 0 and -2" in one.text
+        "units reserved, limited by the units on hand: 0 is not between 0 and -2" in one.text
         for one in report.examples
     )
 
@@ -173,11 +173,11 @@ def test_damage_that_makes_a_services_checks_fail_is_reported(shop: Shop) -> Non
     ]
     assert (
         texts[0] == f"inventory: the ledger row of {transaction} receive is damaged: "
-        "its checksum does not fit"
+        "its checksum does not match"
     )
     assert (
         texts[1]
-        == "inventory: the state's value of 'sku/85123A' is damaged: its checksum does not fit"
+        == "inventory: the state's value of 'sku/85123A' is damaged: its checksum does not match"
     )
     assert "inventory: its checks failed with ValueError" in texts[2]
 

@@ -181,13 +181,13 @@ def test_an_unusable_backup_location_is_refused(
     assert "not empty" in refusal(sales, full)
     assert "is a file" in refusal(sales, full / "file")
     assert "create it first" in refusal(sales, tmp_path / "missing" / "copy")
-    assert "lies inside the data directory" in refusal(sales, sales.shop.path)
-    assert "lies inside the data directory" in refusal(sales, tmp_path / "link" / "copy")
+    assert "is inside the data directory" in refusal(sales, sales.shop.path)
+    assert "is inside the data directory" in refusal(sales, tmp_path / "link" / "copy")
     with monkeypatch.context() as disk:
         disk.setattr(Path, "is_mount", lambda _: True)
         assert "is mounted there" in refusal(sales, tmp_path / "copy")
     monkeypatch.setattr(backup, "unsafe_file_system", lambda _: "nfs4")
-    assert "lies on nfs4" in refusal(sales, tmp_path / "copy")
+    assert "is on nfs4" in refusal(sales, tmp_path / "copy")
 
 
 def test_a_backup_that_fails_leaves_nothing(

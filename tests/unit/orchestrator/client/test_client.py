@@ -67,7 +67,7 @@ def test_a_submit_with_a_wait_is_sent_when_a_full_client_has_room(client_of) -> 
     shard = Shard(lambda one: None if one.key == "slow" else committed(one))
     client = client_of(shard, waiting_max=1)
     slow = client.submit("open_books", BOOKS, key="slow")
-    with pytest.raises(OverloadedError, match="1 requests of this client"):
+    with pytest.raises(OverloadedError, match="already has 1 unanswered"):
         client.submit("open_books", BOOKS, key="hurried").outcome(0)
     patient = client.submit("open_books", BOOKS, key="patient", wait_ms=LONG_MS)
     with pytest.raises(OverloadedError, match="still full after wait_ms"):

@@ -238,7 +238,7 @@ async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(
     last, late = user(), user()
     await last.enter()
     assert msgspec.msgpack.decode(await (await last.session()).call("leave", 1)) is True
-    with pytest.raises(IndefiniteError, match="is about to end"):
+    with pytest.raises(IndefiniteError, match="is about to stop"):
         await late.enter()
     assert deployment.unused.is_set()
     last.close()
@@ -257,9 +257,9 @@ def test_users_of_an_embedded_deployment_are_notified_when_its_process_is_killed
         handle = client.submit("open_books", BOOKS, key="wait")
         process.kill()
         process.wait()
-        with pytest.raises(IndefiniteError, match="has ended"):
+        with pytest.raises(IndefiniteError, match="has stopped"):
             handle.outcome(20)
-        with pytest.raises(IndefiniteError, match="has ended"):
+        with pytest.raises(IndefiniteError, match="has stopped"):
             client.submit("open_books", BOOKS, key="again")
         client.close()
 
@@ -273,12 +273,12 @@ def test_a_version_mismatch_is_reported(deploy: Callable[..., SmallDeployment]) 
 def test_connecting_fails_if_no_deployment_is_running(tmp_path: Path) -> None:
     with pytest.raises(IndefiniteError, match="no deployment runs"):
         attach(tmp_path / "data")
-    with pytest.raises(DefiniteError, match="nothing ever ran"):
+    with pytest.raises(DefiniteError, match="no deployment has ever run"):
         connect(tmp_path / "data")
 
 
 def test_down_lists_no_program_until_one_uses_the_embedded_deployment(deploy) -> None:
     deployment = deploy()
     record = msgspec.structs.replace(deployment.record, keeper=False)
-    with pytest.raises(DefiniteError, match=r"end these programs$"):
+    with pytest.raises(DefiniteError, match=r"stop those programs$"):
         refuse_embedded(deployment.directory, record)

@@ -137,7 +137,7 @@ def test_pending_queries_are_bounded(
     monkeypatch.setattr(query_sender, "WAITING_MAX", 2)
     payment.open.clear()
     handles = [client.query("payment", "balance") for _ in range(3)]
-    with pytest.raises(OverloadedError, match="2 queries of this client are still"):
+    with pytest.raises(OverloadedError, match="already has 2 unanswered queries"):
         handles[2].answer()
     client._connection.queries._loop.call_soon_threadsafe(payment.open.set)
     assert [handle.answer() for handle in handles[:2]] == [{"of": "balance"}] * 2

@@ -93,8 +93,8 @@ def test_a_timeout_names_the_service_that_did_not_answer(market: Market) -> None
     [
         ({}, "queries: must be a dict of 1 to"),
         ([("north", "balance")], "queries: must be a dict"),
-        ({"a": "no"}, "queries: 'a' must be a name for"),
-        ({"a": ("north",)}, "queries: 'a' must be a name for"),
+        ({"a": "no"}, "queries: 'a' must be a label that maps to"),
+        ({"a": ("north",)}, "queries: 'a' must be a label that maps to"),
         ({"a": ("west", "balance")}, "west"),
         ({"a": ("north", "total")}, "query 'a': service 'north' has no query 'total'"),
         ({"a": ("north", "balance", {"account": 1})}, "query 'a': balance: account: "),

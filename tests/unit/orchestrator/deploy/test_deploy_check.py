@@ -145,14 +145,16 @@ HARMFUL = {
     "result of step 'pay' has the field 'charged', which the new model lacks": [
         ("    charged: int\n", "    cents: int = 0\n")
     ],
-    "step 'pay' gives another request than the one that was sent: field 'amount' differs": [DEARER],
-    "step 'review' gives another request than the previous code: field 'paid' differs": [
+    "step 'pay' builds a request that differs from the one that was sent: field 'amount' differs": [
+        DEARER
+    ],
+    "step 'review' builds a request that differs from the previous code's: field 'paid' differs": [
         ('["charged"]', '["charged"] + 1')
     ],
-    "step 'confirm' gives another request than the previous code: field 'text' differs": [
+    "step 'confirm' builds a request that differs from the previous code's: field 'text' differs": [
         OTHER_TEXT
     ],
-    "step 'pay' gives another request than the one that was sent: its form or the order": [
+    "step 'pay' builds a request that differs from the one that was sent: its form or the order": [
         ('{"payer": context.input.guest, ', "{"),
         ("nights}", 'nights, "payer": context.input.guest}'),
     ],
@@ -312,7 +314,7 @@ def test_the_step_lists_and_code_copy_of_an_earlier_release_are_used(hostel: Hos
     hostel.check(("a reviewer", "the manager"))
     assert "step 'review' was removed" in hostel.refusal(*NO_APPROVAL)
     hostel.load(OTHER_TEXT)
-    with pytest.raises(DefiniteError, match="than the previous code: field 'text'"):
+    with pytest.raises(DefiniteError, match="from the previous code's: field 'text'"):
         check_deploy(hostel.place, APP, None, [str(hostel.folder)])
 
 

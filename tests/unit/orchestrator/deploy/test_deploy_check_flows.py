@@ -188,7 +188,7 @@ def test_the_function_of_a_decided_flow_may_change_but_not_its_performs(inn: Hos
 def test_after_abort_steps_get_the_reason_for_the_abort(inn: Hostel) -> None:
     inn.run("banned", lost="mail")
     inn.check(DEARER, ("context.abort.code", "context.abort.code[:6]"))
-    assert "step 'sorry' gives another request" in inn.refusal(("Sorry", "Pardon"))
+    assert "step 'sorry' builds a request that differs" in inn.refusal(("Sorry", "Pardon"))
 
 
 def test_a_flow_that_already_fails_to_replay_does_not_block_a_deploy(inn: Hostel) -> None:
@@ -232,7 +232,7 @@ def test_a_saga_keeps_its_kind_and_its_after_abort_steps(inn: Hostel) -> None:
     )
     # The results of locking steps come from their lock rows
     other = ('context.results["take"]', '{"number": context.results["take"]["number"] + 1}')
-    assert "step 'key' gives another request" in inn.refusal(AS_SAGA, other)
+    assert "step 'key' builds a request that differs" in inn.refusal(AS_SAGA, other)
 
 
 def test_a_service_changes_its_kind_only_without_open_steps(inn: Hostel) -> None:

@@ -135,7 +135,7 @@ def asking_for_token():
     return grpc_server(Refusing(grpc.StatusCode.UNAUTHENTICATED))
 
 
-SILENT, TOKEN = "does not answer as the head of a cluster", "asks for its authentication token"
+SILENT, TOKEN = "does not respond like the head of a cluster", "requires an authentication token"
 # What is typed, what listens on this machine's address, and the reason
 ADDRESSES = [
     ("127.0.0.2:{}", nobody, SILENT),

@@ -479,9 +479,7 @@ def test_an_external_call_is_blocked_in_simulated_time(monkeypatch, call, port):
             return request
 
     told = error_of_test(monkeypatch, app=App(services=[Asking()], sagas=[saga_of(buys)]))
-    assert (
-        "time is simulated here and nothing outside is called: give the service a stand-in" in told
-    )
+    assert "time is simulated here and external calls are blocked: create a test app" in told
     assert f"in {call.__name__}" in told
     assert RAISED not in told
 

@@ -427,5 +427,5 @@ def test_a_span_processor_that_raises_stops_only_the_tracing(exporter) -> None:
 
 
 def test_a_tracer_provider_without_custom_ids_is_refused() -> None:
-    with pytest.raises(DefiniteError, match="TracerProvider of OpenTelemetry's SDK"):
+    with pytest.raises(DefiniteError, match="TracerProvider from the OpenTelemetry SDK"):
         Tracer(trace.NoOpTracerProvider())

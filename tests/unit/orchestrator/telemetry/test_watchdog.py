@@ -296,7 +296,7 @@ async def test_a_service_exits_if_its_external_calls_block_forever(
     )
     asking = asyncio.ensure_future(host.exchange(encode(CommandBatch(1, "s", "a", [command]))))
     what, _, stack = await found_out(ends)
-    assert what == "calls to the outside"
+    assert what == "external calls"
     assert "in perform_send" in stack
     await asking
     await host.close()
