@@ -57,10 +57,10 @@ def describe_interruption(error: BaseException) -> str:
 
 
 class NoEventLoop:
-    """Stands in for the running loop, and calls `refuse` on any use.
+    """Stands in for the running event loop, and calls `refuse` on any use.
 
     With the real loop, `asyncio.gather` in a flow would start tasks in the shard's process, and
-    their errors would end it.
+    their errors would terminate that process.
     """
 
     __slots__ = ("_refuse",)
@@ -72,7 +72,8 @@ class NoEventLoop:
         """Call a function in a context; raises `TookTooLongError` if it does not return in time."""
         running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
         hooks = sys.get_asyncgen_hooks()
-        # The real loop's hooks would close the app's async generators in tasks of that loop
+        # Disable the real loop's hooks, which would close the app's async generators in that loop's
+        # tasks.
         sys.set_asyncgen_hooks(None, None)
         asyncio._set_running_loop(self)  # type: ignore[arg-type]  # noqa: SLF001
         try:

@@ -169,8 +169,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "check the service that the outcome names, then submit with a new key",
     ),
     ErrorCode.SERVICE_ERROR: CatalogueEntry(
-        "a service's code raised an exception, and its writes were discarded. Steps are retried; "
-        "queries are not. A flow that has waited is parked meanwhile",
+        "a service's code raised an exception, and its writes were discarded. Steps are retried, "
+        "but queries are not. A flow that has waited before is parked during the retries",
         "read the traceback in the service's log and fix the bug",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
@@ -283,8 +283,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "fix the line that the message names and reload, or cancel the transaction",
     ),
     ErrorCode.REPLAY: CatalogueEntry(
-        "on replay, a flow asked for other steps than those in the log. It is aborted, or parked "
-        "if it has waited before",
+        "on replay, a flow asked for steps that differ from those in the log. It is aborted, or "
+        "parked if it has waited before",
         "make the function deterministic, or restore it and deploy the change as a new version",
     ),
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
@@ -293,7 +293,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.ABANDONED: CatalogueEntry(
         "a flow stopped waiting for this step, because another step of the same `gather` had "
-        "failed. The step is rolled back, and only `raytx show` has this code",
+        "failed. The step is rolled back, and this code appears only in `raytx show`",
         "look at the step that failed",
     ),
     ErrorCode.UNKNOWN_EVENT: CatalogueEntry(

@@ -7,7 +7,7 @@ import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
-# The list of files at the top of a deployment's copy of the app's code
+# The manifest that lists the files of a deployment's code copy, stored at its top level.
 CODE_MANIFEST = "code.json"
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 # The environment variable that gives a deployment's processes the path of the code copy.
@@ -55,7 +55,7 @@ def is_installed(path: Path) -> bool:
 
 
 def import_error_message(path: str, error: Exception, form: str) -> str:
-    """Explain why an import path cannot be loaded; `form` is the fallback example of a good one."""
+    """Explain why an import path cannot be loaded; `form` is the default example of a valid one."""
     module, _, attribute = path.partition(":")
     if module.endswith(".py") or "/" in module:
         attribute = attribute or form.rpartition(":")[2]

@@ -1,4 +1,4 @@
-"""When a step is tried again, and how many retries a service may get.
+"""Retry policies for steps, and the budget that limits retries per service.
 
 The policies compute a delay; the caller waits.
 """
@@ -18,9 +18,9 @@ BUDGET_PER_ANSWER_MILLI = 2_000
 CALL_AGAIN_MS = 10_000
 # A service gives up on an external call after this time.
 CALL_MS_MAX = 60_000
-# The longest pause that a "not yet" may ask for
+# The longest retry delay that a `NotYet` may request.
 RETRY_AFTER_MS_MAX = 3_600_000
-# How many external calls may be under way for one step
+# How many external calls may be under way for one step.
 CALLS_MAX = 2
 
 
@@ -90,7 +90,7 @@ class RetryBudget:
         self._per_s, self._per_first = per_s, percent * 10
         self._millitokens = BUDGET_TOKENS_MAX * 1_000
         self._refilled_ms = 0
-        # First attempts since the last call of `take`; `ServiceLimits` counts them
+        # First attempts since the last call of `take`; `ServiceLimits` counts them.
         self.firsts = 0
 
     def answered(self) -> None:

@@ -21,8 +21,8 @@ from raytx.orchestrator.user_code import app_line, is_app_file
 
 T = TypeVar("T")
 
-# A call is interrupted after this many checks in a row have found it running. Checks are counted
-# instead of time, so that a process that was suspended does not blame the call.
+# A call is interrupted after this many consecutive checks have found it running. Counting checks
+# instead of time avoids blaming the call when the whole process was suspended.
 CHECKS = 10
 # The time limit that `thread_limit` enforces.
 CALL_S_MAX = 1.0
@@ -47,7 +47,7 @@ class _UncatchableError(TookTooLongError):
     """Raised at every further line of the app's code once it has caught an interruption."""
 
     def __init__(self) -> None:
-        # The interpreter creates the exception in the interrupted thread, before a handler runs
+        # The interpreter creates the exception in the interrupted thread, before a handler runs.
         frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - `inspect` is no more portable
         frames = []
         while frame is not None and frame.f_code is not TimeLimit.call.__code__:
@@ -196,11 +196,11 @@ class _Trap:
 
 
 def _ignore(_frame: FrameType, _event: str, _argument: Any) -> None:
-    """Turns tracing on, but leaves new frames alone."""
+    """Do nothing; installing this function turns tracing on without tracing new frames."""
 
 
 class _Checker:
-    """Checks the limits of all threads in a daemon thread, which starts with the first limit."""
+    """Checks all threads' limits from a daemon thread, started when the first limit is created."""
 
     def __init__(self) -> None:
         self.local = threading.local()

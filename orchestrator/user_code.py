@@ -33,7 +33,7 @@ READ_CHARS_MAX = 20_000
 # How much of the failing source line is shown.
 SOURCE_CHARS_MAX = 120
 TRACEBACK_CHARS_MAX = 4_000
-# Lines of the traceback that are shown for each exception
+# How many traceback frames are shown for each exception.
 FRAMES_MAX = 12
 # How many exceptions of a chain of causes are shown.
 CHAIN_MAX = 4
@@ -161,9 +161,9 @@ def location_of(function: Any) -> str:
 
 
 def failed_in_app(error: BaseException) -> bool:
-    """Whether an app's code, or a library, was running or being parsed when the error was raised.
+    """Whether the app's code or a library was running or being parsed when the error occurred.
 
-    If not, raytx itself found that something is missing or wrong.
+    If not, raytx itself detected the problem.
     """
     files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
     return isinstance(error, SyntaxError) or any(map(is_app_file, files))
@@ -175,7 +175,7 @@ def is_app_file(file: str) -> bool:
 
 
 def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) -> str:
-    """The end of the traceback for a log, from the app's code on, with the causes; no secrets."""
+    """Return the traceback from the app's code onwards, with causes and without secrets."""
     chain = list(islice(_causes(_members(error)[0]), CHAIN_MAX))
     text = _without(_secrets(error), "\n".join(map(_trace, reversed(chain))))
     return text if len(text) <= chars_max else f"[...]{text[-chars_max:]}"

@@ -21,7 +21,7 @@ PAUSED_RETRY_MS = 5_000
 
 
 class Needs(NamedTuple):
-    """The services on which the admission of a saga depends, in the order of its steps."""
+    """The services that must be available to admit a saga, in the order of its steps."""
 
     # The saga is refused if any of these services is paused.
     services: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ def needs_of(saga: Saga) -> Needs:
 
 
 def newest(sagas: Iterable[Saga]) -> dict[str, Saga]:
-    """The highest version of every saga, by name: new transactions run that version."""
+    """Return the highest version of each saga by name, which new transactions will run."""
     found: dict[str, Saga] = {}
     for saga in sagas:
         if saga.name not in found or found[saga.name].version < saga.version:
@@ -65,11 +65,11 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
     if saga is None:
         raise DefiniteError(
             ErrorCode.UNKNOWN_SAGA,
-            f"saga: no {clipped(request.saga, ECHO_CHARS_MAX)!r} in the deployed app",
+            f"saga: the deployed app has no saga named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
         )
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:
-        raise invalid_input("traceparent: is not a W3C Trace Context traceparent")
+        raise invalid_input("traceparent: must be a valid W3C Trace Context header")
     try:
         data = saga.decode_input(request.input)
     except DefiniteError:
@@ -86,7 +86,7 @@ def check_key(key: object) -> str | None:
     try:
         size = len(key.encode())
     except UnicodeEncodeError:
-        return "key: is not valid UTF-8"
+        return "key: must be valid UTF-8"
     if not 1 <= size <= KEY_BYTES_MAX:
         return f"key: must be 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {size}"
     if has_control_characters(key):
@@ -116,7 +116,7 @@ def retry_after_ms(open_count: int) -> int:
 
 
 class Paused:
-    """The sagas and services that operators have paused; false if there are none."""
+    """The sagas and services that operators have paused; falsy if there are none."""
 
     def __init__(self, pauses: Pauses) -> None:
         self.pauses = pauses

@@ -16,7 +16,7 @@ from raytx.orchestrator.wire.messages import Kind, Reply, Status
 
 
 class Attempts:
-    """Records what happened to an attempt that has not finished its step."""
+    """Records the result of an attempt that did not finish its step."""
 
     def __init__(
         self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions

@@ -1,4 +1,4 @@
-"""The circuit breaker of one service: it stops new work for a service that does not answer.
+"""The circuit breaker of one service, which stops new work while the service is unresponsive.
 
 The breaker is `CLOSED` while the service answers, and opens for one of two reasons. The service is
 *silent* if attempts of several transactions have timed out and it has sent nothing for a while. It
@@ -23,7 +23,7 @@ from enum import StrEnum
 
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 
-# Answers of a failing service are counted in windows of this length
+# A failing service's replies are counted in windows of this length.
 WINDOW_MS = 5_000
 # A single failed batch must not be enough to open the breaker.
 WINDOW_MS_MIN = 1_000
@@ -149,12 +149,13 @@ class Breaker:
         )
         if enough and self._errors >= FAILURES_PER_GOOD_MIN * self._good:
             why = (
-                f"{self._errors} of {self._errors + self._good} answers said that it does not serve"
+                f"{self._errors} of {self._errors + self._good} replies said that the service is "
+                "not serving"
             )
             self._open(Cause.FAILING, why, now_ms)
 
     def on_timeout(self, transaction: str, now_ms: int) -> None:
-        """A message of any kind was not answered in time."""
+        """Record that a message of any kind was not answered in time."""
         if not self._policy.failures:
             return
         self._note_failure(now_ms)
@@ -170,7 +171,8 @@ class Breaker:
             self.last_error = "no answer"
             self._open(
                 Cause.SILENT,
-                f"attempts time out; no answer came since the first timeout, {silent_ms} ms ago",
+                "attempts are timing out, and no reply has arrived since the first timeout "
+                f"{silent_ms} ms ago",
                 now_ms,
             )
 
@@ -223,10 +225,12 @@ class Breaker:
         open_ms = now_ms - self.since_ms
         self.state, self.since_ms = BreakerState.CLOSED, now_ms
         self._reset(now_ms)
-        self._on_change(self, f"it answers again; it was open for {open_ms} ms")
+        self._on_change(
+            self, f"the service is answering again; the breaker was open for {open_ms} ms"
+        )
 
     def _note_failure(self, now_ms: int) -> None:
-        """Begin a new window if this is the first failure or the old window is over."""
+        """Start a new window if this is the first failure or the current window has ended."""
         if not self.has_failures or (
             self.state is BreakerState.CLOSED and now_ms - self._window_ms >= WINDOW_MS
         ):

@@ -84,7 +84,7 @@ from raytx.orchestrator.wire.records import (
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
-_SHARD_IS_FULL = "the shard admits no more open transactions"
+_SHARD_IS_FULL = "the shard has reached its limit of open transactions"
 
 
 class Coordinator:
@@ -120,7 +120,7 @@ class Coordinator:
         self._newest = admission.newest(sagas.values())
         self._needs = {name: admission.needs_of(saga) for name, saga in self._newest.items()}
         self._open_max = open_max
-        # How many steps may wait for one service
+        # How many steps may wait for one service.
         self._waiting_max = max(1, open_max // 2)
         # How many steps may wait for the external calls of one operation.
         self._outside_max = max(1, open_max // 4)
@@ -380,7 +380,7 @@ class Coordinator:
 
     @property
     def next_due_ms(self) -> int | None:
-        """When to call `tick` next; None if there is nothing to wait for."""
+        """When to call `tick` next; None if no timer is set."""
         return self._timers.next_ms
 
     @property
@@ -583,7 +583,7 @@ class Coordinator:
     def _join(self, txn: Transaction, subscriber: Subscriber) -> None:
         """Add a caller that waits for a transaction's outcome or cancels the transaction."""
         if txn.run_state is RunState.NEW:
-            # The log may still bind the key to another transaction
+            # The log may still bind the key to another transaction.
             txn.subscribers.append(subscriber)
         elif self._recovery.fits(subscriber, txn.begun):
             self._recovery.join(txn, [subscriber])
@@ -640,7 +640,7 @@ class Coordinator:
             for subscriber in subscribers:
                 self._call.ask_to_retry(subscriber.caller)
         else:
-            # The key is bound to another transaction
+            # The key is bound to another transaction.
             assert result.stored is not None, result.status
             mine = [Subscriber(caller, record.fingerprint) for caller in txn.callers]
             self._answer(result.stored, [*mine, *subscribers])
@@ -687,7 +687,7 @@ class Coordinator:
                     "unknown_to_log",
                     "CRITICAL",
                     txn.id,
-                    message="the log has no Begun of an open transaction",
+                    message="the log has no Begun record for an open transaction",
                 )
             )
             return

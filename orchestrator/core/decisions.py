@@ -24,7 +24,7 @@ from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision
 FAULT_ATTEMPTS = 8
 # The parked flow is then retried with exponential backoff.
 FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
-# The codes of a step that failed without having been refused
+# The codes of a step that failed without having been refused.
 STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _HELD = RunState.HELD
@@ -94,7 +94,7 @@ class Decisions:
         """Apply the stored decision: finish every step, and report the outcome."""
         if txn.decided is not None:
             if txn.decided.decision is not decided.decision:
-                raise InvariantViolation(f"{txn!r}: the log answered two decisions")
+                raise InvariantViolation(f"{txn!r}: the log returned two different decisions")
             return
         # If this process did not propose the decision, an earlier incarnation has counted it.
         if txn.deciding is not None:

@@ -14,7 +14,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
 from raytx.orchestrator.wire.records import TransactionState
 
-# The id of a timer that concerns no transaction
+# The id of a timer that concerns no transaction.
 NO_TRANSACTION = ""
 # How often to check whether a message to a paused service can be sent.
 PAUSED_CHECK_MS = 1_000
@@ -23,7 +23,7 @@ _PREPARE = Kind.PREPARE
 
 
 class Delivery:
-    """Turns a step's progress into commands; it never decides which message a step gets."""
+    """Turns a step's progress into commands, but never chooses which message to send."""
 
     def __init__(self, call: CoreCall, timers: Timers, policy: ServiceLimitsPolicy) -> None:
         self.service_limits = ServiceLimits(policy, call.log)
@@ -54,7 +54,7 @@ class Delivery:
             self.arm(txn, due_ms)
         exclusive = False
         if progress.execution:
-            # Other transactions may be waiting for its locks
+            # Send without delay, because other transactions may be waiting for this step's locks.
             self._call.effects.urgent.add(step.service)
             exclusive = kind is _PREPARE and txn.execution is not None and txn.execution.exclusive
         self._call.effects.commands[step.service].append(
@@ -100,7 +100,7 @@ class Delivery:
             self._timers.arm(txn.id, due_ms)
 
     def arm_tick(self, due_ms: int) -> None:
-        """Set a timer that concerns no transaction, so that `Coordinator.tick` is called."""
+        """Set a timer that belongs to no transaction, so that `Coordinator.tick` is called."""
         self._timers.arm(NO_TRANSACTION, due_ms)
 
     def blocked_by_pause(self, txn: Transaction, progress: StepProgress, kind: Kind) -> bool:

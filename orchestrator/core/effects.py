@@ -26,7 +26,7 @@ from raytx.orchestrator.wire.records import DueRequest, Record
 # The next deployment usually takes over within seconds.
 DRAINING_RETRY_MS = 1_000
 DATABASE_RETRY_MS = 1_000
-NOT_THE_OWNER = "this shard does not own the partition (yet)"
+NOT_THE_OWNER = "this shard does not currently own the partition"
 
 
 @dataclass(slots=True)
@@ -37,10 +37,10 @@ class Effects:
         records: to append in this order; each result goes to `Coordinator.appended`.
         commands: by service; they may be lost, duplicated and reordered.
         urgent: services whose commits and rollbacks must not be deferred.
-        outcomes: already durable.
+        outcomes: replies to clients, all of which are already durable.
         fenced: partitions whose epoch was refused as stale: ask the log who owns them.
         withdrawn: (service, transaction, step) of commands to drop if they have not been sent yet.
-        due: to ask the log which sleepers are due; the answer goes to `Coordinator.wake`.
+        due: a query for the sleepers that are due; the log's reply goes to `Coordinator.wake`.
     """
 
     records: list[Record] = field(default_factory=list)
@@ -112,12 +112,14 @@ class CoreCall:
         self.answer(caller, rejection(caller, code, message))
 
     def reject_key_conflict(self, caller: ReplyTo, transaction: str) -> None:
-        message = f"the key is bound to transaction {transaction}, with another saga or input"
+        message = (
+            f"the key is bound to transaction {transaction}, which has a different saga or input"
+        )
         self.reject(caller, ErrorCode.KEY_CONFLICT, message)
 
     def reject_disk_full(self, caller: ReplyTo) -> None:
         message = (
-            "the transaction log's disk is full and nothing was begun: free some space, then "
+            "the transaction log's disk is full, so nothing was started: free some space, then "
             "submit again with the same key"
         )
         self.reject(caller, ErrorCode.DISK_FULL, message)
@@ -153,7 +155,7 @@ class Lookup(NamedTuple):
     key: str
     # If this is empty, the transaction is looked up by key.
     transaction: str
-    # The answer if the log does not know the transaction; by default E_UNKNOWN
+    # The answer if the log does not know the transaction; by default E_UNKNOWN.
     default: OutcomeMessage | None = None
     # The caller's action or event; None if the caller only waits for the outcome.
     request: ActRequest | SignalRequest | None = None
@@ -165,7 +167,7 @@ class LogEvent(NamedTuple):
     """A line of the event log for operators; the shell writes it."""
 
     event: str
-    # A loguru level
+    # The name of a loguru level.
     level: str
     transaction: str
     service: str = ""
@@ -179,7 +181,7 @@ class LogEvent(NamedTuple):
 def rejection(
     caller: ReplyTo, code: str, message: str, retry_after_ms: int = 0, service: str = ""
 ) -> OutcomeMessage:
-    """A definite refusal: nothing was begun. `service` is the one that caused it, if any."""
+    """Build a definite refusal; `service` is the service that caused it, if any."""
     return OutcomeMessage(
         caller.number,
         "",
@@ -204,8 +206,8 @@ def database_away(number: int, waiting_for: str) -> OutcomeMessage:
         OutcomeStatus.RETRY,
         [],
         ErrorCode.UNAVAILABLE,
-        f"the transaction log waits for {waiting_for}; this submit began nothing, an earlier one "
-        "with the same key may have",
+        f"the transaction log is waiting for {waiting_for}; this submit started nothing, but an "
+        "earlier one with the same key may have",
         retry_after_ms=DATABASE_RETRY_MS,
     )
 
@@ -215,7 +217,7 @@ def draining_rejection(caller: ReplyTo) -> OutcomeMessage:
     return rejection(
         caller,
         ErrorCode.DRAINING,
-        "the deployment is about to be stopped and begins nothing new",
+        "the deployment is about to stop and is not accepting new transactions",
         DRAINING_RETRY_MS,
     )
 

@@ -125,7 +125,7 @@ class Executions:
 
     def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
         """Handle a service's inquiry about a lock row, which may wound the transaction."""
-        # Once the decision is on its way to the log, the locks must stay
+        # Ignore wounds once a decision has been proposed, because the locks must then stay.
         if txn.deciding is not None or txn.decided is not None:
             return
         if txn.run_state is RunState.QUEUED or txn.is_parked:
@@ -145,7 +145,7 @@ class Executions:
         if txn.flow is None:
             txn.add_step(step)
         else:
-            # The next execution may ask for other steps
+            # Remove the step, because the next execution may ask for different steps.
             txn.remove_step(step.name)
         execution.releasing -= 1
         return not execution.releasing
@@ -196,7 +196,7 @@ class Executions:
 
 
 def execution_of(txn: Transaction) -> Execution:
-    """The current execution. Its number contains the epoch, so recovery starts a later one."""
+    """Return the current execution number; it includes the epoch, so recovery raises it."""
     if txn.execution is None:
         wakes = 0 if txn.flow is None else len(txn.flow.records.wakes)
         txn.execution = Execution(first_execution(txn.epoch) + wakes * EXECUTIONS_PER_WAKE)

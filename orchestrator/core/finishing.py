@@ -67,10 +67,10 @@ class Finishing:
         self.request_trial: Callable[[Transaction], None]
 
     def finish(self, txn: Transaction) -> None:
-        """Send commits, rollbacks and performs and report the outcome, as far as possible now."""
+        """Send whichever commits, rollbacks and performs are ready, and report the outcome."""
         assert txn.decided is not None
         commit = txn.state is _COMMITTING
-        # A flow's COMMIT names its steps; every other step is rolled back, even one that refused
+        # A flow's COMMIT names its steps; every other step is rolled back, even one that refused.
         named = None if txn.decided.commits is None else set(txn.decided.commits)
         for progress in txn.steps.values():
             if progress.phase >= _FINISHING or progress.step.is_performed:
@@ -80,7 +80,7 @@ class Finishing:
             elif progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None:
                 self._rollback_in_order(txn, progress)
             else:
-                # Its prepare was never sent: there is nothing to undo
+                # The step's prepare was never sent, so there is nothing to undo.
                 txn.move_step(progress, StepEvent.SKIP)
         self.report_outcome(txn)
         self.perform_ready(txn)
@@ -137,7 +137,7 @@ class Finishing:
     def perform_ready(
         self, txn: Transaction, acknowledged: Step | StagedStep | None = None
     ) -> None:
-        """Send Perform to the steps after the decision whose inputs are known.
+        """Send each perform whose inputs are known, once the decision is durable.
 
         Steps after an abort wait for the rollbacks. A step is parked if it reads the result of a
         step that an operator resolved, because that result stays unknown. Pass `acknowledged` if
@@ -161,8 +161,8 @@ class Finishing:
                     txn,
                     progress,
                     ErrorCode.SERVICE_UNAVAILABLE,
-                    f"it reads the result of {', '.join(unknown)}, which an operator resolved: the "
-                    "service has not reported that result",
+                    f"this step needs the result of {', '.join(unknown)}, which an operator "
+                    "resolved and whose service has not reported a result",
                 )
 
     def perform(self, txn: Transaction, progress: StepProgress) -> None:
@@ -191,7 +191,7 @@ class Finishing:
         if not txn.is_finished or txn.state not in (_COMMITTING, _ABORTING):
             return
         if txn.saga is None and txn.flow is None:
-            # Without the saga's definition it is unknown which steps must be acknowledged
+            # Without the saga's definition it is unknown which steps must be acknowledged.
             return
         if not txn.ended:
             txn.ended = True
@@ -200,7 +200,7 @@ class Finishing:
             self.counts.end(
                 txn.begun.saga, txn.decided.code, self._call.wall_ms - txn.decided.at_ms
             )
-        # Resolved steps are retried until their ledgers agree
+        # Resolved steps are retried until their ledgers agree.
         if txn.is_unsettled:
             self._open.update_slot(txn)
             return
@@ -242,7 +242,9 @@ class Finishing:
             and self._call.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX
         ):
             # This step has no deadline, so waiting forever would block the log's retention.
-            self._park(txn, progress, ErrorCode.TIMEOUT, f"has waited for a day: {reply.message}")
+            self._park(
+                txn, progress, ErrorCode.TIMEOUT, f"the step has waited for a day: {reply.message}"
+            )
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
             delay_ms = policy.backoff_ms_max
@@ -250,7 +252,7 @@ class Finishing:
 
     def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Mark a step as one that needs an operator; its message is retried slowly."""
-        # An operator can resolve a step only after the decision
+        # An operator can resolve a step only after the decision.
         if progress.parked or txn.ended or txn.decided is None:
             return
         progress.parked = txn.may_be_parked = True
@@ -281,7 +283,7 @@ class Finishing:
             txn.apply_until_ms = 0
         self.report_outcome(txn)
         if progress.kind is _ROLLBACK:
-            # Earlier rollbacks and the steps after an abort do not wait for a parked rollback
+            # Earlier rollbacks and the steps after an abort do not wait for a parked rollback.
             self.finish(txn)
 
     def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
@@ -304,7 +306,7 @@ class Finishing:
             self._send_finish(txn, progress, Kind.ROLLBACK)
 
     def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
-        """The request of a perform; None if its builder fails or may not run now."""
+        """Build a perform's request; return None if its builder fails or may not run yet."""
         if isinstance(progress.step, StagedStep):
             why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
             self._park(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
@@ -340,13 +342,13 @@ def _performs_to_try(
     if txn.saga is None or txn.flow is not None or txn.state is not _COMMITTING:
         return [p.step for p in txn.steps.values() if p.step.is_performed]
     if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
-        # The results of all prepares are known, so only the direct successors can be ready
+        # The results of all prepares are known, so only the direct successors can be ready.
         return txn.saga.followers[acknowledged.name]
     return txn.saga.performs
 
 
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:
-    """Whether a commit that was repeated only to fetch its result found no committed row.
+    """Whether a commit that was resent only to fetch its result found no committed row.
 
     That happens if the step was added to the saga after the transaction had ended.
     """

@@ -40,7 +40,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
 def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
     """Answer an inquiry about a transaction that exists only in the log."""
     if stored.flow is not None and stored.flow.wake_ms is not None:
-        # A sleeper needs no locks. If it is cancelled, its holds are rolled back when it wakes
+        # A sleeper needs no locks. If it is cancelled, its holds are rolled back when it wakes.
         is_over = inquiry.execution or _may_roll_back(stored.flow, inquiry.step)
         return _release(inquiry, epoch) if is_over else None
     return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
@@ -67,7 +67,7 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
     """The commit or rollback of a step of a decided transaction."""
     kind = fate_of(decided, inquiry.step, is_locking=inquiry.execution > 0)
     if kind is Kind.COMMIT and inquiry.execution and not decided.execution:
-        # The flow committed a run without locking steps
+        # The flow committed without any locking steps, so this lock row must be released.
         return _release(inquiry, epoch)
     execution = inquiry.execution and finishing_execution(decided, kind)
     return Command(
@@ -85,8 +85,9 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
 def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """Whether to drop a lock row of an earlier execution.
 
-    Such a row normally stays, so that the new execution reads the same values after a crash. It
-    must go if its transaction waits for a lock, as it may be part of a deadlock, or is idle.
+    Such a row is normally kept, so that the new execution reads the same values after a crash. It
+    must be dropped if its transaction is idle, or is waiting for a lock and so may be part of a
+    deadlock.
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
@@ -97,7 +98,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
 
 
 def _may_roll_back(records: FlowRecords, step: str) -> bool:
-    """Whether a sleeper has abandoned a step, and no other has to be rolled back before it."""
+    """Whether a sleeper has abandoned this step, and no other must be rolled back first."""
     abandoned = records.abandoned()
     if step not in abandoned:
         return False

@@ -11,9 +11,9 @@ from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import StepProgress, Transaction, Wait
 from raytx.orchestrator.wire.records import Parked, StoredTransaction
 
-# Shorter waits are not worth two records
+# A wait is recorded only after this time, because a shorter one is not worth two records.
 RECORD_AFTER_MS = 1_000
-# A reason that keeps changing, such as a position in a queue, must not fill the log
+# A reason that keeps changing, such as a position in a queue, must not fill the log.
 RECORD_EVERY_MS = 60_000
 NO_REASON = "no reason given"
 _ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
@@ -52,7 +52,7 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
     if txn.deciding is None and is_confirmed(txn):
         for name, wait in txn.waits.items():
             progress = txn.steps[name]
-            # While a poll is under way, `due_ms` is its timeout and says nothing about the wait
+            # While a poll is under way, `due_ms` is its timeout and says nothing about the wait.
             is_answered = progress.answered_attempt == progress.attempt
             if _needs_record(wait, wall_ms, progress.due_ms - now_ms if is_answered else 0):
                 wait.recorded_reason, wait.recorded_ms = wait.reason, wall_ms

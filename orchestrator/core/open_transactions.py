@@ -5,7 +5,7 @@ from __future__ import annotations
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.wire.ids import partition_of
 
-# This many parked or waiting transactions count as one open transaction at admission
+# This many parked or waiting transactions count as one open transaction at admission.
 PARKED_PER_SLOT = 8
 
 
@@ -41,7 +41,7 @@ class OpenTransactions:
             del self.by_key[txn.begun.key]
 
     def update_slot(self, txn: Transaction) -> None:
-        """Compute again whether a transaction takes a whole slot or is idle."""
+        """Recompute whether a transaction takes a whole slot or is idle."""
         is_open, saga = txn.id in self.by_id, txn.begun.saga
         is_waiting = is_open and txn.is_waiting
         if is_waiting or (is_open and txn.is_parked):

@@ -40,7 +40,7 @@ WHO_CHARS_MAX = 256
 # A step name has up to 64 characters, plus the number that a flow appends to a repeated name.
 STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}")
 REASON_CHARS_MAX = 1_000
-_UNDECIDED = "it is not decided yet, so no step can be resolved: cancel it, or wait"
+_UNDECIDED = "the transaction is not decided yet, so no step can be resolved: cancel it, or wait"
 
 
 class OperatorActions:
@@ -55,11 +55,11 @@ class OperatorActions:
     ) -> None:
         self._call = call
         self._open, self._protocol, self._recovery = open_transactions, protocol, recovery
-        # The callers of each record that is on its way to the log
+        # The callers of each record that is on its way to the log.
         self._callers: dict[Act | Resolved, list[ReplyTo]] = {}
 
     def act(self, caller: ReplyTo, request: ActRequest) -> None:
-        """Check an action and append its record; it is done when the record is durable."""
+        """Validate an action and append its record; the action runs once that is durable."""
         txn = self._open.by_id.get(request.transaction)
         if (problem := _problem_of(request)) is not None:
             self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
@@ -87,7 +87,7 @@ class OperatorActions:
             )
 
     def act_on_sleeper(self, caller: ReplyTo, request: ActRequest) -> None:
-        """Handle an action on an undecided flow that only the log has."""
+        """Handle an action on an undecided flow that exists only in the log."""
         if request.kind is ActKind.CANCEL:
             act = Act(request.transaction, request.kind, request.who, request.reason, request.at_ms)
             self._append(caller, act)
@@ -136,10 +136,12 @@ class OperatorActions:
         elif progress is None:
             known = ", ".join(txn.steps) or "none: its saga is not in the deployed app"
             self._call.reject(
-                caller, ErrorCode.INVALID_INPUT, f"step: no {request.step!r}; its steps are {known}"
+                caller,
+                ErrorCode.INVALID_INPUT,
+                f"step: the transaction has no step {request.step!r}; its steps are {known}",
             )
         elif progress.resolved:
-            self._report([caller], txn.id, 0, f"step {request.step!r} was resolved before")
+            self._report([caller], txn.id, 0, f"step {request.step!r} has already been resolved")
         elif not progress.parked:
             self._refuse(caller, f"step {request.step!r} is {_state_of(progress)}, not parked")
         else:
@@ -178,7 +180,7 @@ class OperatorActions:
 
     def _resolve(self, txn: Transaction, progress: StepProgress) -> None:
         """Count the step as acknowledged, now that the log has stored the resolution."""
-        # The service may have answered in the meantime
+        # The service may have answered in the meantime.
         if progress.resolved or progress.phase is Phase.DONE:
             return
         # The shell may still have the perform queued for its next connection.
@@ -189,7 +191,7 @@ class OperatorActions:
         self._protocol.finishing.end_if_done(txn)
 
     def _append(self, caller: ReplyTo, record: Act | Resolved) -> None:
-        """Append the record, once: a client may send the same action several times."""
+        """Append the record only once, even if a client sends the same action several times."""
         callers = self._callers.setdefault(record, [])
         if not callers:
             self._call.append(record)
@@ -217,7 +219,7 @@ def check_act(who: object, reason: object, step: object = "") -> str | None:
     if not isinstance(reason, str) or len(reason) > REASON_CHARS_MAX:
         return f"reason: must be text of at most {REASON_CHARS_MAX} characters"
     if not isinstance(step, str) or len(step) > STEP_CHARS_MAX:
-        return f"step: must be the name of a step, at most {STEP_CHARS_MAX} characters"
+        return f"step: must be a step name of at most {STEP_CHARS_MAX} characters"
     for name, text in (("who", who), ("reason", reason.replace("\n", "")), ("step", step)):
         if not is_encodable(text):
             return f"{name}: must be valid UTF-8"
@@ -229,7 +231,7 @@ def check_act(who: object, reason: object, step: object = "") -> str | None:
 def _problem_of(request: ActRequest) -> str | None:
     """Return an error message for an invalid request; not every client validates requests."""
     if not is_id(request.transaction):
-        return "transaction: an id is 32 lower-case hexadecimal digits"
+        return "transaction: must be an id of 32 lower-case hexadecimal digits"
     return check_act(request.who, request.reason, request.step)
 
 

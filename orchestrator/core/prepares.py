@@ -73,13 +73,13 @@ class Prepares:
         self._call, self._delivery = call, delivery
         self._attempts, self._executions, self._decisions = attempts, executions, decisions
         self._service_limits, self._serializable = delivery.service_limits, executions.serializable
-        # Set by `FlowStages`
+        # `FlowStages` sets this attribute.
         self.flows: FlowDriver
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
         """Send a step's first prepare, unless the breaker of its service holds it back."""
         if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
-            # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo
+            # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
         step = progress.step
         if isinstance(step, StagedStep):
@@ -146,7 +146,7 @@ class Prepares:
             self._delivery.resend(txn, progress, unanswered=unanswered)
 
     def time_out(self, txn: Transaction, progress: StepProgress) -> None:
-        message = f"its timeout passed while {_waited_for(txn, progress)}"
+        message = f"timed out while {_waited_for(txn, progress)}"
         if progress.error_code:
             message += f"; last: {progress.error_code}: {progress.error_message}"
         self._fail_step(txn, progress, ErrorCode.TIMEOUT, clipped(message))
@@ -155,7 +155,7 @@ class Prepares:
         """Abort a transaction whose deadline has passed, or that has held locks for too long."""
         # Find the steps that were sent or are being held back.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
-        # The rollback of an abandoned step is to blame only if a prepare has waited for it
+        # The rollback of an abandoned step is to blame only if a prepare has waited for it.
         pending = [p for p in pending if p.phase is not Phase.FINISHING] or pending
         if self._call.now_ms < txn.deadline_ms:
             why = describe_hold(txn)
@@ -243,5 +243,5 @@ def _waited_for(txn: Transaction, progress: StepProgress) -> str:
     if (lock := txn.lock_wait_of(progress)) is not None:
         return f"{text}: {describe_wait(lock)}"
     if calls := progress.outside_calls:
-        return f"{text}, which waited for an answer from outside (calls: {calls})"
+        return f"{text}, which was waiting for an external system (calls: {calls})"
     return f"{text}: {txn.waits[progress.step.name].reason}" if progress.waits else text

@@ -182,7 +182,8 @@ class Recovery:
         if members_of(begun.input) is None and (subscriber.fingerprint or b"").startswith(
             begun.fingerprint
         ):
-            # An earlier release stored the input, without the classes in its unions
+            # An earlier release stored this input, and did not record the classes of its union
+            # members.
             return True
         txn, saga = self._open.by_id.get(begun.transaction), self._newest.get(begun.saga)
         if saga is None or (txn is not None and txn.trust is not Trust.TRUSTED):
@@ -206,13 +207,13 @@ class Recovery:
             return
         if self._is_open(txn) and txn.performs_waiting:
             self._protocol.finishing.perform_ready(txn)
-            # A builder that still lacks a result gets a trial of its own
+            # A request builder that is still waiting for a result gets a separate trial later.
             if any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values()):
                 txn.trust = Trust.SUSPECT
         self._end_trial(txn)
 
     def tick(self) -> None:
-        """Resume the next batch; when a suspect's trial is over, start the next one's."""
+        """Resume the next batch, and start the next suspect's trial if the last one is over."""
         self._resume_next()
         if self._trial is None:
             return
@@ -229,7 +230,7 @@ class Recovery:
             self._delivery.arm_tick(now_ms + INTERVAL_MS)
 
     def acquit(self, txn: Transaction) -> None:
-        """End the trial of a flow that is about to sleep, so that its mark does not stay."""
+        """End the trial of a flow that is about to sleep, so that it does not stay marked."""
         if self._is_on_trial(txn):
             self._end_trial(txn)
 
@@ -249,7 +250,7 @@ class Recovery:
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
     ) -> list[Subscriber]:
         """Return the subscribers that match this transaction, and answer the others at once."""
-        # The input of a quarantined transaction may crash its validators
+        # The input of a quarantined transaction may crash its validators.
         is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
         found = []
         for subscriber in subscribers:
@@ -299,7 +300,7 @@ class Recovery:
         if self._is_open(txn) and txn.run_state is not RunState.HELD:
             if txn.flow is not None and txn.flow.is_marked:
                 # Keep the flow marked, or recovery would apply the deadline of its last wake.
-                code, why = ErrorCode.FLOW_FAILED, "it is running again after a fault"
+                code, why = ErrorCode.FLOW_FAILED, "the flow is running again after a fault"
                 self._call.append(
                     Parked.park(
                         txn.id, WHOLE_TRANSACTION, self._call.wall_ms, code=code, message=why
@@ -324,9 +325,9 @@ class Recovery:
             txn.decision_may_be_lost = True
             self._protocol.decisions.hold_lost_decision(txn)
             return PendingRecovery(txn, stored)
-        # A retry may commit but not abort, also after the flow has slept again
+        # After an operator's retry, the flow may commit but not abort, even if it has slept again.
         txn.decision_may_be_lost = stored.retried_after_loss and stored.decided is None
-        # The mark is a record, so `recoveries` counts the crashes since the trial began
+        # The mark is a record, so `recoveries` counts the crashes since the trial began.
         is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
         if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:
             txn.trust = Trust.QUARANTINED
@@ -334,7 +335,7 @@ class Recovery:
                 self._mark(
                     txn,
                     ErrorCode.QUARANTINED,
-                    "its shard crashed while it was tried alone: no user code runs for it",
+                    "its shard crashed while it was tried alone, so no more user code runs for it",
                 )
         pending = PendingRecovery(txn, stored)
         is_doubted = is_interrupted or stored.recoveries >= self._quarantine_after
@@ -408,7 +409,7 @@ class Recovery:
         if txn.decided is not None:
             # The sleeper's cancellation was stored while the flow was queued for resumption.
             return
-        # A flow can be cancelled and finished without its definition
+        # A flow can be cancelled and finished without its definition.
         if txn.saga is None and (txn.flow is None or not (stored.decided or txn.cancelled)):
             self._mark_undefined(txn, stored.decided)
             return
@@ -473,8 +474,8 @@ class Recovery:
     def _has_final_outcome(self, stored: StoredTransaction, watermark_ms: int) -> bool:
         """Whether the outcome can be reported without asking the services for results.
 
-        A committed saga has results, which only the ledgers store. Below the watermark they may
-        have forgotten them, and the outcome says that they are missing.
+        A committed saga has results, which only the ledgers store. Below the watermark the ledgers
+        may have purged them, and the outcome then reports them as missing.
         """
         if stored.state is TransactionState.COMMITTED and stored.flow is None:
             is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
@@ -563,7 +564,7 @@ def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
         return False
     if stored.decided is None:
         return True
-    # The requests that follow a flow's commit are in the log
+    # The requests of a flow's after_commit steps are already stored in the log.
     is_logged = txn.flow is not None and stored.decided.decision is Decision.COMMIT
     return txn.performs_waiting > 0 and not is_logged
 

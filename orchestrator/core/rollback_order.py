@@ -1,4 +1,4 @@
-"""Which rollbacks have to wait for others, in a saga with `RollbackOrder.REVERSED`.
+"""Determines which rollbacks must wait for others in a saga with `RollbackOrder.REVERSED`.
 
 A saga's steps are rolled back in the reverse order of `after`, and a flow's steps stage by stage.
 Parked rollbacks and locking steps never delay other rollbacks. `has_locks` says whether the app has
@@ -16,11 +16,11 @@ from raytx.orchestrator.definitions.saga import Step
 
 
 def must_wait(txn: Transaction, step: Step | StagedStep, *, has_locks: bool) -> bool:
-    """Whether a later step has yet to be rolled back."""
+    """Whether a later step must be rolled back first."""
     if isinstance(step, StagedStep):
         return step.stage < _stage_to_roll_back(txn)
     assert txn.saga is not None
-    # A direct successor waits for its own successors, unless it is parked or a locking step
+    # A direct successor waits for its own successors, unless it is parked or a locking step.
     may_be_skipped = txn.may_be_parked or has_locks
     for later in txn.saga.prepares if may_be_skipped else txn.saga.dependents[step.name]:
         other = txn.steps[later.name]
@@ -36,7 +36,7 @@ def must_wait(txn: Transaction, step: Step | StagedStep, *, has_locks: bool) -> 
 
 def steps_before(txn: Transaction, step: Step | StagedStep, *, has_locks: bool) -> Iterable[str]:
     """The steps that may have waited for the rollback of this one."""
-    # `_stage_to_roll_back` skips parked steps, which are still unsent after a restart
+    # `_stage_to_roll_back` skips parked steps, which are still unsent after a restart.
     if isinstance(step, StagedStep) and txn.flow is not None and not txn.may_be_parked:
         stage = _stage_to_roll_back(txn)
         steps = txn.flow.records.stages[stage].steps if UNLOGGED < stage < step.stage else ()

@@ -46,11 +46,11 @@ class BreakerReport(NamedTuple):
 class ServiceLimits:
     """Limits for each service, so that a slow or failed one does not affect the others.
 
-    Each service has a bulkhead, which refuses new transactions while too many steps wait for it; a
-    timeout that follows its response times, because retries make a slow service slower; a retry
-    budget; and a circuit breaker. Steps that wait for an external call or a lock are counted
-    separately, by operation, and block only the sagas that need that operation. Steps that wait on
-    `NotYet` are not counted, and have a retry budget of their own.
+    Each service has a bulkhead, an adaptive timeout, a retry budget and a circuit breaker. The
+    bulkhead refuses new transactions while too many steps wait for the service. The timeout follows
+    the service's response times, because retries make a slow service slower. Steps that wait for an
+    external call or a lock are counted separately, by operation, and block only the sagas that need
+    that operation. Steps that wait on `NotYet` are not counted, and have their own retry budget.
     """
 
     def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
@@ -166,7 +166,7 @@ class ServiceLimits:
         )
 
     def find_down(self, services: Iterable[str], now_ms: int) -> str:
-        """The first of these services whose breaker allows no new transaction; "" if none."""
+        """Return the first of these services whose breaker blocks new transactions, or ""."""
         for name in services:
             found = self._services.get(name)
             if found is not None and not found.breaker.may_begin(now_ms):
@@ -196,7 +196,7 @@ class ServiceLimits:
             if found is None:
                 continue
             if found.waiting >= waiting_max:
-                return Overload(name, f"too many transactions wait for {name}")
+                return Overload(name, f"too many transactions are waiting for {name}")
             if (
                 found.awaiting_outside
                 and (count := found.awaiting_outside[operation]) >= outside_max
@@ -206,7 +206,7 @@ class ServiceLimits:
                     if found.has_locks
                     else f"external calls that {operation!r} of {name} has made"
                 )
-                return Overload(name, f"{count} transactions wait for {what}")
+                return Overload(name, f"{count} transactions are waiting for {what}")
         return None
 
     def may_find_overload(self, waiting_max: int, outside_max: int) -> bool:

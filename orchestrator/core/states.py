@@ -81,11 +81,11 @@ class Trust(IntEnum):
 
 
 class Phase(IntEnum):
-    """How far this process has taken a step."""
+    """A step's progress through the protocol in this process."""
 
-    # Nothing has been sent
+    # Nothing has been sent.
     WAITING = 0
-    # The prepare is sent, and there is no vote yet
+    # The prepare is sent, and there is no vote yet.
     SENT = 1
     YES = 2
     # The step was refused, has timed out, or is no longer awaited.
@@ -126,6 +126,6 @@ STEP_TRANSITIONS: dict[tuple[Phase, StepEvent], Phase] = {
     (Phase.REFUSED, StepEvent.SEND_FINISH): Phase.FINISHING,
     (Phase.RELEASING, StepEvent.SEND_FINISH): Phase.FINISHING,
     (Phase.FINISHING, StepEvent.ACKNOWLEDGE): Phase.DONE,
-    # An operator has resolved a perform
+    # An operator has resolved a perform.
     (Phase.FINISHING, StepEvent.SKIP): Phase.DONE,
 }

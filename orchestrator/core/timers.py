@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 
-# Timers are kept in buckets of this length, so that setting one costs a dictionary write
+# Timers are kept in buckets of this length, so that setting one costs a dictionary write.
 BUCKET_MS = 20
 
 

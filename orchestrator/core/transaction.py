@@ -83,14 +83,14 @@ class Transaction(msgspec.Struct, eq=False):
     # None if this version of the saga is not in the deployed app.
     saga: Saga | None
     epoch: int
-    # Set for a flow, whose `steps` grow with its stages
+    # Set for a flow, whose `steps` grow with its stages.
     flow: FlowProgress | None = None
     # None until the transaction is involved with locks.
     execution: Execution | None = None
     id: str = ""
     # The partition of the id, which is also the partition of the key.
     partition: int = 0
-    # The validated model, for the request builders
+    # The validated input model, which is passed to the request builders.
     input: Any = None
     state: TransactionState = TransactionState.PREPARING
     run_state: RunState = RunState.NEW
@@ -115,9 +115,9 @@ class Transaction(msgspec.Struct, eq=False):
     # transaction.
     subscribers: list[Subscriber] = []
     steps: dict[str, StepProgress] = {}
-    # The results that request builders have needed so far, decoded, by step
+    # The results that request builders have needed so far, decoded, by step.
     results: dict[str, Any] = {}
-    # Whether `plan_finish` has run; recovery runs it at once for a stored decision
+    # Whether `plan_finish` has run; recovery runs it at once for a stored decision.
     is_finish_planned: bool = False
     # The next four counters are derived from `steps` (see `_counted`), and cached because every
     # message needs them. The first counts the preparing steps that have no result yet.
@@ -176,7 +176,7 @@ class Transaction(msgspec.Struct, eq=False):
             self.unapplied -= not progress.step.is_performed
 
     def set_result(self, progress: StepProgress, result: bytes | None) -> None:
-        """Store the result of a step, or forget it with None."""
+        """Store a step's result, or clear it if the result is None."""
         if not progress.step.is_performed:
             self.votes_missing += (result is None) - (progress.result is None)
         progress.result = result
@@ -206,7 +206,7 @@ class Transaction(msgspec.Struct, eq=False):
     def check(self) -> None:
         """Raise `InvariantViolation` unless the counters and states agree with the steps.
 
-        The simulator calls this after every event. It takes too long for a running shard.
+        The simulator calls this after every event. It is too slow for a running shard.
         """
         counters = self.votes_missing, self.performs_waiting, self.unfinished, self.unapplied
         if counters != (counted := _counted(self.steps.values())):
@@ -221,11 +221,17 @@ class Transaction(msgspec.Struct, eq=False):
     def _invariants(self) -> Iterator[tuple[bool, str]]:
         phases = [progress.phase for progress in self.steps.values()]
         decided, flow = self.decided, self.flow
-        yield decided is None or self.deciding is None, "a decision ends every proposal"
+        yield decided is None or self.deciding is None, "no proposal remains after the decision"
         yield decided is not None or self.state is _PREPARING, "only a decision changes the state"
         yield self.run_state is not RunState.NEW or not any(phases), "nothing is sent before Begun"
-        yield self.run_state is not RunState.HELD or decided is None, "a decision releases it"
-        yield self.run_state is not RunState.HELD or Phase.SENT not in phases, "it awaits no vote"
+        yield (
+            self.run_state is not RunState.HELD or decided is None,
+            "a decided transaction is not held",
+        )
+        yield (
+            self.run_state is not RunState.HELD or Phase.SENT not in phases,
+            "a held transaction awaits no vote",
+        )
         yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
         is_marked = any(progress.parked for progress in self.steps.values())
         yield self.may_be_parked or not is_marked, "may_be_parked covers every parked step"
@@ -307,8 +313,8 @@ class Transaction(msgspec.Struct, eq=False):
     def resolve(self, progress: StepProgress) -> None:
         """Count a parked step as acknowledged, since an operator resolved it.
 
-        Its commit or rollback is retried until its ledger agrees. A step that is performed holds
-        nothing, so it is not sent again.
+        The step's commit or rollback is still retried until its ledger agrees. A perform holds
+        nothing, so it is not resent.
         """
         progress.resolved = progress.parked = self.may_be_parked = True
         if progress.step.is_performed:
@@ -418,7 +424,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def results_known(self) -> bool:
         """Whether the outcome of a commit can be reported: every result is known or parked."""
-        # A flow's results are in its records
+        # A flow's results are in its records.
         return (
             not self.votes_missing
             or self.flow is not None
@@ -440,15 +446,15 @@ class StepProgress(msgspec.Struct, eq=False):
     # The execution of that message; 0 for a compensating step.
     execution: int = 0
     attempt: int = 0
-    # The newest attempt with an answer that was not final
+    # The newest attempt with an answer that was not final.
     answered_attempt: int = 0
-    # When the current attempt is retried
+    # When to retry the current attempt.
     due_ms: int = NEVER_MS
-    # When its flow gives up on the prepare
+    # When the step's flow gives up on the prepare.
     timeout_ms: int = NEVER_MS
     # The message's request, built once so that every retry carries the same bytes.
     request: bytes = b""
-    # The stored vote
+    # The stored vote.
     result: bytes | None = None
     # The error from the last transient reply.
     error_code: str = ""
@@ -470,7 +476,7 @@ class StepProgress(msgspec.Struct, eq=False):
     earlier_tries: int = 0
     # Whether the service's latest reply was `NotYet`.
     waits: bool = False
-    # Attempts that were answered with `NotYet`; they do not count towards `attempts_max`
+    # Attempts that were answered with `NotYet`; they do not count towards `attempts_max`.
     polls: int = 0
 
     @property
@@ -496,11 +502,11 @@ class Execution(msgspec.Struct, eq=False):
     is_wounded: bool = False
     # The lock that each waiting step needs, by step name.
     waiters: dict[str, AwaitedLock] = {}
-    # Steps of the previous execution whose rollback has not been acknowledged
+    # Steps of the previous execution whose rollback has not been acknowledged.
     releasing: int = 0
     # When the execution exceeds the time limit for holding locks, on the shard's clock.
     expires_ms: int = NEVER_MS
-    # A step and a key that it has locked, if an inquiry has named one
+    # A (step, key) pair that this execution has locked, if an inquiry has reported one.
     held: tuple[str, str] | None = None
 
 
@@ -520,16 +526,16 @@ class ServiceLoad:
     )
 
     def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
-        # By step: ms from the first attempt of its prepare to the vote
+        # By step: the ms from the first prepare attempt to the vote.
         self.prepared: dict[str, Histogram] = {}
         # By step: ms from the first commit, rollback or perform to its acknowledgement.
         self.finished: dict[str, Histogram] = {}
-        # Steps that wait for the service itself
+        # Steps that wait for the service itself.
         self.waiting = 0
-        # Steps whose service waits for an external call or a lock, by operation
+        # Steps whose service waits for an external call or a lock, by operation.
         self.awaiting_outside: Counter[str] = Counter()
         self.has_locks = False
-        # Moving average of the time to answer a first attempt
+        # Moving average of the time to answer a first attempt.
         self.answer_ms = 0.0
         self.budget, self.poll_budget = budget, poll_budget
         self.breaker = breaker
@@ -618,12 +624,14 @@ def build_request(txn: Transaction, step: Step, new_context: ContextMaker = fres
         abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
     request = step.build(Context(txn.id, txn.input, results, abort), new_context)
     if len(request) > REQUEST_BYTES_MAX:
-        raise BuilderError(f"made a request of {len(request)} bytes, at most {REQUEST_BYTES_MAX}")
+        raise BuilderError(
+            f"made a request of {len(request)} bytes, but the limit is {REQUEST_BYTES_MAX}"
+        )
     return request
 
 
 def is_ready(txn: Transaction, step: Step) -> bool:
-    """Whether all steps that this one comes after have voted yes."""
+    """Whether all of this step's predecessors have voted yes."""
     for name in step.after:  # noqa: SIM110 - runs for every vote; a generator takes twice as long
         if txn.steps[name].phase is not _VOTED:
             return False
@@ -631,7 +639,7 @@ def is_ready(txn: Transaction, step: Step) -> bool:
 
 
 def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
-    """Whether a step that prepares is committed or rolled back.
+    """Return the decision (commit or rollback) that applies to a preparing step.
 
     A flow's COMMIT names the steps that commit. Lock rows follow the decision's execution instead,
     because the rollback of one step would drop the rows that commit too.
@@ -654,11 +662,12 @@ def unknown_results(txn: Transaction, step: Step | StagedStep) -> list[str]:
         return []
     assert txn.saga is not None
     names = []
-    # Normally a step's own predecessors were known when it was sent
+    # Normally only direct predecessors need checking, because their own predecessors' results were
+    # known when they were sent.
     for name in txn.saga.ancestors[step.name] if txn.recovered or txn.may_be_parked else step.after:
         progress = txn.steps[name]
         known = progress.phase is _DONE or progress.result is not None
-        # The result of a perform that an operator resolved stays unknown
+        # The result of a perform that an operator resolved stays unknown.
         if progress.step.after_commit:
             known = progress.phase is _DONE and not progress.resolved
         if not known:

@@ -22,10 +22,11 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Reply, Status
 from raytx.orchestrator.wire.records import TransactionState
 
-# A timer takes memory until it is due, and most flows end or sleep long before their deadline
+# The first timer is short, because a timer uses memory until it is due and most flows end or sleep
+# long before their deadline.
 FIRST_TIMER_MS = 1_000
-# These enum members are needed for every message, and looking one up costs as much as calling a
-# function. So they are bound once, here and in other modules of the core.
+# Every message needs these enum members, and looking one up costs as much as a function call. They
+# are therefore bound to globals, here and in other modules of the core.
 _SENT, _FINISHING = Phase.SENT, Phase.FINISHING
 _NEW = RunState.NEW
 _FENCED = Status.FENCED
@@ -110,7 +111,7 @@ class TwoPhaseCommit:
             self.prepares.abort_at_deadline(txn)
         # Iterate over a copy, because a flow that gives up on a step may add other steps.
         for progress in list(txn.steps.values()):
-            # No step is due while a decision is on its way
+            # No step is due while a decision is on its way.
             if progress.timeout_ms <= now_ms:
                 self.prepares.time_out(txn, progress)
             elif progress.due_ms <= now_ms:
@@ -155,7 +156,7 @@ class TwoPhaseCommit:
         self._delivery.arm(txn, due_ms)
 
     def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:
-        # A flow forgets the steps of its earlier executions
+        # A flow forgets the steps of its earlier executions.
         if txn.flow is None or not reply.execution:
             self._delivery.log(
                 txn,

@@ -1,1 +1,1 @@
-"""What users write: sagas, flows with their `Tx`, and the settings of a deployment."""
+"""The definitions that users write: sagas, flows with their `Tx`, and deployment settings."""

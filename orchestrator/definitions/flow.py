@@ -60,11 +60,11 @@ class Flow(Saga, Generic[InputT, ValueT]):
     services: Sequence[FlowService]
     events: Sequence[Event[Any]] = ()
     steps: Sequence[Step] = ()
-    # By "service.operation", and by "service.method"
+    # The callable operations, keyed by both "service.operation" and "service.method".
     targets: Mapping[str, Target] = field(init=False, repr=False)
     by_event: Mapping[str, Event[Any]] = field(init=False, repr=False)
     value_type: Any = field(init=False, repr=False)
-    # None without a return annotation: callers then get plain data
+    # None if `run` has no return annotation, in which case callers get plain data.
     value_codec: Codec | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:

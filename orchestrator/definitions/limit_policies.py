@@ -11,10 +11,9 @@ class BreakerPolicy:
 
     Args:
         failures: how many different transactions must have failed; 0 = it never opens.
-        silent_ms: how long after the first timeout nothing must have come from the service.
-            Together with the time of an attempt (1 s or more) it must be more than a slow answer
-            takes.
-        probe_ms: the time in which a few probes may be sent while it is open.
+        silent_ms: how long the service must stay silent after the first timeout. This plus the
+            timeout of an attempt (1 s or more) must exceed the latency of a slow reply.
+        probe_ms: an open breaker allows a few probes per interval of this length.
     """
 
     failures: int = 10

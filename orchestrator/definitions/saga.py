@@ -68,7 +68,7 @@ InputT = TypeVar("InputT", default=Any)
 if TYPE_CHECKING:
 
     class _Duration:
-        """A field that takes milliseconds or a `timedelta`, and holds milliseconds."""
+        """A field that accepts milliseconds or a `timedelta`, and stores milliseconds."""
 
         def __get__(self, instance: object, owner: type) -> int: ...
         def __set__(self, instance: object, value: int | timedelta) -> None: ...
@@ -117,7 +117,7 @@ class Context(msgspec.Struct, Generic[InputT], frozen=True):
 
 
 class BuilderError(Exception):
-    """A request builder failed; the message says how and in which line, without secrets."""
+    """A request builder failed; the message gives the error and line, without secrets."""
 
     def __init__(self, did: str, traceback: str = "") -> None:
         super().__init__(did)
@@ -137,8 +137,8 @@ class Step:
         operation: the service's operation; defaults to the step's name.
         request: builds the request (plain data or a pydantic model) from a `Context`; pure.
         after: names of the steps that must be prepared first; the request can use their results.
-        compensation: what the rollback of this step is called (release, refund, cancel). `App`
-            requires it for a step that prepares, except at a `SerializableService`.
+        compensation: the name of this step's rollback (release, refund, cancel). `App` requires it
+            for a step that prepares, except at a `SerializableService`.
         after_commit: the step has no prepare and is never undone; it is performed once COMMIT is
             durable.
         after_abort: the step has no prepare; it is performed once the rollbacks of an abort are
@@ -184,7 +184,7 @@ class Step:
         object.__setattr__(self, "label", self.name)
         if self.after_commit and self.after_abort:
             raise _definition(
-                f"step {self.name!r} is both after_commit and after_abort: make two steps of it"
+                f"step {self.name!r} is both after_commit and after_abort: split it into two steps"
             )
         if self.is_performed and self.compensation:
             raise _definition(
@@ -193,15 +193,15 @@ class Step:
             )
         if self.after_abort and self.after:
             raise _definition(
-                f"step {self.name!r} is after_abort, so it follows the rollbacks and reads no "
-                "results: remove its after"
+                f"step {self.name!r} is after_abort, so it runs after the rollbacks and cannot "
+                "read results: remove its after= argument"
             )
 
     def build(self, context: Context, new_context: ContextMaker = fresh_context) -> bytes:
         """Call the request builder; returns the encoded request.
 
         Raises:
-            BuilderError: it raised, or did not return plain data.
+            BuilderError: the builder raised an exception, or did not return plain data.
         """
         run = new_context().run
         try:
@@ -244,7 +244,8 @@ class Saga:
     name: str
     input: type[BaseModel]
     steps: Sequence[Step]
-    # Lets type checkers tell a saga from a flow, whose input and value they check
+    # This lets type checkers distinguish a saga from a flow, whose input and return value they
+    # check.
     is_flow: ClassVar[Literal[False]] = False
     version: int = 1
     if TYPE_CHECKING:
@@ -254,30 +255,30 @@ class Saga:
     business_key: Callable[[Any], str] | None = None
     rollback_order: RollbackOrder = RollbackOrder.PARALLEL
     example: Callable[[int], Any] | None = None
-    # Whether the model allows inputs that are nested to any depth
+    # Whether the model allows inputs that are nested to any depth.
     open_ended: bool = field(init=False)
     by_name: Mapping[str, Step] = field(init=False)
-    # Names in topological order: the steps before a step are in earlier layers
+    # The step names in topological layers; a step's predecessors are in earlier layers.
     layers: tuple[tuple[str, ...], ...] = field(init=False)
     # The direct and indirect predecessors of each step.
     ancestors: Mapping[str, frozenset[str]] = field(init=False)
     # The ancestors in sorted order, because set order varies between processes and requests must
     # not.
     reads: Mapping[str, tuple[str, ...]] = field(init=False)
-    # The steps that prepare
+    # The steps that have a prepare phase.
     prepares: tuple[Step, ...] = field(init=False)
     # The preparing steps that have no predecessor.
     roots: tuple[Step, ...] = field(init=False)
-    # The steps that are performed after the commit
+    # The steps that are performed after the commit.
     performs: tuple[Step, ...] = field(init=False)
     # The steps that are performed after an abort, and then all the other steps.
     abort_performs: tuple[Step, ...] = field(init=False)
     commit_steps: tuple[Step, ...] = field(init=False)
-    # The preparing steps that name a step in `after`
+    # The preparing steps that name a step in `after`.
     dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
     # The after_commit steps that name a step in `after`.
     followers: Mapping[str, tuple[Step, ...]] = field(init=False)
-    # The preparing steps with their services, stored with every commit: see `steps_of`
+    # The preparing steps and their services, stored with every commit; see `steps_of`.
     outline: str = field(init=False)
 
     def __post_init__(self) -> None:
@@ -342,8 +343,8 @@ class Saga:
         """
         if self.example is None:
             raise _definition(
-                f"saga {self.name!r} has no example: add example=..., a function that makes the "
-                "input number n"
+                f"saga {self.name!r} has no example: add example=..., a function that returns the "
+                "nth sample input"
             )
         try:
             return input_reader(self.input)(self.example(number))
@@ -382,7 +383,8 @@ class Saga:
         if len(payload) > INPUT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
-                f"{self.name}: input of {len(payload)} bytes, at most {INPUT_BYTES_MAX}",
+                f"{self.name}: the input has {len(payload)} bytes, but the limit is "
+                f"{INPUT_BYTES_MAX}",
             )
         if self.open_ended:
             self._check_depth(payload)
@@ -418,7 +420,8 @@ class Saga:
         if len(payload) > INPUT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
-                f"{self.name}: input of {len(payload)} bytes, at most {INPUT_BYTES_MAX}",
+                f"{self.name}: the input has {len(payload)} bytes, but the limit is "
+                f"{INPUT_BYTES_MAX}",
             )
         try:
             data = decode_plain(payload)
@@ -457,7 +460,7 @@ class Saga:
 
 
 def in_ms(duration: int | timedelta) -> int:
-    """A duration in milliseconds, rounded up; anything but a `timedelta` is returned as it is."""
+    """Convert a `timedelta` to milliseconds, rounding up; return other values unchanged."""
     if isinstance(duration, timedelta):
         return -(-duration // timedelta(milliseconds=1))
     return duration
@@ -520,12 +523,13 @@ def _check_function(what: str, function: Any, argument: str) -> None:
     )
     if inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called):
         raise _definition(
-            f"{what} is `async def`, but is called without await: write `def`; what must be "
-            "awaited belongs in a service"
+            f"{what} is `async def`, but is called without await: write `def`, and move any "
+            "awaited work into a service"
         )
     if inspect.isgeneratorfunction(called):
         raise _definition(
-            f"{what} is a generator, but its result is used as it is: write return instead of yield"
+            f"{what} is a generator, but must return its result directly: write return instead of "
+            "yield"
         )
     try:
         signature_of(function).bind(None)
@@ -534,7 +538,7 @@ def _check_function(what: str, function: Any, argument: str) -> None:
             f"{what} must be a function of {argument} alone; it takes {signature_of(function)}"
         ) from None
     except ValueError:
-        # A function written in C may have no signature
+        # A function written in C may have no signature.
         return
 
 
@@ -542,7 +546,8 @@ def _index(saga: str, steps: Sequence[Step]) -> dict[str, Step]:
     by_name: dict[str, Step] = {}
     if len(steps) > STEPS_MAX:
         raise _definition(
-            f"saga {saga!r} has {len(steps)} steps, at most {STEPS_MAX}: make several sagas"
+            f"saga {saga!r} has {len(steps)} steps, but the limit is {STEPS_MAX}: split it into "
+            "several sagas"
         )
     for step in steps:
         if step.name in by_name:
@@ -580,7 +585,7 @@ def _layers(saga: str, by_name: Mapping[str, Step]) -> tuple[tuple[str, ...], ..
         )
         if not layer:
             stuck = ", ".join(repr(name) for name in by_name if name not in placed)
-            raise _definition(f"saga {saga!r}: steps {stuck} come after each other in a cycle")
+            raise _definition(f"saga {saga!r}: steps {stuck} depend on each other in a cycle")
         placed.update(layer)
         layers.append(layer)
     return tuple(layers)

@@ -13,7 +13,7 @@ from raytx.orchestrator.definitions.limit_policies import BreakerPolicy, Service
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import config_error
 
-# How long an outcome waits for its commits or rollbacks by default
+# How long an outcome waits for its commits or rollbacks by default.
 APPLY_WAIT_MS = 1_000
 PROTOCOL_VERSION = 1
 Probability = Annotated[float, Field(ge=0, le=1)]
@@ -35,7 +35,7 @@ class Transport(StrEnum):
 
     # Direct connections between the processes.
     DIRECT = "direct"
-    # Ray actor calls
+    # Calls through Ray's actor API.
     RAY = "ray"
 
 
@@ -59,7 +59,7 @@ class FaultSettings(_Strict):
         default=0, ge=0, le=600_000, description="extra delay for some prepares and performs"
     )
     tail_probability: Probability = Field(
-        default=0.0, description="share of them that get the extra delay"
+        default=0.0, description="fraction of prepares and performs that get the extra delay"
     )
     hang: Probability = Field(
         default=0.0, description="the attempt does nothing and is never answered"
@@ -113,7 +113,7 @@ class Settings(_Strict):
     quarantine_after: int = Field(
         default=5,
         ge=1,
-        description="after this many shard crashes without progress, a transaction is tried alone",
+        description="a transaction is tried alone after this many shard crashes without progress",
     )
     repeats_per_s: int = Field(
         default=100,
@@ -139,7 +139,8 @@ class Settings(_Strict):
         default=4_000,
         ge=0,
         le=600_000,
-        description="how long the service must also have been silent since the first timeout",
+        description="how long a service must stay silent after the first timeout before its "
+        "breaker opens",
     )
     breaker_probe_ms: int = Field(
         default=1_000,
@@ -205,7 +206,7 @@ class Settings(_Strict):
         )
         return ServiceLimitsPolicy(self.repeats_per_s, self.repeats_percent, breaker)
 
-    # The name that earlier releases offered
+    # The name that earlier releases offered.
     flow_control = service_limits
 
     def pack(self) -> bytes:

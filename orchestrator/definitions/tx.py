@@ -59,7 +59,7 @@ Pending = Coroutine[object, None, T]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
-# A function that has caught this many `FlowError`s is in a loop that will not end
+# A function that has caught this many `FlowError`s is in a loop that will not end.
 _MISUSES_MAX = 100
 
 
@@ -74,7 +74,7 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
 
     Args:
         code: a stable word such as REJECTED, at most 64 characters; reported in the outcome.
-        message: for a person to read; it is stored and shown, so leave secrets out.
+        message: a human-readable explanation. It is stored and shown, so leave secrets out.
 
     Raises:
         ValueError: the code is empty, too long or has control characters.
@@ -82,7 +82,9 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
 
     def __init__(self, code: str, message: str = "") -> None:
         if not 1 <= len(code) <= CODE_CHARS_MAX or has_control_characters(code):
-            raise ValueError(f"an abort's code is a plain word of 1 to {CODE_CHARS_MAX} characters")
+            raise ValueError(
+                f"an abort's code must be a plain word of 1 to {CODE_CHARS_MAX} characters"
+            )
         # `str()` of a `(str, Enum)` member would give its name instead of its value.
         text = str.__str__(code)
         super().__init__(f"{text}: {message}" if message else text)
@@ -177,8 +179,8 @@ class Event(Generic[BodyT]):
         if len(payload) > EVENT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
-                f"event {self.name}: body of {len(payload)} bytes, at most {EVENT_BYTES_MAX}: "
-                "send a reference to the data instead",
+                f"event {self.name}: the body has {len(payload)} bytes, but the limit is "
+                f"{EVENT_BYTES_MAX}: send a reference to the data instead",
             )
         return payload
 
@@ -194,7 +196,7 @@ class Target(NamedTuple):
 
     service: str
     operation: str
-    # "prepare", "transact" or "perform"
+    # The kind of handler: "prepare", "transact" or "perform".
     part: str
     read_result: Callable[[bytes], BaseModel]
     request: Codec
@@ -216,7 +218,7 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     answer: StepAnswer | None = None
     # Whether the step belongs to a `gather` that raised.
     abandoned: bool = False
-    # The request before it was encoded; only on replay
+    # The request before encoding, kept only during replay.
     given: Any = None
 
 
@@ -243,7 +245,7 @@ class Ask(msgspec.Struct):
 
 
 class Asked:
-    """Everything that one execution of a function has asked for, and the first rule it broke."""
+    """The requests of one execution of a function, and the first rule that it broke."""
 
     __slots__ = (
         "_counts",
@@ -276,15 +278,15 @@ class Asked:
         self.gathers: list[list[FlowStep]] = []
         # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
-        # The first rule that the function has broken, which ends the flow
+        # The first rule that the function has broken, which ends the flow.
         self.fatal: FlowError | None = None
         # The site of a `gather` that raised after its locking steps had run, which forces an abort.
         self.failed_gather: CallSite | None = None
-        # Whether the function is running now, and is not being closed
+        # Whether the function is running now, and is not being closed.
         self.is_running = False
-        # Whether a `gather` that has raised is closing its other branches
+        # Whether a `gather` that has raised is closing its other branches.
         self.is_closing_branches = False
-        # Whether the log has stages that the function has not reached yet
+        # Whether the log has stages that the function has not reached yet.
         self.is_replaying = False
         self.has_waited = False
         self.has_branch_contexts = True
@@ -306,8 +308,8 @@ class Asked:
         # An earlier release allowed this await, so it must be tolerated on replay.
         if self.checked().is_closing_branches and not self.is_replaying:
             self.refuse(
-                "a branch cannot await anything after another one has failed their tx.gather: "
-                "move this out of its `finally` or bare `except:`"
+                "a branch cannot await anything after another branch of its tx.gather has "
+                "failed: move this await out of the `finally` or bare `except:`"
             )
         return self
 
@@ -316,7 +318,7 @@ class Asked:
         branches: Collection[tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
         site: CallSite,
     ) -> None:
-        """Close branches, each in its context. If one raises, the rest close with the function."""
+        """Close each branch in its context; if one raises, the rest close with the function."""
         for branch, _ in branches:
             self.awaitables.setdefault(branch, site)
         was_closing, self.is_closing_branches = self.is_closing_branches, True
@@ -365,9 +367,13 @@ class Asked:
     ) -> FlowStep:
         payload = self._encoded(target, request)
         if len(payload) > REQUEST_BYTES_MAX:
-            self.refuse(f"the request has {len(payload)} bytes, at most {REQUEST_BYTES_MAX}")
+            self.refuse(
+                f"the request has {len(payload)} bytes, but the limit is {REQUEST_BYTES_MAX}"
+            )
         if len(self.steps) + len(self.performs) >= FLOW_STEPS_MAX:
-            self.refuse(f"a flow has at most {FLOW_STEPS_MAX} steps: put more items into a request")
+            self.refuse(
+                f"a flow has at most {FLOW_STEPS_MAX} steps: batch more items into each request"
+            )
         service, operation, part = target[:3]
         name = operation if name is None else self._name(name)
         self._counts[name] = count = self._counts.get(name, 0) + 1
@@ -394,7 +400,7 @@ class Asked:
     def duration_ms(self, timeout: timedelta) -> int:
         if not isinstance(timeout, timedelta) or timeout > FLOW_WAIT_MS_MAX * _MS:
             self.refuse(f"timeout must be a timedelta of at most 90 days; got {timeout!r}")
-        # The time left until a date may be negative
+        # Use at least 1 ms, because the time left until a date may be negative.
         return max(timeout // _MS, 1)
 
     def track(self, coroutine: Coroutine[Any, Any, T], origin: CallSite | FlowStep) -> Pending[T]:
@@ -593,7 +599,9 @@ class Tx:
         asked = self._asked.checked()
         target = asked.target_of(handler)
         if target.part != "perform":
-            asked.refuse(f"{_spelled(target)} is not a perform: call it with await tx.step")
+            asked.refuse(
+                f"{_spelled(target)} is not a perform_ handler: call it with await tx.step"
+            )
         asked.performs.append(asked.new_step(target, request, name, finish_retry, caller_site()))
 
     def wait(
@@ -607,7 +615,7 @@ class Tx:
         Args:
             event: one of the flow's `events`.
             timeout: at most 90 days, which is the default.
-            item: tells events of one name apart, such as one approval for each seller.
+            item: distinguishes events with the same name, such as one approval for each seller.
 
         Returns:
             An awaitable of the event's body.
@@ -638,7 +646,9 @@ class Tx:
             )
         until_ms = -((_EPOCH - when) // _MS)
         if until_ms - asked.now_ms > FLOW_WAIT_MS_MAX:
-            asked.refuse(f"{when} is more than 90 days away: sleep several times")
+            asked.refuse(
+                f"{when} is more than 90 days away: split the sleep into several shorter ones"
+            )
         return asked.track(self._sleep(WaitFor(site, until_ms=max(until_ms, 0))), site)
 
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
@@ -706,7 +716,7 @@ class Tx:
                     results[index] = stop.value
                     del running[index]
                 except Exception as error:  # noqa: BLE001 - raised below
-                    # A bug in one branch must not hide behind an abort in another
+                    # An abort in one branch must not hide a bug in another.
                     if failure is None or (
                         isinstance(cause_of(failure), Abort)
                         and not isinstance(cause_of(error), Abort)
@@ -720,7 +730,7 @@ class Tx:
 
 
 def cause_of(error: BaseException) -> BaseException:
-    """Unwrap an exception group from `except*` to its bugs, or else to its first `Abort`."""
+    """Return the bugs in an exception group from `except*`, or else its first `Abort`."""
     if not isinstance(error, BaseExceptionGroup):
         return error
     return error.split(Abort)[1] or cause_of(error.exceptions[0])

@@ -135,7 +135,7 @@ class Shard(Actor):
         self._wounded = UnknownTransactions(WOUND_REPEAT_MS)
         self._loader = Loader(self._log, self._loaded)
         self._meter = ShardMeter(self._endpoint.refused)
-        # None unless the setting `tracing` asks for spans
+        # None unless the setting `tracing` asks for spans.
         self._spans: ShardSpans | None = None
         asyncio.get_running_loop().set_exception_handler(self._uncaught)
         self._spawn(self._recover())
@@ -199,7 +199,7 @@ class Shard(Actor):
         return encode(pauses)
 
     async def drain(self, lease_ms: int) -> bytes:
-        """Begin no new transactions for a while.
+        """Stop admitting new transactions for a while.
 
         Args:
             lease_ms: for how long; 0 to admit transactions again.
@@ -271,9 +271,10 @@ class Shard(Actor):
                 "superseded",
                 level="WARNING",
                 code=ErrorCode.FENCED,
-                message="the log belongs to another run of the deployment: this process ends",
+                message="the log belongs to another run of the deployment, so this process is "
+                "exiting",
             )
-            self._process.end(SupersededError("another process is this shard"))
+            self._process.end(SupersededError("another process has taken over this shard"))
         self._core.watermark_ms = taken.watermark_ms
         self._exempt, self._stamp, self._history = taken.exempt, taken.stamp, taken.history
         self._restarts = taken.restarts
@@ -434,7 +435,10 @@ class Shard(Actor):
         refused = [lookup.subscriber.caller for lookup in self._loader.add(lookups)]
         self._send_outcomes(
             [
-                (reply_to, retry_message(reply_to.number, "too many requests wait for the log"))
+                (
+                    reply_to,
+                    retry_message(reply_to.number, "too many requests are waiting for the log"),
+                )
                 for reply_to in refused
             ]
         )
@@ -442,7 +446,7 @@ class Shard(Actor):
     def _loaded(self, found: Sequence[Found]) -> None:
         effects, now_ms = Effects(), self._now_ms()
         for lookup, stored in found:
-            # A transaction that is restored from this copy sends its commits under this stamp
+            # A transaction that is restored from this copy sends its commits under this stamp.
             self._stamp = max(self._stamp, stored.stamp if stored else 0)
             effects.include(self._core.loaded(lookup, stored, now_ms))
         self._apply(effects)
@@ -479,7 +483,7 @@ class Shard(Actor):
         found = [one for one in answer if not isinstance(one, str)]
         # A replaced shard may read decisions that are newer than any of its own appends.
         self._stamp = max(self._stamp, 0, *(stored.stamp for stored in found))
-        # The core's watermark rises only with appends, and an idle shard makes none
+        # The core's watermark rises only with appends, and an idle shard makes none.
         retained_ms = self._process.wall_ms() - self._settings.retention_ms
         watermark_ms = max(self._core.watermark_ms, retained_ms)
         by_id = {stored.begun.transaction: stored for stored in found}
@@ -489,7 +493,7 @@ class Shard(Actor):
                 commands.append(command)
             elif stored is None:
                 self._report_unknown(inquiry)
-        # The service must go on asking about an abandoned step in case its rollback fails
+        # The service must go on asking about an abandoned step in case its rollback fails.
         releasing = {command.transaction for command in commands if not command.execution}
         sleepers = (one for one, stored in by_id.items() if is_asleep(stored))
         return [*asleep, *(one for one in sleepers if one not in releasing)]
@@ -504,7 +508,8 @@ class Shard(Actor):
                 transaction=inquiry.transaction,
                 step=inquiry.step,
                 code=ErrorCode.UNKNOWN,
-                message="a service holds a prepared row of a transaction the log never saw",
+                message="a service holds a prepared row of a transaction that the log does not "
+                "know",
             )
 
     def _check_owner(self, partition: int) -> None:
@@ -545,16 +550,16 @@ class Shard(Actor):
                 "fenced_by_foreign_epoch",
                 level="CRITICAL",
                 code=ErrorCode.FENCED,
-                message=f"partition {partition}: a service knows a higher epoch than the log",
+                message=f"partition {partition}: a service has seen a higher epoch than the log",
             )
         elif ownership is Ownership.STALE:
             log_event(
                 "superseded",
                 level="WARNING",
                 code=ErrorCode.FENCED,
-                message="this shard's partitions have a newer epoch: this process ends",
+                message="this shard's partitions have a newer epoch, so this process is exiting",
             )
-            self._process.end(SupersededError("another process is this shard"))
+            self._process.end(SupersededError("another process has taken over this shard"))
         elif ownership is Ownership.MOVED:
             if self._spans is not None:
                 self._spans.dropped(partition)
@@ -595,9 +600,10 @@ class Shard(Actor):
 
 
 class ServiceChannel(Channel[Command, Reply]):
-    """A shard's commands to one service, and the replies.
+    """Carries a shard's commands to one service, and that service's replies.
 
-    These are not methods of the shard, since Ray wraps every method of an actor, which costs time.
+    These methods are kept out of the shard's class, because Ray adds overhead to every method of an
+    actor.
     """
 
     key = attrgetter("transaction", "step")

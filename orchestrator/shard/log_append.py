@@ -137,7 +137,8 @@ class Appender:
                 records.append(EpochRecord(epoch, record))
         reply = await self._durable(records)
         sent = [one.record for one in records]
-        # The log answers only the first records if their stored transactions are large
+        # Requeue the rest, because the log answers only the first records if the reply would be too
+        # large.
         self._queue[:0] = sent[len(reply.results) :]
         answered = zip(sent[: len(reply.results)], reply.results, strict=True)
         self._deliver([*answered, *fenced], reply)

@@ -32,7 +32,7 @@ class LoadPort(Protocol):
 class Loader:
     """Loads the transactions that the core looks up, in batches.
 
-    Refusing a submit takes a lookup, so a lookup must cost next to nothing.
+    Every refused submit requires a lookup, so lookups must be very cheap.
 
     Args:
         port: the log.

@@ -53,7 +53,7 @@ class ShardMeter:
             self._count(notice.event, notice.service, notice.code)
 
     def lost(self, service: str) -> None:
-        """Count that a service stopped answering."""
+        """Count an occasion on which a service stopped answering."""
         self._count("service_lost", service, "")
 
     def rejected(self, code: str, message: str) -> None:
@@ -68,7 +68,7 @@ class ShardMeter:
         services: Mapping[str, Outstanding],
         restarts: int,
     ) -> dict[str, Any]:
-        """Return all metrics; during recovery, without a core, only those of the process."""
+        """Return all metrics, or only the process's metrics while recovery is under way."""
         figures = MetricsSnapshot(self.since_ms)
         figures.value("serving", int(appender is not None))
         figures.value("restarts", restarts)
@@ -90,7 +90,7 @@ class ShardMeter:
 
     def _count(self, event: str, service: str, code: str) -> None:
         key = (event, service, code)
-        # Services choose their codes freely, so the number of series is limited
+        # Services choose their codes freely, so the number of series is limited.
         if key not in self._noticed and len(self._noticed) >= SERIES_MAX:
             key = (event, service, OTHER)
         self._noticed[key] = self._noticed.get(key, 0) + 1

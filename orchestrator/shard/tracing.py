@@ -99,7 +99,7 @@ class _Traced:
             },
         )
         self.steps: dict[str, _Open] = {}
-        # The attempt under way, by step
+        # The attempt under way, by step.
         self.attempts: dict[str, tuple[Kind, int, Span]] = {}
 
     def step(self, name: str, service: str, now_ns: int) -> _Open:
@@ -165,7 +165,7 @@ class ShardSpans:
         self.broken = False
 
     def rooted(self, submits: Sequence[SubmitRequest]) -> Sequence[SubmitRequest]:
-        """Begin a new trace for each request that belongs to none.
+        """Start a new trace for each request that is not part of one.
 
         The sampling decision is thus stored durably with the transaction.
         """

@@ -141,6 +141,6 @@ class DataDirectory(Place):
             uuid = create(path)
         if known and uuid != known:
             raise refused(
-                path, f"it is another database ({uuid}) than the one created here ({known})"
+                path, f"it is a different database ({uuid}) from the one created here ({known})"
             )
         return uuid

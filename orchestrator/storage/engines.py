@@ -1,4 +1,4 @@
-"""Chooses the engine by what `--data` names: a directory, or a PostgreSQL database."""
+"""Chooses the storage engine from `--data`, which names a directory or a PostgreSQL database."""
 
 from pathlib import Path
 
@@ -21,6 +21,6 @@ def place_at(data: Path | str) -> Place:
         from raytx.orchestrator.storage.postgres.place import PostgresPlace  # noqa: PLC0415 - psycopg is an extra
     except ImportError as error:
         raise config_error(
-            f"data: PostgreSQL needs psycopg ({error}): install raytx with its extra `postgres`"
+            f"data: PostgreSQL needs psycopg ({error}): install raytx with the `postgres` extra"
         ) from None
     return PostgresPlace(url)

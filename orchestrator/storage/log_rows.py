@@ -36,15 +36,15 @@ from raytx.orchestrator.wire.records import (
     Woken,
 )
 
-# The first digits of a transaction's id: its time in units of 256 ms.
+# The number of leading digits of a transaction id that give its time in units of 256 ms.
 BUCKET_DIGITS = 10
 # Sorts after all hexadecimal digits: `x + AFTER_HEX` is above every id that begins with x.
 AFTER_HEX = "g"
 # The fixed terms of the time index. Sagas, codes and services add their own terms.
 COMMITTED, ABORTED = "committed", "aborted"
-# The column `kind` of `flow_records`
+# The values of the `kind` column of `flow_records`.
 FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2}
-# A stage that abandons steps has a kind of its own
+# The `kind` of a stage that abandons steps.
 ABANDONING = 3
 STAGE_KINDS = (FLOW_KINDS[Staged], ABANDONING)
 _KNOWN_MAX = 4_096
@@ -93,7 +93,8 @@ def decode_record(data: bytes) -> Envelope:
     envelope = _DECODER.decode(data)
     if envelope.schema > RECORD_SCHEMA:
         raise ValueError(
-            f"record schema {envelope.schema} is newer than this program's {RECORD_SCHEMA}: upgrade"
+            f"record schema {envelope.schema} is newer than this program's {RECORD_SCHEMA}: "
+            "upgrade raytx"
         )
     return envelope
 
@@ -157,7 +158,7 @@ def load_stored(
 
 
 def indexed_rows(sql: Sql, index: str, transactions: Sequence[str]) -> list[tuple[int, bytes]]:
-    """Sequence and data of the records that a table lists for these transactions, in order.
+    """Return the sequence and data of the records that an index lists for these transactions.
 
     `index` is "parkings", "resolutions", "flow_records" or "sleepers".
     """
@@ -356,7 +357,7 @@ def service_term(service: str) -> str:
 
 
 def index_terms(sql: Sql, after: str = "", end: str = "~") -> Iterator[str]:
-    """All terms of the time index between two strings, at one lookup per term."""
+    """Return all terms of the time index between two strings, using one lookup per term."""
     query = "SELECT facet FROM facets WHERE facet > ? AND facet < ? ORDER BY facet LIMIT 1"
     while after := sql.value(query, (after, end)):
         yield after

@@ -15,7 +15,7 @@ from raytx.orchestrator.wire.records import FlowRecords
 RECORDS_MIN = 16
 BYTES_MIN = 256 * 1024
 BYTES_MAX = 64 * 1024 * 1024
-# The memory that a decoded record takes beyond its encoded size
+# The memory that a decoded record takes beyond its encoded size.
 _RECORD_BYTES = 300
 _LATER = (
     "SELECT i.sequence, r.data FROM flow_records i JOIN records r USING (sequence) "

@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.processes import ProcessId, boot_id, end_process
 
 ACQUIRE_S_MAX = 10.0
 _RECORD_BYTES = 512
-_UNRECORDED = "a process that has not recorded itself"
+_UNRECORDED = "an unidentified process"
 # The polling interval, and the time that a holder gets to release the lock before it is killed.
 _POLL_S = 0.02
 
@@ -58,7 +58,7 @@ class OwnerLock:
         while not try_lock(self._fd):
             holder = read_holder(self._fd)
             if holder == this_process():
-                raise HeldError(f"{path} is held by this very process")
+                raise HeldError(f"{path} is already held by this process")
             if time.monotonic() > end_s:
                 who = holder and f"process {holder.pid} (boot {holder.boot})"
                 raise HeldError(f"{path} is held by {who or _UNRECORDED}")

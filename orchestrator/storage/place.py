@@ -26,9 +26,9 @@ from raytx.orchestrator.wire.address import ActorAddress
 DIRECTORY_SCHEMA = 1
 # How long to wait for the lock, because a process that only checks it also holds it briefly.
 LOOK_S_MAX = 0.1
-# Records which outcomes `raytx serve` has sent
+# The file that records which outcomes `raytx serve` has sent.
 WEBHOOKS = "webhooks.json"
-# The file with the number of the next sample of `raytx load`
+# The file that stores the number of the next sample for `raytx load`.
 NEXT_SAMPLE = "next_sample"
 _T = TypeVar("_T")
 
@@ -108,12 +108,12 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     """
 
     schema: int
-    # Version of the messages that the deployment understands
+    # Version of the messages that the deployment understands.
     protocol: int
-    # "starting", "serving" or "stopped"
+    # One of "starting", "serving" or "stopped".
     state: str
     namespace: str
-    # Changes at every start
+    # The id of the run, which changes at every start.
     run: str
     app: str
     app_path: list[str]
@@ -127,7 +127,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     shards: int
     # The address of Ray's GCS.
     address: str = ""
-    # Whether raytx started the Ray head, which `temp_dir`, `processes` and `servers` describe
+    # Whether raytx started the Ray head, which `temp_dir`, `processes` and `servers` describe.
     own_head: bool = False
     # The file with Ray's authentication token. If empty, the environment determines the token.
     token_path: str = ""
@@ -139,7 +139,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     # The shapes of the sagas' inputs; see `shape_of`.
     input_shapes: dict[str, dict[str, dict[str, list[str]]]] = {}
     servers: dict[str, int] = {}
-    # Names the running copy of the app's code, if there is one
+    # The name of the code copy that is running, if there is one.
     code: str = ""
     reload_error: str = ""
     host: str = ""
@@ -168,7 +168,7 @@ def split_settings(settings: Settings) -> dict[str, Any]:
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:
-    """The record after a stop; it keeps the app and the settings for the next start."""
+    """Return the record after a stop, which keeps the app and settings for the next start."""
     return msgspec.structs.replace(
         record,
         state="stopped",
@@ -281,7 +281,7 @@ class Place(ABC):
         """Replace a note durably."""
 
     def begin_run(self, run: str) -> None:  # noqa: B027 - on one machine the lock does that
-        """Let only actors of this run open the stores from now on."""
+        """Allow only the actors of this run to open the stores from now on."""
 
     def hold(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
         """Keep other machines from starting a deployment here until `release`.
@@ -316,7 +316,7 @@ class Place(ABC):
         A new directory on an unsafe file system is refused before anything is created.
         """
         if self.path.exists() and not self.path.is_dir():
-            raise _bad_directory(self.path, "it is a file; name a directory")
+            raise _bad_directory(self.path, "it is a file; specify a directory instead")
         try:
             self.check_location()
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -328,7 +328,7 @@ class Place(ABC):
         except OSError as error:
             reason = error.strerror or str(error)
             raise _bad_directory(
-                self.path, f"it cannot be written ({reason}); name one that can"
+                self.path, f"it cannot be written ({reason}); choose a writable directory"
             ) from None
 
     def lock(self, passed_on: int | None = None) -> DirectoryLock:
@@ -339,7 +339,7 @@ class Place(ABC):
         return DirectoryLock(self.path / "lock", passed_on)
 
     def is_taken(self) -> bool:
-        """Whether a process holds the lock: to run a deployment, to start one or to clean up."""
+        """Whether a process holds the lock in order to run, start or clean up a deployment."""
         with contextlib.suppress(FileNotFoundError), (self.path / "lock").open("r+b") as file:
             return not try_lock(file.fileno(), fcntl.LOCK_SH)
         return False
@@ -378,7 +378,9 @@ class Place(ABC):
         try:
             if (schema := msgspec.json.decode(data, type=_Versioned).schema) > DIRECTORY_SCHEMA:
                 raise _bad_directory(
-                    self.path, f"{path.name} has schema {schema}, newer than this program; upgrade"
+                    self.path,
+                    f"{path.name} has schema {schema}, which is newer than this program; "
+                    "upgrade raytx",
                 )
             return msgspec.json.decode(data, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -420,8 +422,8 @@ class DirectoryLock:
                 who = f"process {holder.pid}" if holder else "another process"
                 raise DefiniteError(
                     ErrorCode.DATA_DIR_IN_USE,
-                    f"a deployment runs on {directory} already ({who}): use that one, stop it "
-                    f"(`raytx down --data {directory}`), or name another directory",
+                    f"a deployment is already running on {directory} ({who}): use it, stop it "
+                    f"(`raytx down --data {directory}`), or choose another directory",
                 )
             time.sleep(LOOK_S_MAX / 10)
 

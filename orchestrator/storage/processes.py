@@ -41,7 +41,7 @@ def identify(pid: int) -> ProcessId | None:
 
 
 def is_alive(process: ProcessId) -> bool:
-    """Whether exactly this process still runs; a zombie does not."""
+    """Whether this exact process is still running; a zombie counts as dead."""
     return identify(process.pid) == process
 
 
@@ -51,7 +51,7 @@ def is_local(process: ProcessId) -> bool:
 
 
 def ask_to_end(process: ProcessId, wait_s: float) -> bool:
-    """Send SIGTERM to exactly this process, and return whether it exits in time."""
+    """Send SIGTERM to this exact process, and return whether it exits in time."""
     return wait_for_exit(process, wait_s, send=signal.SIGTERM)
 
 
@@ -62,7 +62,7 @@ def wait_for_exit(
     send: signal.Signals | None = None,
     still: Callable[[], bool] = lambda: True,
 ) -> bool:
-    """Return whether exactly this process exits in time, after an optional signal.
+    """Return whether this exact process exits in time, after an optional signal.
 
     `still` is called just before the signal is sent. If it returns False, no signal is sent.
     """
@@ -92,7 +92,7 @@ def end_process(
 
 
 def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[ProcessId]:
-    """Send SIGKILL to exactly these processes, never to the caller; returns those still alive."""
+    """Send SIGKILL to these exact processes, except the caller; return any survivors."""
     end_s = time.monotonic() + wait_s
     others = [process for process in processes if process.pid != os.getpid() and is_alive(process)]
     return [

@@ -128,7 +128,7 @@ class SqlServiceTables(ServiceTables):
 
 class SqlLogTables(LogTables):
     sql: Sql
-    # Makes the engine find the open transactions by their index
+    # A query hint that makes the engine use the index of open transactions.
     _OPEN_HINT = ""
     _long_flows: LongFlows
 

@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
 )
 
-# The values of one row, in the order of its table's columns
+# The values of one row, in the order of its table's columns.
 Columns = tuple[Any, ...]
 Rows = list[Columns]
 LOG_KIND: Final = "log"
@@ -48,7 +48,7 @@ _SHARD: Final = "shard, run, incarnation, takes, last_sequence"
 _STEP: Final = "txn, step"
 _DECIDED: Final = "state, decided_sequence, decided_ms, attempts"
 _ABORTED: Final = f"{_DECIDED}, code, message, service, step"
-# The tables that stores of earlier releases lack
+# The tables that stores of earlier releases lack.
 ADDED_TABLES: Final = {
     "resolutions": _RESOLUTION,
     "locks": LOCK_COLUMNS,
@@ -167,7 +167,7 @@ class Tables(ABC):
         """Discard an open write transaction, and release the store."""
 
     def confirm(self) -> None:  # noqa: B027 - a local owner learns of its successor in `begin`
-        """Check that this process still owns the store, before it answers without a commit."""
+        """Check that this process still owns the store, before it replies without a commit."""
 
     def has_room(self, now_ms: int) -> bool:  # noqa: ARG002 - for engines that reserve space
         """Whether new work may begin; `now_ms` may come from any clock."""
@@ -259,7 +259,7 @@ class ServiceTables(Tables):
 
     @abstractmethod
     def keys_from(self, start: str, limit: int) -> list[str]:
-        """The first keys of the state from `start` on, in order."""
+        """Return the first keys of the state, in order, starting at `start`."""
 
     @abstractmethod
     def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
@@ -305,7 +305,7 @@ class LogChanges(msgspec.Struct):
     # A commit changes no indexed column, so only the table itself has to be written.
     committed: Annotated[Rows, _update("transactions", _DECIDED)] = []
     aborted: Annotated[Rows, _update("transactions", _ABORTED)] = []
-    # The number of parked steps
+    # The number of parked steps.
     parked: Annotated[Rows, _update("transactions", "parked")] = []
     flow_records: Annotated[Rows, Write("insert", "flow_records", FLOW_RECORD_COLUMNS)] = []
     woken: Annotated[Rows, _delete("sleepers", "txn")] = []
@@ -318,7 +318,7 @@ class LogChanges(msgspec.Struct):
     # Index entries for Parked, Resolved and Act records.
     parkings: Annotated[Rows, Write("insert", "parkings", "txn, sequence")] = []
     resolutions: Annotated[Rows, Write("upsert", "resolutions", _RESOLUTION, _STEP)] = []
-    # Resolutions with which the ledger now agrees
+    # Resolutions with which the ledger now agrees.
     settled: Annotated[Rows, _delete("resolutions", _STEP)] = []
     acts: Annotated[Rows, Write("insert", "acts", "number, txn, at_ms, crc, data")] = []
     # New rows of the time index; see `TimeIndex`.
@@ -340,7 +340,7 @@ class Owner(NamedTuple):
 
 
 class ShardProgress(NamedTuple):
-    """The newest incarnation of a shard, and the highest append processed from it.
+    """The newest incarnation of a shard, and the highest append sequence processed from it.
 
     `takes` counts the incarnations that have taken partitions in this run.
     """
@@ -450,7 +450,7 @@ class LogTables(Tables):
 
     @abstractmethod
     def count_sleepers(self) -> dict[tuple[str, int], int]:
-        """Count the sleepers by saga and version, which reads all of them."""
+        """Count the sleepers by saga and version; this reads all of them."""
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:

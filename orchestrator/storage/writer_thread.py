@@ -77,7 +77,7 @@ class Writer:
             self._start_next()
 
     async def result(self, work: Callable[[], T]) -> T:
-        """Run a job; if it fails, this never returns, and the process exits or refuses to serve."""
+        """Run a job. If it fails, this never returns, and the process exits or stops serving."""
         future: asyncio.Future[T] = self._loop.create_future()
         self.run(work, lambda value: None if future.done() else future.set_result(value))
         return await future

@@ -58,7 +58,7 @@ class LogSpec(msgspec.Struct, frozen=True):
 
 
 class _Registration(msgspec.Struct, frozen=True):
-    """How many commits a service's database has, as the service reports it."""
+    """The number of commits in a service's database, as reported by the service."""
 
     name: str
     uuid: str
@@ -126,7 +126,7 @@ class TransactionLog(Actor):
         self._writer: LogWriter
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="log-reader")
         self._since_ms = self._process.wall_ms()
-        # Why the store could not be opened on the server
+        # The reason why the store could not be opened on the server, or "".
         self._unavailable = ""
         self._losses: list[Loss] = []
         self._recovering = self._spawn(self._recover())
@@ -141,7 +141,7 @@ class TransactionLog(Actor):
         _check_schema(request.schema)
         for item in request.records:
             if not is_id(item.record.transaction):
-                raise invalid_input(f"{item.record.transaction!r} is no transaction id")
+                raise invalid_input(f"{item.record.transaction!r} is not a transaction id")
         return msgspec.msgpack.encode(await (await self._serving()).append(request))
 
     async def take(self, payload: bytes) -> bytes:
@@ -201,7 +201,7 @@ class TransactionLog(Actor):
         """Store an `Act` that pauses or resumes; the reply says whether anything changed."""
         act = _ACT.decode(payload)
         if act.kind not in (ActKind.PAUSE, ActKind.RESUME) or bool(act.saga) is bool(act.service):
-            raise invalid_input("name either a saga or a service to pause or to resume")
+            raise invalid_input("specify either a saga or a service to pause or resume")
         changed = await (await self._serving()).call(
             lambda store: store.pause(act, self._process.wall_ms())
         )
@@ -326,7 +326,7 @@ class TransactionLog(Actor):
         except StoreFullError as error:
             if not self._detail:
                 log_event("disk_full", level="ERROR", code=ErrorCode.NOT_READY, message=str(error))
-            self._detail = "the disk is full: make room"
+            self._detail = "the disk is full: free some space"
         except StoreUnavailableError as error:
             self._report_unavailable(str(error))
             self._unavailable = "the database, which cannot be opened"

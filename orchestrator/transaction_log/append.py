@@ -77,7 +77,7 @@ BETWEEN_WAITS = AppendResult(AppendStatus.BETWEEN_WAITS)
 
 # How far a shard's clock may be behind the log's.
 LAG_MS_MAX = 60_000
-# A wake may load all events of its flow, so their number is limited as well as their size
+# A wake may load all events of its flow, so their number is limited as well as their size.
 EVENTS_MAX = 1_024
 # The resulting state, by decision and by whether the transaction has ended.
 _STATES: Final = {
@@ -141,7 +141,7 @@ class AppendBatch:
         self._flow_states: dict[str, tuple[int, int]] = {}
         # The up-to-date records of the flows in `known` and of the flows that begin in this batch.
         self._flows = {txn: one.flow for txn, one in self._stored.items() if one.flow is not None}
-        # Until `finish`, a sleeper is treated like any open transaction
+        # Until `finish`, a sleeper is treated like any open transaction.
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
                 self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
@@ -178,7 +178,7 @@ class AppendBatch:
         changes.slept = list(self._slept.values())
         changes.due = [(wake_ms, txn) for txn, wake_ms in self._due.items()]
         changes.flow_states = [(*state, txn) for txn, state in self._flow_states.items()]
-        # A sleeper leaves memory, so it neither holds back the watermark nor is exempt from it
+        # A sleeper leaves memory, so it neither holds back the watermark nor is exempt from it.
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
                 del self._open[txn]
@@ -198,7 +198,7 @@ class AppendBatch:
         return STORED
 
     def _cancel_key(self, record: CancelledKey) -> AppendResult:
-        """Bind a free key to an aborted transaction: a later submit under it gets that outcome."""
+        """Bind an unused key to an aborted transaction, whose outcome later submits will get."""
         bound = self._bound.get(record.key)
         if bound is not None and bound != record.transaction:
             return AppendResult(AppendStatus.BOUND, stored=self._load(bound))
@@ -387,7 +387,7 @@ class AppendBatch:
         if transaction is None or flow is None:
             return self._not_open(txn) if transaction is None else REFUSED
         if flow.wake_ms is None or flow.wait is None:
-            # The reply to the first Woken may have been lost, and only a reply resumes the flow
+            # The reply to the first Woken may have been lost, and only a reply resumes the flow.
             is_repeat = bool(flow.wakes) and flow.wakes[-1].stage == record.stage
             return self._woken_result(record) if is_repeat else REFUSED
         if record.stage != transaction.stages - 1 or record.at_ms < flow.wake_ms:
@@ -550,7 +550,7 @@ class AppendBatch:
         return None if stored is None else stored.decided
 
     def _load(self, txn: str) -> StoredTransaction:
-        """A transaction of `Known`, or a new one, including the batch's changes so far."""
+        """Return a known or new transaction, including the batch's changes so far."""
         transaction, ended_ms = self._ended.get(txn) or (self._open.get(txn), 0)
         if transaction is None:
             return self._stored[txn]
@@ -569,8 +569,8 @@ class AppendBatch:
         )
 
 
-# Plain functions, since a table of bound methods would form a reference cycle: the batch, with all
-# its rows, would stay in memory until the garbage collector runs.
+# This table holds plain functions, because bound methods would form a reference cycle. The batch
+# and all its rows would then stay in memory until the garbage collector runs.
 _HANDLERS: Final[Mapping[type, Callable[[AppendBatch, Any], AppendResult]]] = {
     Begun: AppendBatch._begun,  # noqa: SLF001
     Decided: AppendBatch._decided,  # noqa: SLF001
@@ -624,7 +624,7 @@ def act_row(number: int, act: Act, now_ms: int) -> Columns:
 
 
 def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
-    """When a transaction ended, in Unix ms: by its shard's clock, unless that is far behind.
+    """When a transaction ended (Unix ms), by its shard's clock unless that is far behind.
 
     The retention period starts at this time, and is measured by the log's clock. If the time were
     too early, a key would be forgotten as soon as its transaction had ended. The log's own clock

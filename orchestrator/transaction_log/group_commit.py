@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class _Group:
-    """Work that is written together: the jobs one by one, then all appends in one commit."""
+    """Work that is written together: each job separately, then all appends in one commit."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Callable[[LogStore], Any], asyncio.Future[Any]]] = []
@@ -126,7 +126,7 @@ class LogWriter:
             return work()
         except StoreFullError as error:
             log_event("disk_full", level="ERROR", code=ErrorCode.UNREACHABLE, message=str(error))
-            return unreachable_error("the transaction log's disk is full: make room")
+            return unreachable_error("the transaction log's disk is full: free some space")
 
     def _answer(self, answers: list[tuple[asyncio.Future[Any], Any]]) -> None:
         self._busy = False

@@ -66,8 +66,8 @@ _INDEX_TERMS = {"saga": saga_term, "code": code_term, "service": service_term}
 # SQL conditions with their values.
 Conditions = list[tuple[str, list[Any]]]
 Row = tuple[Any, ...]
-# A transaction is overdue when it is undecided this long after its deadline: normally it is decided
-# within seconds.
+# A transaction is overdue if it is still undecided this long after its deadline. Normally it is
+# decided within seconds.
 OVERDUE_MS = 10_000
 # A transaction is unfinished if it has not ended this long after its decision.
 UNFINISHED_MS = 60_000
@@ -361,7 +361,7 @@ def _index_terms(query: TransactionQuery) -> list[str]:
 
 
 def _alternatives(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
-    """The query's conditions, once for each index that finds some of its rows."""
+    """Return one set of the query's conditions for each index that finds some of its rows."""
     found = [_conditions(query) + part for part in _parts(query)]
     if not query.key:
         return found
@@ -389,7 +389,7 @@ def _parts(query: TransactionQuery) -> list[Conditions]:
 
 
 def _sleeper_condition(query: TransactionQuery) -> str:
-    """Select sleepers in a way that does not read all of them to find a few."""
+    """Build a condition that selects sleepers without scanning all of them."""
     if query.key or query.business_key or query.parked:
         return f"ended_sequence = {ASLEEP}"
     if query.state in (None, "", "open", "preparing"):

@@ -48,7 +48,7 @@ from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.records import Pauses, Record, Resolved, StoredTransaction
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
-# Another process writes the log, so there is no event to wait for.
+# Readers poll, because another process writes the log and there is no event to wait for.
 POLL_S = 0.1
 FINISHED_POLL_S = 0.05
 
@@ -96,7 +96,7 @@ class LogReader:
         found = self.named(text)
         if len(found) > 1:
             raise invalid_input(
-                f"{field}: {text!r} matches several transactions, write the id of one: "
+                f"{field}: {text!r} matches several transactions; specify one of these ids: "
                 f"{', '.join(found)}"
             )
         if found:
@@ -184,7 +184,7 @@ class LogReader:
         return ReadPosition(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
 
     def resume(self, position: ReadPosition) -> ReadPosition:
-        """Where to continue reading: after a failover, new records reuse lost numbers."""
+        """Return where to continue reading; after a failover, new records reuse lost numbers."""
         cuts = [
             last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
         ]

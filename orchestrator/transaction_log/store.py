@@ -91,7 +91,7 @@ class LogStore:
         self._watermark: Watermark
         self._sleepers: SleeperCounts
         self.last_record = 0
-        # No sleeper is due before this time
+        # No sleeper is due before this time.
         self._first_wake_ms: float
         try:
             self._load()
@@ -192,13 +192,13 @@ class LogStore:
         row = self._memory.stores.get(name)
         if row is not None and row[0] != uuid:
             return (
-                f"the database of service {name!r} is another one ({uuid}) than the log knows "
-                f"({row[0]})"
+                f"the database of service {name!r} ({uuid}) is not the one that the log has "
+                f"registered ({row[0]})"
             )
         if row is not None and sequence < row[1]:
             return (
-                f"the database of service {name!r} is an older copy: it ends at commit {sequence}, "
-                f"it had {row[1]}"
+                f"the database of service {name!r} is an older copy: it ends at commit "
+                f"{sequence}, but had reached {row[1]}"
             )
         self._on_reserved_space(lambda: self._save_store(name, uuid, sequence))
         return ""
@@ -379,7 +379,7 @@ class LogStore:
         self._memory.stores[name] = uuid, sequence
 
     def _is_fresh(self, request: AppendRequest) -> bool:
-        """Whether the append is newer than all processed before; an old duplicate must not run."""
+        """Whether the append is newer than all processed so far; old duplicates must not run."""
         run, incarnation, takes, last = self._memory.shards.get(request.shard, _NO_SHARD)
         if incarnation != request.incarnation:
             # A successor has taken all of the shard's partitions at once, so every record will be
@@ -399,7 +399,7 @@ class LogStore:
         ]
 
     def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
-        """Shorten the requests as needed, and read what the rules need: usually only the keys."""
+        """Shorten the requests as needed, and read the data that the rules need (mostly keys)."""
         keys, named, acted_on = [], set(), set()
         for record in [item.record for request in requests for item in request.records]:
             if isinstance(record, (Begun, CancelledKey)):
@@ -436,7 +436,7 @@ class LogStore:
         return takes - 1
 
     def _new_owners(self, request: TakeRequest) -> dict[int, Owner]:
-        """Make the incarnation the owner of its partitions, raising the epoch of any new to it."""
+        """Assign the partitions to the incarnation, raising the epoch if the owner changes."""
         owners = {}
         for partition in request.partitions:
             owner = self._owners.get(partition) or Owner(-1, 0, "")

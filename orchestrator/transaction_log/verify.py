@@ -74,7 +74,7 @@ class _Verification:
         self._base: int = self._meta["base_sequence"]
         self._oldest = oldest_id(self._meta["watermark_ms"])
         self._found: list[str] = []
-        # By sequence of a Resolved record: the transaction and the step that it resolves.
+        # Maps the sequence of each Resolved record to the transaction and step that it resolves.
         self._resolved: dict[int, tuple[str, str]] = {}
         self._counts: Counter[type] = Counter()
         self._sleepers = 0
@@ -110,7 +110,7 @@ class _Verification:
 
     def _decode(self, sequence: int, crc: int, data: bytes) -> Record | None:
         if not is_whole(sequence, crc, data):
-            self._found.append(f"record {sequence} is damaged: its checksum does not fit")
+            self._found.append(f"record {sequence} is damaged: its checksum does not match")
             return None
         try:
             return decode_record(data).record
@@ -132,7 +132,7 @@ class _Verification:
                 self._check_record(sequence, record, row, keys)
             elif sequence < self._base or record.transaction >= self._oldest:
                 name = f"record {sequence} ({type(record).__name__})"
-                self._found.append(f"{name} is of {record.transaction}, which was never begun")
+                self._found.append(f"{name} belongs to {record.transaction}, which was never begun")
 
     def _read_flows(self, ids: list[str]) -> None:
         self._kinds = defaultdict(dict)
@@ -158,7 +158,7 @@ class _Verification:
         elif isinstance(record, (Staged, Woken, Signalled)):
             problem = self._check_flow_record(sequence, record, row)
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
-            problem = "it comes before its Begun"
+            problem = "it comes before its Begun record"
         if problem:
             self._found.append(
                 f"record {sequence} ({type(record).__name__}) of {record.transaction}: {problem}"
@@ -170,7 +170,7 @@ class _Verification:
     ) -> str:
         kinds = self._kinds[row.txn]
         if kinds.get(sequence) != flow_kind(record):
-            return "the index of flow records does not have it"
+            return "it is missing from the index of flow records"
         if not isinstance(record, Woken) and 0 < row.decided_sequence < sequence:
             return "it comes after the decision"
         if not isinstance(record, Staged):
@@ -191,7 +191,7 @@ class _Verification:
             for wake_ms in ((WAKE_CANCELLED,) if row.decided_sequence else wakes_ms)
         ]
         if row.ended_sequence != ASLEEP or self._waits.get(row.txn) not in expected:
-            return "the index of sleepers does not have its wait"
+            return "its wait is missing from the index of sleepers"
         return ""
 
     def _check_counts(self) -> None:
@@ -207,35 +207,36 @@ class _Verification:
             held = sum(self._counts[kind] for kind in kinds)
             if rows != held:
                 self._found.append(
-                    f"the index has {rows} {kinds[0].__name__} records, the log holds {held}"
+                    f"the index has {rows} {kinds[0].__name__} records, but the log holds {held}"
                 )
         for table in ("sleepers", "transactions WHERE ended_sequence < 0"):
             rows = self._sql.value(f"SELECT COUNT(*) FROM {table}")  # noqa: S608 - constants
             if rows != self._sleepers:
-                self._found.append(f"the index has {rows} sleepers, the log holds {self._sleepers}")
+                self._found.append(
+                    f"the index has {rows} sleepers, but the log holds {self._sleepers}"
+                )
         if sleeper_counts(self._sql) != count_sleepers(self._sql):
             self._found.append("the stored counts of sleepers do not match their index")
         for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):
             if self._resolved.get(sequence) != (txn, step):
                 self._found.append(
-                    f"the index says that record {sequence} resolves step {step!r} of {txn}; it "
-                    "does not"
+                    f"the index wrongly says that record {sequence} resolves step {step!r} of {txn}"
                 )
 
 
 def _act_problems(sql: StoreSnapshot) -> list[str]:
-    """Find gaps in the numbers, wrong checksums and a wrong index; returns a text for each."""
+    """Return a message for each gap in the numbers, wrong checksum or wrong index entry."""
     found, expected = [], None
     for number, txn, crc, data in sql.stream(
         "SELECT number, txn, crc, data FROM acts ORDER BY number"
     ):
         if expected is not None and number != expected:
-            found.append(f"acts {expected} to {number - 1} are missing")
+            found.append(f"operator actions {expected} to {number - 1} are missing")
         expected = number + 1
         if not is_whole(number, crc, data):
-            found.append(f"act {number} is damaged: its checksum does not fit")
+            found.append(f"operator action {number} is damaged: its checksum does not match")
         elif stored_act(number, data).act.transaction != txn:
-            found.append(f"act {number} is of another transaction than the index says")
+            found.append(f"operator action {number} is indexed under the wrong transaction")
     return found
 
 
@@ -243,7 +244,7 @@ def _check_begun(sequence: int, record: Begun, row: _Row, keys: dict[bytes, int]
     if row.begun_sequence != sequence:
         return f"its transaction was begun by record {row.begun_sequence}"
     if row.key != record.key or keys.get(digest_of_key(record.key)) != sequence:
-        return "its key is bound to something else"
+        return "its key is bound to a different transaction"
     if not row.decided_sequence and row.state != TransactionState.PREPARING:
         return f"the index says {TransactionState(row.state).name}, but nothing was decided"
     return ""
@@ -251,9 +252,9 @@ def _check_begun(sequence: int, record: Begun, row: _Row, keys: dict[bytes, int]
 
 def _check_decided(sequence: int, record: Decided, row: _Row) -> str:
     if row.decided_sequence != sequence:
-        return f"a second decision, the index names record {row.decided_sequence}"
+        return f"it is a second decision; the index names record {row.decided_sequence}"
     if not row.begun_sequence < sequence:
-        return "it comes before its Begun"
+        return "it comes before its Begun record"
     expected = (_FINAL if row.ended_sequence > 0 else _DECIDED)[record.decision]
     if row.state != expected or (record.decision is Decision.ABORT and row.code != record.code):
         indexed = TransactionState(row.state)
@@ -263,7 +264,7 @@ def _check_decided(sequence: int, record: Decided, row: _Row) -> str:
 
 def _check_ended(sequence: int, row: _Row) -> str:
     if row.ended_sequence != sequence:
-        return f"a second end, the index names record {row.ended_sequence}"
+        return f"it is a second end; the index names record {row.ended_sequence}"
     return "" if 0 < row.decided_sequence < sequence else "it comes before a decision"
 
 
@@ -272,6 +273,7 @@ def _check_resolved(sequence: int, record: Resolved, row: _Row) -> str:
         return "it comes before a decision"
     if row.state not in (_DECIDED[record.decision], _FINAL[record.decision]):
         return (
-            f"it asserts {record.decision.name}, the index says {TransactionState(row.state).name}"
+            f"it asserts {record.decision.name}, but the index says "
+            f"{TransactionState(row.state).name}"
         )
     return ""

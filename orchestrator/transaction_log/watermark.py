@@ -95,7 +95,7 @@ class Watermark:
             ]
             if ended != state.ended:
                 state.ended, self._has_changed = ended, True
-        # A woken flow may be below the watermark, and so may a new id if a shard's clock is behind
+        # A woken flow may be below the watermark, and so may a new id if a shard's clock is behind.
         opened = changes.begun + changes.woken
         if self._has_risen or (opened and min(opened)[0] < oldest_id(self.ms)):
             self.exempt = self._exempt_below()

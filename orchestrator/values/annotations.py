@@ -30,7 +30,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
 
 
 def resolved(annotation: Any, names: dict[str, Any], *, include_extras: bool = False) -> Any:
-    """Evaluate the text in one annotation; raises NameError for a name that is not defined."""
+    """Evaluate a string annotation; raises NameError for an undefined name."""
     holder = types.SimpleNamespace(__annotations__={"it": annotation})
     return typing.get_type_hints(holder, names, include_extras=include_extras)["it"]
 

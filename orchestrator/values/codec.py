@@ -135,7 +135,7 @@ class Codec:
             search = _Search(self, value, encode)
             found = search.run(shows_types=shows_types)
             if is_result and search.needs_serializers:
-                # A request builder may pass the plain data on to a model of the same type
+                # A request builder may pass the plain data on to a model of the same type.
                 with suppress(ValueError):
                     search = _Search(self, value, lambda _: encode(self.dump(value)))
                     return search.run(shows_types=shows_types)
@@ -144,7 +144,7 @@ class Codec:
         return found
 
     def encode_validated(self, value: BaseModel, data: Any) -> bytes:
-        """Like `encode`, for a model that was just validated from this data."""
+        """Like `encode`, for a model that has just been validated from this data."""
         if type(data) is dict and not self.is_open:
             # If validation changed nothing, reading the value back would only repeat that
             # validation.
@@ -178,7 +178,7 @@ class Codec:
         return encode_in_order(value)
 
     def shortcut(self, value: Any) -> bytes:
-        """Encode a value or data for a type that is not open; b"" if it may need notes."""
+        """Quickly encode a value of a type that is not open; return b"" if it may need notes."""
         try:
             return packb(value, self._whole_fields, _NATIVE_AND_TUPLES)
         except TypeError:
@@ -304,7 +304,7 @@ class _Search:
         self._plain, self._notes = self._plain_form(encode), Notes()
         # The (rank, reason) of each failed payload. Fewer differences rank first, and errors last.
         self._problems: list[tuple[int, str]] = []
-        # The classes whose instances are stored with their names
+        # The classes whose instances are stored with their names.
         self._named: set[type] = set()
         # Instances by the id of their part. The part is kept alive so that its id is not reused.
         self._instances: dict[int, tuple[Any, Instance | ValueError | None]] = {}
@@ -339,7 +339,7 @@ class _Search:
                 # An app's class may be writable only by its own serializer.
                 with suppress(Exception):
                     return encode(self._codec.dump(self._value))
-                # pydantic cannot dump a set of models
+                # pydantic cannot dump a set of models.
                 with suppress(TypeError, ValueError, OverflowError):
                     return encode(to_plain(TypedForm(lambda _: None).of(self._value)))
             raise _not_stored(error) from None
@@ -422,7 +422,7 @@ class _Reading:
     def __init__(self, codec: Codec, validate: Callable[[Any], Any], *, is_new: bool) -> None:
         self._codec, self._validate, self._is_new = codec, validate, is_new
         self._is_unchecked = False
-        # Each value that was made from an `Instance`, with that instance, by the value's id
+        # Maps the id of each value built from an `Instance` to that value and instance.
         self._built: dict[int, tuple[Any, Instance]] = {}
 
     def read(self, payload: bytes) -> Any:
@@ -441,7 +441,7 @@ class _Reading:
         return value
 
     def _validate_unchecked(self, data: Any) -> Any:
-        """Validate the sender's objects, and the plain form of each one that the model refuses.
+        """Validate the sender's objects, falling back to the plain form of any that is refused.
 
         For example, a `str` field accepts a UUID as text, and a model accepts the fields of another
         model.
@@ -466,7 +466,7 @@ class _Reading:
             expected = expected.intersection(self._codec.classes)
             if expected and (lost := expected - {type(part) for _, part in parts_of(value)}):
                 raise self._error(
-                    f"a {lost.pop().__name__} in it would arrive as another class: send an "
+                    f"a {lost.pop().__name__} in it would arrive as a different class: send an "
                     f"instance of {self._codec.model.__name__}"
                 )
             return value
@@ -492,15 +492,15 @@ class _Reading:
         try:
             yield
         except (LookupError, TypeError, AttributeError) as error:
-            raise self._error(f"its notes do not fit its data: {error!r}") from None
+            raise self._error(f"its stored type notes do not match its data: {error!r}") from None
 
     def _build(self, instance: Instance) -> Any:
         kind = _class_of(instance, self._codec.classes)
         is_declared = kind is not None and self._codec.declares(kind)
         if kind is None and instance.is_required and not self._is_unchecked:
             raise self._error(
-                f"it has an instance of {instance.module}.{instance.name}, and this process has no "
-                "such class: define it in a module that the app imports"
+                f"it contains an instance of {instance.module}.{instance.name}, but this process "
+                "has no such class: define the class in a module that the app imports"
             )
         if kind is None or (self._is_unchecked and not is_declared and not self._codec.is_open):
             return self._content(instance)
@@ -541,7 +541,7 @@ def _not_stored(error: Exception) -> ValueError:
 
 
 def _needs_name(part: Any) -> bool:
-    """Whether a value's class would be lost, although pydantic can make an instance of it."""
+    """Whether a value's class would be lost, even though pydantic can instantiate it."""
     return not is_kept(part) and _has_codec(type(part))  # type: ignore[arg-type]
 
 
@@ -554,7 +554,7 @@ def _has_codec(kind: type) -> bool:
 
 
 def _instance(part: Any, declared: Collection[type]) -> Instance | None:
-    """Store a value with its class; None if it is no model and cannot be stored that way."""
+    """Store a value with its class; None if it is not a model and cannot be stored that way."""
     kind = type(part)
     try:
         payload, _ = codec_of(kind).encode(part)
@@ -562,7 +562,7 @@ def _instance(part: Any, declared: Collection[type]) -> Instance | None:
         if is_record(part):
             raise ValueError(f"{kind.__name__}: {error}") from None
         return None
-    # A client may have a subclass with methods of its own, which the deployment lacks
+    # A client may have a subclass with methods of its own, which the deployment lacks.
     is_like_base = kind not in declared and any(
         base in kind.__mro__
         and issubclass(base, BaseModel)

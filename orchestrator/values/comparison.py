@@ -96,7 +96,7 @@ class Comparison:
     def _records(self, sent: Any, read: Any) -> FieldsSet:
         ours, theirs = fields_of(sent), fields_of(read)
         if ours.keys() != theirs.keys():
-            # A declared field that `model_construct` has left out may get its default
+            # A declared field that `model_construct` has left out may get its default.
             declared = field_names(type(sent)) or ()  # type: ignore[arg-type]
             for name in sorted(ours.keys() ^ theirs.keys()):
                 if name in ours or name not in declared:
@@ -112,7 +112,7 @@ class Comparison:
     def _maps(self, sent: dict[Any, Any], read: dict[Any, Any]) -> FieldsSet:
         if len(sent) != len(read):
             return self._differs(sent, read)
-        # A `TypedDict` comes back in the order of its declaration
+        # A `TypedDict` comes back in the order of its declaration.
         keys = {key: key for key in sent}
         ours = [keys[key] for key in read] if keys.keys() == read.keys() else list(sent)
         self._parts((0, one, one, other) for one, other in zip(ours, read, strict=True))
@@ -154,7 +154,7 @@ def restore_fields_set(value: Any, tree: FieldsSet) -> None:
     elif isinstance(value, (dict, *_COLLECTIONS)):
         parts = dict(enumerate(value.values() if isinstance(value, dict) else value))
     else:
-        # The model has changed since the value was stored
+        # The model has changed since the value was stored.
         return
     for key, below in tree.items():
         if key is None and isinstance(value, BaseModel):

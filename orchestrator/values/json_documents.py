@@ -36,14 +36,15 @@ _CHUNK_BYTES = 256 * 1024
 # Whitespace includes the byte-order mark, which appears between documents in concatenated files,
 # and U+001E, which RFC 7464 puts before each document.
 _SPACE = " \t\n\ufeff\x1e"
-# The longest token that the end of a chunk can cut: -Infinity, or a surrogate pair as two escapes.
+# The length of the longest token that a chunk boundary can split: -Infinity, or an escaped
+# surrogate pair.
 _TOKEN_CHARS = 12
 _SHOWN_CHARS = 20
 # This is Python's own limit for integers, whose conversion takes quadratic time.
 _NUMBER_CHARS_MAX = 4_300
 # In a document with this many values or more, not all validation errors are collected.
 _PARTS_LARGE = 1_000
-# How pydantic writes a secret in JSON
+# The mask that pydantic writes in JSON in place of a secret.
 _MASK = "**********"
 _AS_BASE64 = plain_serializer_function_ser_schema(
     lambda content: b64encode(content).decode(), when_used="json"
@@ -82,10 +83,10 @@ def read_document(data: bytes) -> Any:
     """Parse exactly one document; like `read_documents`, it raises E_INVALID_INPUT."""
     text = _Text(io.BytesIO(data))
     if not text.next():
-        raise _invalid_json(text.line, "there is no JSON")
+        raise _invalid_json(text.line, "the input contains no JSON")
     value = text.value()
     if more := text.next():
-        raise _invalid_json(text.line, f"there is more after the document: {more!r}")
+        raise _invalid_json(text.line, f"there is extra text after the document: {more!r}")
     return value
 
 
@@ -97,7 +98,7 @@ def read_model(model: type[BaseModel], document: Any) -> BaseModel:
 def exact_input(
     model: type[BaseModel], document: Any, read: Callable[[Any], BaseModel] | None = None
 ) -> Any:
-    """Convert a parsed document to data from which `read` (or `input_reader`) loses no digit.
+    """Convert a parsed document to data that `read` (or `input_reader`) reads exactly.
 
     A `float` field rounds, as its type says. An untyped field gets a float if that keeps the value.
     Raises ValidationError if a number cannot be kept or a large document is invalid; other errors
@@ -131,7 +132,8 @@ def has_exact_numbers(document: Any) -> bool:
 def with_shortest_numbers(data: Any) -> Any:
     """Write 19.90 as 19.9 in the result of `exact_input`; None if it has no such number.
 
-    Earlier releases read numbers that way, so a key that they stored is bound to that input.
+    Earlier releases read numbers that way, so a key that they stored is bound to the shortened
+    input.
     """
     if not any(type(part) is _Spelled for _, part in parts_of(data)):
         return None
@@ -207,7 +209,7 @@ def _check_kept(model: type[BaseModel], path: Any, number: Any) -> None:
         raise _refusal(
             model,
             path,
-            "the number has more digits than a float keeps: declare a Decimal, or send a string",
+            "the number has more digits than a float can hold: declare a Decimal, or send a string",
         )
 
 
@@ -236,8 +238,8 @@ def _dumped(value: BaseModel, *, base64: bool) -> Any:
 
 @cache
 def _base64_writer(model: type[BaseModel]) -> SchemaSerializer:
-    """Build a serializer for binary content, which pydantic's own fails to write as UTF-8."""
-    # pydantic's ready-made serializers for nested models would ignore the changed schema
+    """Build a serializer that writes bytes as base64, since pydantic's default needs UTF-8."""
+    # pydantic's ready-made serializers for nested models would ignore the changed schema.
     options: dict[str, Any] = {"_use_prebuilt": False}
     try:
         return SchemaSerializer(_with_base64(schema_of(model)), **options)
@@ -264,7 +266,7 @@ def _with_base64(schema: Any, *, has_setting: bool = False) -> Any:
 
 
 def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name: str = "") -> Any:
-    """Walk a JSON dump beside the Python dump, which still shows the secrets and the sets."""
+    """Walk a JSON dump alongside the Python dump, which still shows the secrets and sets."""
     if isinstance(form, dict):
         own = source if isinstance(source, dict) else {}
         # The keys differ if only one dump uses aliases, or if they are not strings.
@@ -297,7 +299,7 @@ def _redacted(form: Any, source: Any, name: str) -> Any:
         return REDACTED
     if isinstance(form, dict):
         return {redact(key): item for key, item in form.items()}
-    # The digits of a `Decimal` are an amount and not a card number
+    # The digits of a `Decimal` are an amount and not a card number.
     return form if isinstance(form, list) or isinstance(source, Decimal) else redact(form)
 
 
@@ -307,7 +309,7 @@ def _items(text: _Text) -> Iterator[Document]:
     while (first := text.next()) != "]":
         if not first:
             raise _invalid_json(
-                first_line, "the list that begins here has no end: the file is cut off"
+                first_line, "the list that begins here is never closed: the file is cut off"
             )
         yield Document(text.line, text.value())
         following = text.next()
@@ -428,7 +430,7 @@ class _Text:
             )
         if error.pos >= len(self._text):
             return _invalid_json(
-                self.line, "not JSON: the value that begins here has no end: the file is cut off"
+                self.line, "not JSON: the value that begins here is incomplete: the file is cut off"
             )
         column = error.pos - self._text.rfind("\n", 0, error.pos)
         return _invalid_json(
@@ -471,8 +473,9 @@ _REMEDIES = {
     "Illegal trailing comma before end of object": "remove the comma before the }",
     "Illegal trailing comma before end of array": "remove the comma before the ]",
     "Unterminated string starting at": "a string has no closing quote",
-    "Invalid control character at": "a string has no closing quote, or contains a line end "
-    "(write \\n)",
+    "Invalid control character at": (
+        "a string has no closing quote, or contains a line break (write \\n)"
+    ),
     "Expecting ',' delimiter": "a comma is missing",
     "Expecting ':' delimiter": "a colon is missing",
     "Expecting value": "expected a value: a number, a string in double quotes, true, false, null, "
@@ -481,7 +484,7 @@ _REMEDIES = {
 
 
 def _path_to(part: Any, value: Any) -> str:
-    """Return where a part is in a value, as `lines.0.price: `; "" for the value itself."""
+    """Return the path of a part within a value, as `lines.0.price: `; "" for the root."""
     name = next((field_name(path) for path, one in parts_of(value) if one is part), "")
     return f"{name}: " if name else ""
 

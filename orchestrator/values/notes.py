@@ -31,7 +31,7 @@ class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
     """The notes of one value. They are on disk, so a new field goes last and has a default."""
 
     fields_set: dict[Any, Any] = {}
-    # Turns the plain data into data from which the value can be validated: see `patch_between`
+    # A patch that turns the plain data into data that validates as the value; see `patch_between`.
     patch: Any = None
     # The names of the value's classes that have the same fields as another member of a union. None
     # if the type has no such classes, or if an earlier release stored the value.
@@ -55,7 +55,7 @@ def notes_of(payload: bytes) -> Notes:
     try:
         return _DECODER.decode(notes) if notes else Notes()
     except (msgspec.DecodeError, TypeError, ArithmeticError, RecursionError) as error:
-        raise ValueError(f"its notes cannot be read: {error}") from None
+        raise ValueError(f"its stored type notes cannot be read: {error}") from None
 
 
 def without_notes(payload: bytes) -> bytes:
@@ -239,7 +239,7 @@ def _keys(keys: Iterable[Any]) -> list[tuple[type, Any]]:
 
 
 def _with_types(plain: Any, patch: Any) -> Any:
-    """Apply those parts of a patch that change only the types of plain data."""
+    """Apply only those parts of a patch that change types but not the plain data."""
     if type(patch) is dict:
         for key, below in patch.items():
             plain[key] = _with_types(plain[key], below)

@@ -34,9 +34,9 @@ from raytx.orchestrator.values.value_types import (
     with_extensions,
 )
 
-# The first bytes of a msgpack timestamp, which has no UTC offset
+# The first bytes of a msgpack timestamp, which has no UTC offset.
 _TIMESTAMP: Final = re.compile(rb"\xd6\xff|\xd7\xff|\xc7\x0c\xff")
-# The first bytes of a `datetime` with its offset, our own extension
+# The first bytes of raytx's own extension for a `datetime` with a UTC offset.
 _OFFSET: Final = re.compile(rb"\xc7.\x03", re.DOTALL)
 
 _SETS = frozenset({set, frozenset})
@@ -78,7 +78,7 @@ def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
 
 
 def encode_unchecked(value: Any) -> bytes:
-    """Encode a request as earlier releases did, to replay their flows; b"" if they could not."""
+    """Encode a request as earlier releases did, to replay their flows; b"" if they would fail."""
     try:
         return encode_plain(value)
     except (TypeError, ValueError, OverflowError, RecursionError):

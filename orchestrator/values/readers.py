@@ -34,7 +34,7 @@ _STRICT_IN_PLAIN_DATA = frozenset(
     {"int", "str", "bool", "float", "bytes", "model", "model-fields", "list", "dict"}
 )
 _COLLECTIONS = frozenset({"list", "tuple", "set", "frozenset", "dict"})
-# Kinds of errors that `_read` ignores
+# Kinds of errors that `_read` ignores.
 _FLATTENED, _COMPUTED = "flattened", "computed"
 
 
@@ -50,7 +50,7 @@ def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
 
 @cache
 def fail_fast_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """Like `input_reader`, but each list, map or model reports only its first wrong member.
+    """Like `input_reader`, but each list, map or model reports only its first invalid member.
 
     Otherwise pydantic keeps an error for every invalid member, which can take a hundred times the
     size of a large input in memory.
@@ -173,7 +173,7 @@ def _read(
     model: type[BaseModel], validate: Callable[..., Any], data: Any, *, by_name: bool | None = None
 ) -> BaseModel:
     """Validate, but accept the plain form of a type, and values that the model computes itself."""
-    # With None the model's own setting applies
+    # With None, the model's own setting applies.
     names = {"by_alias": by_name, "by_name": by_name}
     try:
         return cast(BaseModel, validate(data, **names))

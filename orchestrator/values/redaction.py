@@ -21,7 +21,7 @@ _SECRET_KEYS = frozenset(
     }
 )
 _SECRET_SUFFIXES = ("_token", "_secret", "_password", "_api_key")
-# A number counts as a card number from 14 digits on, since Unix milliseconds have 13
+# Only integers with 14 or more digits count as card numbers, because Unix milliseconds have 13.
 _CARD_DIGITS_INT_MIN = 10**13
 _TOKEN = re.compile(r"(?<![A-Za-z0-9])tok_[A-Za-z0-9_\-]+")
 _BEARER = re.compile(r"(?i)\b(bearer|basic) +[A-Za-z0-9._~+/=\-]{4,}")
@@ -34,7 +34,7 @@ _REPORTED_END = ", input_type="
 _REPORTED = re.compile(rf"input_value=.*?(?={_REPORTED_END})", re.DOTALL)
 # A quick filter: text that does not match this cannot match any other pattern here.
 _SUSPECT = re.compile(r"(?i)tok_|\d{4}|[=:]|bearer|basic")
-# Digits inside of a transaction id (32 lower-case hexadecimal digits) are not a card number
+# Digits inside a transaction id (32 lower-case hexadecimal digits) are not a card number.
 _CARD = re.compile(
     r"(?<![0-9a-f])"
     r"(?:\d{13,19}|\d{4}([ -])\d{4}\1\d{4}\1\d{1,7}|\d{4}([ -])\d{6}\2\d{5})"

@@ -6,7 +6,7 @@ from typing import Any
 
 from pydantic import AliasChoices, BaseModel
 
-# Keys of a core schema whose values are not schemas
+# Keys of a core schema whose values are not schemas.
 NO_SCHEMAS = frozenset(
     {"default", "metadata", "serialization", "function", "cls", "members", "expected", "config"}
 )
@@ -17,7 +17,7 @@ _PLAIN = (
     | {"bytes", "list", "tuple", "dict", "nullable", "default", "custom-error"}
     | {"model", "model-fields", "model-field", "definitions", "definition-ref"}
 )
-# Each of these keys of a schema changes how a value is written or read
+# Each of these keys of a schema changes how a value is written or read.
 _CUSTOM = (
     "serialization",
     "validation_alias",
@@ -65,7 +65,7 @@ def classes_in(model: type[BaseModel]) -> list[type]:
 
 @cache
 def converting_fields(model: type[BaseModel]) -> frozenset[str]:
-    """The fields whose validation runs a function, which their serializers may have to undo."""
+    """The fields with a validator function, whose effect their serializers may have to undo."""
     own = (node for node in nodes(schema_of(model)) if node.get("cls") is model)
     fields = next((node for node in nodes(next(own, ())) if node["type"] == "model-fields"), {})
     return frozenset(
@@ -88,15 +88,15 @@ def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
             taken = (_aliases(field.validation_alias) & cls.model_fields.keys()) - {name}
             if taken:
                 return (
-                    f"{lead}{cls.__name__}.{name} has the alias {min(taken)!r}, which is another "
-                    "field: rename one of them"
+                    f"{lead}{cls.__name__}.{name} has the alias {min(taken)!r}, which is the name "
+                    "of another field: rename one of them"
                 )
     return ""
 
 
 @cache
 def is_plain_in_json(model: type[BaseModel]) -> bool:
-    """Whether the plain data of a model, with `bytes` as base64, is the JSON that callers get."""
+    """Whether a model's plain data, with `bytes` as base64, equals the JSON that callers get."""
     if any("ser_json_bytes" in cls.model_config for cls in models_in(model)):
         return False
     return all(

@@ -28,15 +28,15 @@ from pydantic import BaseModel, SecretBytes, SecretStr
 
 Secret = (SecretStr, SecretBytes)
 
-# Codes of the extensions; they are on disk and must not change
+# Codes of the extensions; they are on disk and must not change.
 _TEXT, _BYTES = 1, 2
 DATETIME: Final = 3
 _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID, _INT, _BYTEARRAY = range(4, 11)
-# Only earlier releases wrote `_WHOLE`, around a whole value whose parts have their types
+# Only earlier releases wrote `_WHOLE`, which wraps a whole value whose parts keep their types.
 _TUPLE, _SET, _FROZENSET, _MAP, _ENUM, _WHOLE, _NOTED, _INSTANCE = range(11, 19)
-# The first byte of an extension whose length has four bytes; length, code and content follow
+# The first byte of an extension with a four-byte length, followed by the length, code and content.
 BEGINS_EXACT: Final = b"\xc9"
-# The content of `_NOTED` is the length of the plain form in four bytes, that form, and the notes
+# A `_NOTED` extension contains the plain form's length (four bytes), the plain form, and the notes.
 _CODE_AT, _CONTENT_AT, _LENGTH_BYTES = 5, 6, 4
 
 # The range of integers that msgpack can represent.
@@ -97,7 +97,7 @@ def may_contain_bytes(packed: bytes) -> bool:
 
 
 def with_extensions(value: Any) -> Any:
-    """Convert types that msgpack lacks to extensions; raises TypeError if there is none for one."""
+    """Convert types that msgpack lacks to extensions; raises TypeError for unsupported types."""
     kind = type(value)
     write = _WRITERS.get(kind)
     if write is not None:
@@ -116,7 +116,7 @@ def is_kept(value: Any) -> bool:
 
 
 def set_extension(kind: type, items: Iterable[Any]) -> Any:
-    """Store a set, in a fixed order, from items that have their extensions."""
+    """Encode a set in a fixed order; its items must already be converted to extensions."""
     ordered = sorted(items, key=_pack)
     content = _pack(ordered)
     try:
@@ -128,7 +128,7 @@ def set_extension(kind: type, items: Iterable[Any]) -> Any:
 
 
 def map_extension(pairs: list[tuple[Any, Any]]) -> Any:
-    """Store a map, from keys and values that have their extensions."""
+    """Encode a map whose keys and values have already been converted to extensions."""
     # An extension cannot be the key of a native msgpack map.
     if any(isinstance(key, Ext) for key, _ in pairs):
         return Ext(_MAP, _pack(pairs))
@@ -233,8 +233,8 @@ def _write_enum(value: Enum) -> Any:
             # The member equals its value, so storing the value is enough.
             return value.value
         raise TypeError(
-            f"{kind.__qualname__} is not plain data, since no module has that class: "
-            "write value.value"
+            f"{kind.__qualname__} is not plain data, because the class cannot be found in any "
+            "module: use the member's .value instead"
         )
     return Ext(_ENUM, _pack([kind.__module__, kind.__qualname__, with_extensions(value.value)]))
 

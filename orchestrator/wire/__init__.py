@@ -1,4 +1,4 @@
-"""What processes send to each other and what the log stores: messages, records and ids.
+"""The messages that processes exchange, the records that the log stores, and their ids.
 
 These are data formats, so a change must keep earlier messages and stored records readable.
 """

@@ -21,9 +21,9 @@ ID_LENGTH = 32
 KEY_BYTES_MAX = 256
 _ID = re.compile(r"[0-9a-f]{32}")
 _DIGITS = re.compile(r"[0-9a-f]*")
-# The first byte of a msgpack extension, such as a time with an offset
+# The first byte of a msgpack extension, such as a time with an offset.
 _EXTENSION = 0xC7
-# Copying a hash takes half as long as configuring a new one
+# Copying a hash takes half as long as configuring a new one.
 _PARTITION_HASH = hashlib.blake2b(digest_size=8)
 
 

@@ -15,8 +15,8 @@ from raytx.orchestrator.errors import invalid_input
 
 SCHEMA_VERSION = 1
 
-# An execution is one run of a transaction's locking steps. It is a number made of the shard's epoch
-# and a counter, so that a later execution is always larger. Compensating steps have 0.
+# An execution is one run of a transaction's locking steps. Its number combines the shard's epoch
+# and a counter, so that a later execution always has a larger number. Compensating steps use 0.
 ALL_EXECUTIONS = 1 << 62
 _EXECUTION_COUNTER_BITS = 24
 
@@ -39,7 +39,7 @@ class Kind(IntEnum):
 class Status(IntEnum):
     """A participant's answer to a command."""
 
-    # A prepare is done and durable
+    # A prepare is done and durable.
     YES = 0
     # A prepare or perform was refused for a business reason. A prepare's refusal is durable.
     NO = 1
@@ -49,9 +49,9 @@ class Status(IntEnum):
     ERROR = 3
     # A commit, rollback or perform is done and durable.
     ACK = 4
-    # The step's ledger row does not allow the command; nothing was changed
+    # The step's ledger row does not allow the command; nothing was changed.
     VIOLATION = 5
-    # The sender's epoch is stale
+    # The sender's epoch is stale.
     FENCED = 6
     # The command was received and is in progress. The final reply will follow.
     WORKING = 7
@@ -67,12 +67,12 @@ class Command(Wire, frozen=True):
     step: str
     kind: Kind
     attempt: int
-    # The sender's epoch of the transaction's partition
+    # The epoch under which the sender owns the transaction's partition.
     epoch: int
     operation: str
     # The request as msgpack. It is empty for a commit or rollback, whose request is in the ledger.
     request: bytes = b""
-    # The step's position in a trace; empty if nothing is traced
+    # The step's position in a trace; empty if nothing is traced.
     traceparent: str = ""
     # For a commit or rollback: whether an operator has declared that it was done by hand.
     resolved: bool = False
@@ -123,7 +123,7 @@ class CommandBatch(Wire, frozen=True):
     """What a shard sends to a participant in one call."""
 
     schema: int
-    # The shard's name
+    # The shard's name.
     sender: str
     incarnation: str
     commands: list[Command]
@@ -143,7 +143,7 @@ class ReplyBatch(Wire, frozen=True):
 
     schema: int
     replies: list[Reply]
-    # The session: see `raytx.orchestrator.rpc.batching.BatchingServer`
+    # The session id; see `raytx.orchestrator.rpc.batching.BatchingServer`.
     conversation: str = ""
 
 
@@ -170,7 +170,7 @@ class SubmitRequest(Wire, frozen=True):
     input: bytes
     # The time allowed for the decision; 0 means the saga's own deadline.
     duration_ms: int
-    # The caller's position in a trace; not part of the fingerprint
+    # The caller's position in a trace; not part of the fingerprint.
     traceparent: str = ""
 
 
@@ -183,7 +183,7 @@ class CancelRequest(Wire, frozen=True):
 
 
 class Until(IntEnum):
-    """When a lookup is answered, unless the outcome comes first."""
+    """The point at which a lookup is answered, unless the outcome comes first."""
 
     OUTCOME = 0
     # Answer with ACCEPTED as soon as the transaction is durable.
@@ -233,7 +233,7 @@ class ActRequest(Wire, frozen=True):
     reason: str
     # The time of the action on the operator's clock, in Unix ms.
     at_ms: int
-    # The step to resolve
+    # The step to resolve.
     step: str = ""
 
 
@@ -250,14 +250,14 @@ class Position(Wire, frozen=True):
     """A point in the log, at which a snapshot reads several services."""
 
     sequence: int
-    # Names the database's history: after a failover, sequence numbers can recur
+    # The database's history, needed because sequence numbers can be reused after a failover.
     history: str
     committing: list[Committing]
 
 
 class QueryRequest(Wire, frozen=True):
     number: int
-    # Name of the query
+    # Name of the query.
     query: str
     # The query's request as msgpack.
     request: bytes
@@ -266,7 +266,7 @@ class QueryRequest(Wire, frozen=True):
 class QueryBatch(Wire, frozen=True):
     schema: int
     queries: list[QueryRequest]
-    # If given, all the queries run on the state at this position
+    # If given, all the queries run on the state at this position.
     position: Position | None = None
 
 
@@ -297,7 +297,7 @@ class ClientBatch(Wire, frozen=True):
     lookups: list[LookupRequest] = []
     acts: list[ActRequest] = []
     signals: list[SignalRequest] = []
-    # False for clients of releases without flows, which get RETRY instead of WAITING
+    # False for clients of releases without flows, which get RETRY instead of WAITING.
     knows_waiting: bool = False
 
     @property
@@ -317,7 +317,7 @@ class OutcomeStatus(IntEnum):
     ACTED = 4
     # The flow is asleep, and the shard has forgotten the request. `results` has the results so far.
     WAITING = 5
-    # The transaction, or the event, is durable
+    # The transaction, or the event, is durable.
     ACCEPTED = 6
 
 
@@ -331,7 +331,7 @@ class StepResult(Wire, frozen=True):
 class FlowWait(Wire, frozen=True):
     """What a flow waits for."""
 
-    # Empty for a timer
+    # The name of the awaited event; empty for a timer.
     event: str
     item: str
     # When the wait began, in Unix ms by the wall clock.
@@ -370,7 +370,7 @@ class OutcomeBatch(Wire, frozen=True):
     # Maps each saga that the shard has no room for to the ms that the client should wait before
     # submitting it.
     full_ms: dict[str, int] = {}
-    # The session: see `raytx.orchestrator.rpc.batching.BatchingServer`
+    # The session id; see `raytx.orchestrator.rpc.batching.BatchingServer`.
     conversation: str = ""
     # How many outcomes the shard has sent in this session, including this batch.
     sent: int = 0
@@ -390,5 +390,7 @@ def decode_batch(decoder: msgspec.msgpack.Decoder[B], payload: bytes) -> B:
     except msgspec.DecodeError as error:
         raise invalid_input(f"not a batch of messages: {error}") from None
     if batch.schema != SCHEMA_VERSION:
-        raise invalid_input(f"a batch of schema {batch.schema}; this is {SCHEMA_VERSION}")
+        raise invalid_input(
+            f"the batch has schema {batch.schema}, but this program expects {SCHEMA_VERSION}"
+        )
     return batch

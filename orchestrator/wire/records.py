@@ -12,11 +12,11 @@ from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Wire
 
 RECORD_SCHEMA = 1
-# Each wake gives a flow a new deadline, this long after `Woken.at_ms`
+# Each wake gives a flow a new deadline, this long after `Woken.at_ms`.
 WAKE_DEADLINE_MS = 24 * 3_600_000
-# The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived
+# The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived.
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
-# The step of a Parked record that concerns the whole transaction
+# The step of a Parked record that concerns the whole transaction.
 WHOLE_TRANSACTION = ""
 # The answer code of a step that its flow stopped waiting for because its gather had failed.
 UNANSWERED = ErrorCode.ABANDONED.value
@@ -38,7 +38,7 @@ class TransactionState(IntEnum):
 
 
 class LoggedStep(Wire, frozen=True):
-    """A step of a flow: enough to finish it, and to check a replay, without the flow's function."""
+    """A flow's step as logged: enough to finish it or check a replay without the function."""
 
     name: str
     service: str
@@ -104,11 +104,11 @@ class Staged(Wire, frozen=True, tag="stage"):
     wait: FlowWait | None = None
     # Set only in stage 0. It is stored so that a flow can be cancelled when its version is missing.
     reversed_rollback: bool = False
-    # Steps of earlier stages that can no longer commit, and are rolled back before the decision
+    # Steps of earlier stages that can no longer commit, and are rolled back before the decision.
     abandoned: list[str] = []  # noqa: RUF012
-    # Abandoned steps whose rollback has been acknowledged since the previous stage
+    # Abandoned steps whose rollback has been acknowledged since the previous stage.
     released: list[str] = []  # noqa: RUF012
-    # False in data formats 4 and 5, in which the branches of a gather shared one context
+    # False in data formats 4 and 5, in which the branches of a gather shared one context.
     has_branch_contexts: bool = False
 
     @property
@@ -147,7 +147,7 @@ class FlowEnd(Wire, frozen=True):
     answers: list[StepAnswer] = []  # noqa: RUF012
     # The locking steps of the last execution.
     locking: list[LoggedStep] = []  # noqa: RUF012
-    # The steps after the commit, with their requests
+    # The steps after the commit, with their requests.
     performs: list[LoggedStep] = []  # noqa: RUF012
     # The function's return value as msgpack.
     value: bytes = b""
@@ -167,7 +167,7 @@ class Decided(Wire, frozen=True, tag="decided"):
     # For a commit, `Saga.outline`, which locates the results even if a different definition is
     # deployed later. It is empty in data formats 1 to 3 as first released.
     outline: str = ""
-    # The execution whose lock rows commit; 0 without locking steps
+    # The execution whose lock rows commit; 0 without locking steps.
     execution: int = 0
     # For a flow, the steps that commit, including locking steps. All other steps are rolled back.
     commits: list[str] | None = None
@@ -175,7 +175,7 @@ class Decided(Wire, frozen=True, tag="decided"):
 
 
 class Ended(Wire, frozen=True, tag="ended"):
-    """Every participant has acknowledged; no one waits for this record."""
+    """Records that every participant has acknowledged; nothing waits for this record."""
 
     transaction: str
     at_ms: int
@@ -253,7 +253,7 @@ class Resolved(Wire, frozen=True, tag="resolved"):
 class Act(Wire, frozen=True, tag="act"):
     """An operator's action with its time and reason; it is durable before it is performed."""
 
-    # Empty if a saga or a service was paused or resumed
+    # The transaction's id; empty if the action paused or resumed a saga or service.
     transaction: str
     kind: ActKind
     who: str
@@ -270,12 +270,12 @@ Record = (
 
 
 class FlowRecords(Wire, frozen=True):
-    """The records of a flow between its Begun and its decision, each kind in the log's order."""
+    """A flow's records between its Begun and its decision, with each kind in log order."""
 
     stages: list[Staged] = []  # noqa: RUF012
     wakes: list[Woken] = []  # noqa: RUF012
     events: list[Signalled] = []  # noqa: RUF012
-    # When the sleeper is due, Unix ms; None while the flow is awake
+    # When the sleeper is due, Unix ms; None while the flow is awake.
     wake_ms: int | None = None
 
     @property
@@ -324,11 +324,11 @@ class StoredTransaction(Wire, frozen=True):
     recoveries: int = 0
     # The resolved steps whose ledger does not agree yet.
     resolved: list[Resolved] = []  # noqa: RUF012
-    # The latest record of each step that waits
+    # The latest record of each step that waits.
     waits: list[Parked] = []  # noqa: RUF012
     # Set in the reply to a take or a `Woken` if a failover or restore may have lost the decision.
     predates_loss: bool = False
-    # Set if and only if `begun.is_flow`
+    # Set if and only if `begun.is_flow`.
     flow: FlowRecords | None = None
     # The log's sequence at the time of reading (see `Position`), set only in the reply to a
     # `LoadRequest`. It is needed because a fenced shard can load its successor's decisions.
@@ -341,21 +341,22 @@ class AppendStatus(IntEnum):
     # The record is now durable, or already was. The reply to a Decided has the stored decision,
     # which may differ from the proposed one.
     STORED = 0
-    # The key is bound to the transaction in `stored`, which has the same fingerprint
+    # The key is bound to the transaction in `stored`, which has the same fingerprint.
     BOUND = 1
-    # The key is bound to a transaction with another fingerprint, or the event has another body
+    # The key is bound to a transaction with a different fingerprint, or the event was already
+    # stored with a different body.
     CONFLICT = 2
-    # The epoch is stale; nothing was stored
+    # The epoch is stale; nothing was stored.
     FENCED = 3
-    # The transaction was never begun; nothing was stored
+    # The transaction was never begun; nothing was stored.
     UNKNOWN = 4
-    # The disk is full and the record would begin something new; nothing was stored
+    # The disk is full and the record would begin something new; nothing was stored.
     FULL = 5
-    # The log's state does not allow this operator action, stage, wake or event; nothing was stored
+    # The log's state does not allow this operator action, stage, wake or event; nothing was stored.
     REFUSED = 6
-    # The event would take its flow beyond the limits on events; nothing was stored
+    # The event would take its flow beyond the limits on events; nothing was stored.
     TOO_LARGE = 7
-    # The event's wait has timed out, but the flow may wait for it again; nothing was stored
+    # The event's wait has timed out, but the flow may wait for it again; nothing was stored.
     BETWEEN_WAITS = 8
 
 
@@ -412,9 +413,9 @@ class AppendReply(Wire, frozen=True):
     exempt: list[str] = []  # noqa: RUF012
     # True if the sequence was stale, so that the records were not processed.
     dropped: bool = False
-    # The version of `Pauses`
+    # The version of `Pauses`.
     pauses: int = 0
-    # The log's sequence after this append: see `Position`
+    # The log's sequence after this append: see `Position`.
     stamp: int = 0
 
 
@@ -439,7 +440,7 @@ class DueSleeper(Wire, frozen=True):
 
 
 class LoadRequest(Wire, frozen=True):
-    """Transactions that a shard asks for, by key or by id; the answer has those that exist."""
+    """A shard's request for transactions by key or id; the reply has those that exist."""
 
     keys: list[str]
     transactions: list[str]
@@ -458,7 +459,7 @@ class TakeRequest(Wire, frozen=True):
     incarnation: str
     partitions: list[int]
     pid: int
-    # Changes at every `up`; restarts are counted within one run
+    # The id of the run, which changes at every `raytx up`. Restarts are counted per run.
     deployment_run: str
     # To continue a reply that had `has_more` set, the id of that reply's last transaction.
     after: str = ""
@@ -475,7 +476,7 @@ class TakeReply(Wire, frozen=True):
     restarts: int
     exempt: list[str] = []  # noqa: RUF012
     pauses: Pauses = NOTHING_PAUSED
-    # The log's sequence and history: see `Position`
+    # The log's sequence and history: see `Position`.
     stamp: int = 0
     history: str = ""
     # True if more transactions are open than one reply can carry.

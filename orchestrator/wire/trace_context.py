@@ -14,7 +14,7 @@ from typing import NamedTuple
 _FIRST_VERSION = "00"
 _NO_VERSION = "ff"
 _SAMPLED = 1
-# The bits for "sampled" and "random trace id"
+# The bits for "sampled" and "random trace id".
 _KNOWN_FLAGS = 3
 _SHAPE = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.ASCII)
 TEXT_MAX = 256

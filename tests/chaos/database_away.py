@@ -31,7 +31,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.testing.postgres_server import PostgresServer
 
-REFUSED = "E_UNAVAILABLE: the transaction log waits for the database"
+REFUSED = "E_UNAVAILABLE: the transaction log is waiting for the database"
 ORDERS = 300
 WAIT_S_MAX = 120
 

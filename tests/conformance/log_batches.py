@@ -142,7 +142,7 @@ class LogBatches:
     def register(self) -> None:
         if self._registered:
             assert "older copy" in self.store.register_store("pay", "id", self._registered - 1)
-            assert "another one" in self.store.register_store("pay", "other", self._registered)
+            assert "is not the one" in self.store.register_store("pay", "other", self._registered)
         self._registered += 1 << 32
         same("refusal", self.store.register_store("pay", "id", self._registered), "")
 

@@ -97,7 +97,7 @@ def test_app_and_settings_of_a_stopped_deployment_reach_other_machines(place, fa
 def test_a_start_is_refused_while_another_machine_runs_the_deployment(place, far_lease) -> None:
     far_lease()
     assert place.running() == RECORD
-    with pytest.raises(DefiniteError, match=r"already \(on far\)"):
+    with pytest.raises(DefiniteError, match=r"already running on .* \(on far\)"):
         place.hold(lambda: None)
     with pytest.raises(DefiniteError, match="runs on far with a private Ray head"):
         connect(place.data)
@@ -112,7 +112,7 @@ def test_a_deployment_on_a_cluster_runs_without_a_supervisor_until_it_is_stopped
     assert place.running() is None
     with pytest.raises(SupersededError):
         log.confirm()
-    with pytest.raises(DefiniteError, match="started again"):
+    with pytest.raises(DefiniteError, match="has been restarted"):
         place.open_log(RECORD.run)
     place.hold(lambda: None)
     assert place.lease.request == ""

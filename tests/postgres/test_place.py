@@ -50,7 +50,7 @@ def test_every_secret_libpq_parameter_is_treated_as_a_password():
         assert place.data == f"postgresql://ann@db/{name}?sslmode=require"
         assert place.url.secrets() == {name: "s3cret="}
         assert has_password(given)
-        with pytest.raises(DefiniteError, match="begins with postgresql://"):
+        with pytest.raises(DefiniteError, match="begin with postgresql://"):
             place_at(f"host=db {name}=s3cret")
 
 
@@ -67,10 +67,10 @@ def test_another_node_takes_the_password_from_its_own_environment():
         ("postgresql://ann:s3c?ret@db/shop", "%3F"),
         ("postgresql://ann:12?s3cret@db/shop", "%3F"),
         ("postgresql://db/shop?password=ab&s3cret", "%26"),
-        ("host=db password=s3cret", "begins with postgresql://"),
+        ("host=db password=s3cret", "begin with postgresql://"),
         (Path("postgresql://ann:s3cret@db/shop"), "not as a Path"),
-        ("postgresql://ann:s3cret@db/shop?schema=public", "for raytx alone"),
-        ('postgresql://db/shop?schema=a"b', "small letters"),
+        ("postgresql://ann:s3cret@db/shop?schema=public", "only raytx uses"),
+        ('postgresql://db/shop?schema=a"b', "lower-case letters"),
     ],
 )
 def test_a_wrong_url_is_refused_without_showing_it(given, advice):
@@ -92,7 +92,7 @@ def test_a_schema_with_other_tables_is_refused(postgres_url):
     place = place_at(postgres_url)
     with borrowed(place.url) as sql:
         sql.script(f"CREATE SCHEMA {place.url.schema}; CREATE TABLE theirs ()")
-    with pytest.raises(DefiniteError, match="has other tables"):
+    with pytest.raises(DefiniteError, match="contains other tables"):
         place.create_stores(["stock"])
 
 

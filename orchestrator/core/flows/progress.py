@@ -1,4 +1,4 @@
-"""A flow in a shard's memory, and the steps and results that follow from its records.
+"""The in-memory state of a flow, and the steps and results derived from its records.
 
 Nothing here runs the flow's function: the log names every step that has to be finished.
 """
@@ -36,7 +36,7 @@ class StagedStep(msgspec.Struct, frozen=True, gc=False):
     stage: int
     finish_retry: RetryPolicy
     prepare_retry: RetryPolicy = PREPARE_RETRY
-    # Empty for a step from the log, unless it is after_commit
+    # The request is empty for a step loaded from the log, unless the step is after_commit.
     request: bytes = b""
     after_commit: bool = False
     is_performed: bool = False
@@ -60,7 +60,7 @@ class FlowProgress:
         has_failure: whether an awaited step has failed.
         has_new_refusal: whether an awaited step was refused and the function has not seen that yet.
         is_marked: whether the log records the whole flow as parked.
-        rollbacks: (stage, step) of the rollbacks that others wait for, the latest last.
+        rollbacks: (stage, step) of the rollbacks that other rollbacks wait for, latest last.
         unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
             holds up later steps at its service.
         released: the steps whose acknowledged rollback the next stage will record.

@@ -15,7 +15,7 @@ from raytx.orchestrator.wire import trace_context
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.records import Begun, FlowRecords
 
-# Shorter flows are cheap to replay
+# Flows with fewer stages are not cached, because they are cheap to replay.
 STAGES_MIN = 8
 FLOWS_MAX = 256
 # Limits the total size of the results and events of all resident flows.

@@ -60,16 +60,16 @@ from raytx.orchestrator.wire.records import (
 )
 
 _NOT_DETERMINISTIC = (
-    "the flow asked for other locking steps when it ran again with the same results"
+    "the flow asked for different locking steps when it ran again with the same results"
 )
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send these prepares, all locking or all compensating, once the record is durable."""
+    """Send these prepares (all locking or all compensating) once the record is durable."""
 
-    # Empty if the record only abandons steps before a wait
+    # Empty if the record only abandons steps before a wait.
     steps: list[FlowStep]
-    # None for a stage that is in the log already, and usually for locking steps
+    # None for a stage that is in the log already, and usually for locking steps.
     record: Staged | None
 
 
@@ -143,9 +143,9 @@ class FlowRun:
         self._asked.now_ms = self._begun.began_ms
         self._loop, self._context = NoEventLoop(self._asked.refuse), self._new_context()
         self._function = self._call()
-        # The number of the next stage
+        # The number of the next stage.
         self._position = self.size = self._waits = 0
-        # The events that waits have received
+        # The events that waits have received.
         self._delivered: set[tuple[str, str]] = set()
         # The abandoned steps that are not yet named in a stage, and those that are.
         self._unlogged: dict[str, None] = {}
@@ -161,7 +161,7 @@ class FlowRun:
     def restart(self, wall_ms: int) -> Next:
         """Begin a new execution; the answers to compensating steps are replayed from memory."""
         self.close()
-        # The function may have modified its input
+        # Discard the decoded input, because the function may have modified it.
         self._input = None
         return self.start(wall_ms)
 
@@ -209,7 +209,7 @@ class FlowRun:
         return self._advance(wall_ms, self._follow(self._ask, wall_ms))
 
     def end_of_abort(self) -> FlowEnd:
-        """The part of the flow that an ABORT stores."""
+        """Return the flow's data that is stored with an ABORT."""
         answers = self._answers.get(len(self.stages) - 1, [])
         return FlowEnd(
             [*answers, *(step.answer for step in self._locking if step.answer)],
@@ -278,9 +278,9 @@ class FlowRun:
             return self._failure(asked.fatal)
         if asked.failed_gather:
             return _fault(
-                "the flow went on after a tx.gather with steps at serializable services had "
-                "failed, but such steps cannot be left out: let the exception abort the flow, or "
-                "catch StepFailed inside the branch",
+                "the flow went on after a failed tx.gather that had steps at serializable "
+                "services, but such steps cannot be left out: let the exception abort the flow, "
+                "or catch StepFailed inside the branch",
                 asked.failed_gather,
             )
         return self._pass_abandoned() if asked.abandoned or self._is_replaying else None
@@ -290,7 +290,7 @@ class FlowRun:
         return self._position < len(self.stages)
 
     def _pass_abandoned(self) -> Fail | None:
-        """Note the steps that the function has abandoned, which must include the logged ones."""
+        """Record the steps that the function has abandoned, which must include the logged ones."""
         for name in self._asked.abandoned:
             if name not in self._abandoned:
                 self._unlogged[name] = None
@@ -318,7 +318,8 @@ class FlowRun:
                 return Fail(ErrorCode.REPLAY, f"{message} ({step.site})", is_fault=True)
             if step.name in self._flow.by_name:
                 return _fault(
-                    f"{step.name!r} is also the name of a step after the abort: pass another name=",
+                    f"{step.name!r} is also the name of an after_abort step: pass a different "
+                    "name=",
                     step.site,
                 )
             if step.locking:
@@ -436,7 +437,8 @@ class FlowRun:
         if self.size > FLOW_BYTES_MAX:
             return Fail(
                 ErrorCode.TOO_LARGE,
-                f"the flow's results and events have {self.size} bytes, at most {FLOW_BYTES_MAX}",
+                f"the flow's results and events have {self.size} bytes, but the limit is "
+                f"{FLOW_BYTES_MAX}",
                 steps[0].service,
                 steps[0].name,
             )
@@ -472,7 +474,7 @@ class FlowRun:
         # appends.
         if (size := sum(len(step.request) for step in performs)) > FLOW_BYTES_MAX:
             message = (
-                f"the requests of tx.after_commit have {size} bytes together, at most "
+                f"the requests of tx.after_commit total {size} bytes, but the limit is "
                 f"{FLOW_BYTES_MAX}: send a reference to the data instead"
             )
             return Fail(ErrorCode.TOO_LARGE, message)
@@ -484,7 +486,8 @@ class FlowRun:
             message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
             return Fail(ErrorCode.FLOW_FAILED, clipped(message), "", "", True, traceback_end(error))
         try:
-            # A subclass, or the function, may have set the attributes to anything
+            # Validate again, because a subclass or the function may have set the attributes to
+            # anything.
             checked = Abort(as_text(error.code), as_text(error.message))
         except Exception as problem:  # noqa: BLE001
             message = (

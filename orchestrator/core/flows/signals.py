@@ -48,7 +48,7 @@ HELD_MS_MAX = 10_000
 
 class _Sender(NamedTuple):
     caller: ReplyTo
-    # Set if the event has not been compared with the flow's records
+    # Set if the event has not been compared with the flow's records.
     unchecked: SignalRequest | None
 
 
@@ -56,17 +56,17 @@ class Signals:
     """Handles `SignalRequest`s for transactions whose Begun is durable.
 
     Attributes:
-        held: by transaction, the events that wait for the flow's next wait or its decision.
+        held: the events that are waiting for their flow's next wait or decision, by transaction.
     """
 
     def __init__(self, call: CoreCall, sagas: Mapping[tuple[str, int], Saga]) -> None:
         self._call, self._sagas = call, sagas
-        # The senders of each record that is held or on its way to the log
+        # The senders of each record that is held or on its way to the log.
         self._senders: dict[Signalled, list[_Sender]] = {}
         self.held: dict[str, list[tuple[Signalled, int]]] = {}
 
     def look_up(self, caller: ReplyTo, request: SignalRequest, *, is_brief: bool) -> None:
-        """Load a transaction that is not in memory; `signal` gets the answer."""
+        """Load a transaction that is not in memory, and pass the result to `signal`."""
         subscriber = Subscriber(caller, None)
         lookup = Lookup(subscriber, request.key, request.transaction, None, request, is_brief)
         self._call.look_up(lookup)
@@ -129,7 +129,7 @@ class Signals:
             self._call.ask_to_retry(sender.caller, why)
 
     def _body_of(self, request: SignalRequest, stored: StoredTransaction) -> bytes:
-        """The body as the event's model encodes it, so that equal events have equal bytes.
+        """Re-encode the body with the event's model, so that equal events have equal bytes.
 
         Raises:
             DefiniteError: the event cannot be stored; the message says why.
@@ -142,7 +142,8 @@ class Signals:
         if len(request.body) > EVENT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
-                f"event: its body has {len(request.body)} bytes, at most {EVENT_BYTES_MAX}",
+                f"event: its body has {len(request.body)} bytes, but the limit is "
+                f"{EVENT_BYTES_MAX}",
             )
         first = records.event(request.event, request.item)
         flow = self._sagas.get((begun.saga, begun.version))
@@ -196,7 +197,9 @@ def _refusal(record: Signalled, result: AppendResult) -> tuple[ErrorCode, str]:
         return ErrorCode.TOO_LARGE, f"{event} was not stored: {why}"
     if result.status is AppendStatus.UNKNOWN:
         return ErrorCode.UNKNOWN, f"no transaction {record.transaction} in the log"
-    why = _outcome_text(result.decided) if result.decided else "its wait has timed out"
+    why = (
+        _outcome_text(result.decided) if result.decided else "the wait for this event has timed out"
+    )
     return ErrorCode.TOO_LATE, f"{event} came too late: {why}"
 
 

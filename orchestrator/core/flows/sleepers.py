@@ -44,7 +44,7 @@ from raytx.orchestrator.wire.records import (
 # polls, because it may have sleepers of a removed version.
 POLL_MS = 1_000
 POLL_WITHOUT_FLOWS_MS = 60_000
-# A shorter wait gets a timer of its own
+# A wait shorter than this gets its own timer instead of relying on the poll.
 TIMER_MS_MAX = 10_000
 # How often to check for capacity while a saga's quota is full, and after how long to report it.
 FULL_CHECK_MS = 100
@@ -73,7 +73,7 @@ class Sleepers:
         self._protocol, self._recovery = protocol, recovery
         self._quota, self._residents = WakeQuota(open_transactions, open_max), ResidentFlows()
         self.wakes = 0
-        # The callers of each flow whose Woken is on its way to the log
+        # The callers of each flow whose Woken is on its way to the log.
         self._waking: dict[str, list[Subscriber]] = {}
         # The saga of each sleeping flow whose ABORT is being appended to the log.
         self._aborting: dict[str, str] = {}
@@ -164,7 +164,7 @@ class Sleepers:
             self.ask_soon()
 
     def ask_if_due(self) -> None:
-        """Ask the log for due sleepers if it is time, and the previous ones have woken."""
+        """Query the log for due sleepers if it is time and the previous batch has woken."""
         now_ms = self._call.now_ms
         if (now_ms < self._ask_ms and now_ms < self._check_ms) or self._is_asking or self._waking:
             return
@@ -244,7 +244,7 @@ class Sleepers:
         self._waking.setdefault(identity, []).extend(subscribers)
         resident, known_events = self._residents.take(identity), None
         if resident is not None and resident.records.stages[-1].number != stage:
-            # The caller's lookup was stale, and the log will refuse this wake
+            # The caller's lookup was stale, and the log will refuse this wake.
             resident.run.close()
         elif resident is not None:
             self._resuming[identity] = resident

@@ -25,12 +25,12 @@ from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Stage
 
 # How long to wait for a failed step's siblings before the function sees the failure.
 SIBLINGS_WAIT_MS = 1_000
-# How long a flow stays awake for the rollbacks of its abandoned steps
+# How long a flow stays awake for the rollbacks of its abandoned steps.
 ROLLBACK_WAIT_MS = 1_000
 
 
 class FlowStages:
-    """Feeds the commit protocol with the steps that flows ask for."""
+    """Passes the steps that flows request to the commit protocol."""
 
     def __init__(
         self, call: CoreCall, delivery: Delivery, protocol: TwoPhaseCommit, recovery: Recovery
@@ -135,7 +135,7 @@ class FlowStages:
         flow = _flow_of(txn)
         assert flow.run is not None
         flow.has_new_refusal = False
-        why = "another step of its gather failed first"
+        why = "another step in the same gather failed first"
         answers = [
             one or StepAnswer(name, b"", UNANSWERED, why) for name, one in flow.answers.items()
         ]

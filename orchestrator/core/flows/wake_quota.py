@@ -14,12 +14,12 @@ from raytx.orchestrator.core.recovery import BATCH_MAX
 
 
 class WakeQuota:
-    """Counts the flows that have woken; `measure` must precede `room`."""
+    """Counts the flows that have woken; call `measure` before `room`."""
 
     def __init__(self, open_transactions: OpenTransactions, open_max: int) -> None:
         self._open, self._shared = open_transactions, max(2, open_max // 2) * PARKED_PER_SLOT
         self._woken: set[str] = set()
-        # In eighths of a slot, by saga
+        # The capacity that each saga uses, in eighths of a slot.
         self._used: Counter[str] = Counter()
 
     def add(self, transaction: str) -> None:

@@ -50,4 +50,4 @@ class Journal:
 
 
 def _nothing(_journal: Journal, _point: Point) -> None:
-    """The default of `Journal.at`."""
+    """Do nothing; this is the default for `Journal.at`."""

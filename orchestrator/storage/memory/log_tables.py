@@ -43,7 +43,7 @@ class LogContents(Contents):
         super().__init__()
         self.meta.update(last_record=0, watermark_ms=0, pauses_version=0)
         self.transactions: dict[str, StoredTransaction] = {}
-        # Transaction ids by the digest of their key
+        # Transaction ids by the digest of their key.
         self.keys: dict[bytes, str] = {}
         self.sleepers: dict[str, Columns] = {}
         self.acts: dict[int, StoredAct] = {}

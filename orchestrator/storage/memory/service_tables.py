@@ -59,7 +59,7 @@ class ServiceContents(Contents):
 
     def write(self, changes: ServiceChanges) -> None:
         for row in changes.new + changes.replaced:
-            # Binary values arrive as bytearrays
+            # Binary values arrive as bytearrays.
             self._put((*row[:4], bytes(row[4]), bytes(row[5]), bytes(row[6]), *row[7:]))
         for state, attempts, finished_ms, crc, txn, step in changes.finished:
             if was := self.ledger.get(txn, {}).get(step):

@@ -116,7 +116,7 @@ class AppTables(PostgresServiceTables):
         self._days.update(days)
 
     def _was_committed(self, connection: PostgresConnection) -> bool:
-        """Check by claiming the number again, which waits for the earlier claim's transaction."""
+        """Find out whether the commit happened by claiming its number again, which waits for it."""
         connection.script("BEGIN")
         is_free = connection.value(self._claim_statement())
         connection.script("ROLLBACK" if is_free else "COMMIT")

@@ -43,7 +43,8 @@ _FORBID_COMMIT: Final = (
 _RESET: Final = (
     "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
 )
-# Releases the session state that survives a rollback, and returns the statements still to be run
+# This query releases the session state that survives a rollback, and returns any statements that
+# must still be run.
 _RELEASE: Final = """
 SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
 FROM pg_prepared_statement() WHERE from_sql; DISCARD SEQUENCES"""
@@ -94,9 +95,10 @@ class TransactionMisusedError(TransactionLostError):
 class AppTransaction:
     """Begins a transaction on an idle connection; its methods may raise `TransactionLostError`.
 
-    `settings` is SQL for the settings that differ from the role's. `mode` follows BEGIN, and
-    `first` runs first, under the connection's own settings. A change of `timeouts` applies from the
-    next `keep` or `undo`. If the constructor raises `psycopg.Error`, close the connection.
+    `settings` is the SQL for the settings that differ from the role's. `mode` is appended to BEGIN,
+    and `first` runs before anything else, under the connection's own settings. A change to
+    `timeouts` takes effect at the next `keep` or `undo`. If the constructor raises `psycopg.Error`,
+    close the connection.
     """
 
     def __init__(
@@ -120,7 +122,7 @@ class AppTransaction:
             connection.script(f"{begin}; {rest}")
 
     def reread_constraints(self) -> None:
-        """Take note of constraints that were created or dropped; may raise `psycopg.Error`."""
+        """Pick up constraints that were created or dropped; may raise `psycopg.Error`."""
         self._immediate, self._unnamed = self.connection.first_row(_INITIALLY_IMMEDIATE)
 
     def call(self, handler: Callable[..., T], *arguments: Any) -> T:
@@ -135,8 +137,8 @@ class AppTransaction:
         """
         if self._status() is TransactionStatus.INERROR:
             raise psycopg.ProgrammingError(
-                "the handler caught a database error and went on: put the statement that may fail "
-                "in `with db.transaction():`"
+                "the handler caught a database error and continued: put the statement that may "
+                "fail in `with db.transaction():`"
             )
         if self._unnamed and (
             late := self.connection.value(_TRIGGER_ON_WRITTEN_TABLE.format(triggers=self._unnamed))
@@ -190,12 +192,13 @@ class AppTransaction:
         status = self.connection.driver.info.transaction_status
         if status is TransactionStatus.UNKNOWN:
             raise TransactionLostError(
-                "lost its connection: the server also closes one that is idle in a transaction"
+                "lost its connection, possibly because the server closed it for being idle in a "
+                "transaction"
             )
         if status is TransactionStatus.IDLE:
             raise TransactionMisusedError(_MUST_NOT_END)
         if status is TransactionStatus.ACTIVE:
-            raise TransactionMisusedError("left a statement running: read a stream to its end")
+            raise TransactionMisusedError("left a statement running: read every stream to its end")
         return status
 
 

@@ -32,7 +32,7 @@ _DEFAULTS: Final = {
     "keepalives_interval": "1",
     "keepalives_count": "3",
 }
-# Overrides the settings of the server, the database and the role
+# These session settings override those of the server, the database and the role.
 _SESSION: Final = """
 SET search_path = "{schema}";
 SET default_transaction_isolation = 'read committed';

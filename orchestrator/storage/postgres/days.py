@@ -30,7 +30,7 @@ _THE_DAY: Final = "WHERE store = ? AND day = ?"
 
 
 class Kept(NamedTuple):
-    """The rows of a table that outlive their day: those with one of these values in a column."""
+    """The rows that outlive their day, selected by a column and a list of its values."""
 
     column: str
     kind: str
@@ -44,7 +44,7 @@ class Rewrites:
     """
 
     def __init__(self) -> None:
-        # The watermark at the last rewrite by this process, by day
+        # For each day, the watermark at which this process last rewrote it.
         self._last_ms: dict[int, int] = {}
         # The watermark at which each day with many kept rows is examined again.
         self._next_ms: dict[int, int] = {}
@@ -78,7 +78,7 @@ class Rewrites:
 
 
 def none_of(column: str, kind: str) -> str:
-    """The condition that a column has none of an array's values; for use in `unless_read`.
+    """Build the condition that a column equals no value of an array; use it in `unless_read`.
 
     PostgreSQL 14 would compare every row with every value if this were written with `<> ALL`.
     """
@@ -158,7 +158,7 @@ def drop_day(
 def unless_read(connection: PostgresConnection) -> Iterator[None]:
     """Roll the block back if a reader holds a table too long, so audits cannot stall writes."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
-        # Only a custom plan can hash a large array of values
+        # Only a custom plan can hash a large array of values.
         connection.script(
             "SET LOCAL lock_timeout = '200ms'; SET LOCAL plan_cache_mode = force_custom_plan"
         )

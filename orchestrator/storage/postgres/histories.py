@@ -122,8 +122,8 @@ def report_loss(
             code=ErrorCode.STORE_REFUSED,
             turns=turns,
             decisions=lost_decisions,
-            message=f"the database has lost the last {turns} commits of {store.kind}: a standby "
-            "that lagged or a backup has taken its place",
+            message=f"the database has lost the last {turns} commits of {store.kind}: it was "
+            "replaced by a lagging standby or a backup",
         )
 
 

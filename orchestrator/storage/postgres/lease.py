@@ -4,7 +4,7 @@ Every holder has a higher term than the previous one, and writes only while no h
 Each renewal writes the record and the run again, so a failover cannot lose them. The lease only
 keeps supervisors from competing; correctness rests on the stores' own claims.
 
-All functions here raise like `borrowed`.
+All functions in this module raise the same errors as `borrowed`.
 """
 
 # ruff: noqa: S608 - statements are made of constants
@@ -160,9 +160,10 @@ class Lease:
         run: str = "",
         answered: str = "",
     ) -> bool:
-        """Have the thread write values, and return whether they were stored within `wait_s`.
+        """Have the thread write these values; return whether they were stored within `wait_s`.
 
-        The thread keeps trying after that. `answered` is a request that has been carried out.
+        The thread keeps trying after that time. `answered` names a request that has been carried
+        out.
         """
         with self._changed:
             self._record = _json(record) if record else self._record
@@ -185,7 +186,8 @@ class Lease:
             with self._changed:
                 changes, is_last = self._changes, not self._holder
                 values = [self._term, self._holder, self._record, self._run, self._answered]
-            # The database may be unavailable for any length of time
+            # Ignore errors and keep trying, because the database may be unavailable for any length
+            # of time.
             with suppress(RaytxError):
                 self._renew(values, changes)
             if (self.is_lost or self.request == STOP) and self._holder and not has_called:

@@ -80,6 +80,7 @@ def _check_key(store: StoreEntry, key: str) -> None:
     if len(key) > (limit := PostgresServiceTables.key_length_max):
         raise DefiniteError(
             ErrorCode.TOO_LARGE,
-            f"{store.kind}: the state's key {key[:40]!r}... has {len(key)} characters, PostgreSQL "
-            f"takes {limit}: have the service store it under a shorter one first",
+            f"{store.kind}: the state key {key[:40]!r}... has {len(key)} characters, but the "
+            f"limit in PostgreSQL is {limit}: have the service move the value to a shorter key "
+            "first",
         )

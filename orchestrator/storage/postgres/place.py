@@ -81,7 +81,7 @@ class PostgresPlace(Place):
         self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
     ) -> Manifest:
         with borrowed(self.url) as connection, connection.driver.transaction():
-            # Supervisors on several machines may start at once
+            # Take a lock, because supervisors on several machines may start at once.
             connection.rows(
                 "SELECT pg_advisory_xact_lock(hashtext(?))", [f"raytx {self.url.schema}"]
             )
@@ -139,7 +139,7 @@ class PostgresPlace(Place):
                 connection.rows("UPDATE deployment SET run = ?", [run])
         elif not self.lease.write(BEGIN_S_MAX, run=run):
             why = "another supervisor has taken over" if self.lease.is_lost else "no answer"
-            raise unreachable_error(f"{self.data}: no run can begin: {why}")
+            raise unreachable_error(f"{self.data}: cannot begin a run: {why}")
 
     def end_run(self, services: Iterable[str]) -> None:
         """Open every store under a run that has no actors, to fence any remaining actor."""
@@ -175,8 +175,8 @@ class PostgresPlace(Place):
         where = f"the Ray cluster {record.address}" if record.on_cluster else record.host
         return DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
-            f"a deployment runs on {self.data} already (on {where}): use that one, stop it "
-            "(`raytx down`), or name another schema",
+            f"a deployment is already running on {self.data} (on {where}): use it, stop it "
+            "(`raytx down`), or choose another schema",
         )
 
     def record(self) -> DeploymentRecord | None:

@@ -22,17 +22,17 @@ FIRST_VERSION: Final = 1
 SERVER_VERSION_MIN: Final = 14
 # A transaction that takes longer than this to end is added to the index `transactions_late`.
 LATE_MS: Final = 3_600_000
-# The SQLSTATE of a claim that is refused
+# The SQLSTATE of a claim that is refused.
 NOT_OWNER: Final = "RX001"
 # SQL expressions for `histories.py`. The first changes when the tables are restored from a dump.
 TABLES_ID: Final = "'histories'::regclass::oid"
 # Identifies the current server process and set of tables.
 ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {TABLES_ID}"
-# The current history; NULL until one has begun for this origin
+# The current history; NULL until one has begun for this origin.
 PRESENT: Final = f"(SELECT max(floor) FROM histories WHERE origin = {ORIGIN})"
 _CREATED: Final = re.compile(r"CREATE TABLE (\w+)")
 
-# Ids and keys are sorted by their bytes, as in Python and SQLite
+# Ids and keys are sorted by their bytes, as in Python and SQLite.
 _TEXT: Final = 'text COLLATE "C" NOT NULL'
 _NUMBER: Final = "bigint NOT NULL"
 # These three scripts define the first schema version. Never edit their tables; append to MIGRATIONS
@@ -241,8 +241,8 @@ def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
     if found not in range(FIRST_VERSION, SCHEMA_VERSION + 1):
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,
-            f"{url.text}: its tables have version {found}, this program knows {SCHEMA_VERSION}: "
-            "upgrade",
+            f"{url.text}: its tables have version {found}, but this program supports only "
+            f"{SCHEMA_VERSION}: upgrade raytx",
         )
     rows = sql.rows("SELECT store, kind, prefix, uuid FROM catalog ORDER BY store")
     return {row[1]: StoreEntry(*row)._replace(version=found) for row in rows}
@@ -267,7 +267,10 @@ def create_deployment(connection: PostgresConnection, url: DatabaseUrl) -> None:
     elif (encoding := info.parameter_status("server_encoding")) not in ("UTF8", "SQL_ASCII"):
         problem = f"its encoding is {encoding}: create a database with ENCODING 'UTF8'"
     elif connection.rows("SELECT 1 FROM pg_class WHERE relnamespace::bigint = ?", [schema or 0]):
-        problem = f"schema {url.schema} has other tables: name a new one with ?schema=NAME"
+        problem = (
+            f"schema {url.schema} already contains other tables: choose a new schema with "
+            "?schema=NAME"
+        )
     elif not schema and not connection.value(
         "SELECT has_database_privilege(current_database(), 'CREATE')"
     ):

@@ -11,7 +11,7 @@ from raytx.orchestrator.storage.postgres.tables import PostgresTables, statement
 from raytx.orchestrator.storage.sql_tables import SqlServiceTables
 from raytx.orchestrator.storage.tables import OPEN_STATES, PURGED, Columns, ServiceChanges
 
-# Expired days are examined again when the watermark has risen by this much
+# Expired days are examined again when the watermark has risen by this much.
 PURGE_EVERY_MS = 10_000
 
 
@@ -43,7 +43,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
                 self._maintain(self._drop_expired)
 
     def rollback(self) -> None:
-        # The watermark of this write transaction is not durable
+        # Forget this write transaction's watermark, which never became durable.
         self._watermark_ms = 0
         super().rollback()
 

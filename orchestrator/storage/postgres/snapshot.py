@@ -150,7 +150,7 @@ def _give_back(url: DatabaseUrl, connection: PostgresConnection) -> None:
 
 
 def _take_idle() -> Iterator[tuple[DatabaseUrl, PostgresConnection]]:
-    """Take this process's idle connections one by one; other threads may do the same."""
+    """Take this process's idle connections one at a time; this is safe across threads."""
     with suppress(IndexError):
         while True:
             yield _idle.get(os.getpid(), []).pop()

@@ -97,7 +97,7 @@ class PostgresTables(Tables, PostgresSql):
     """
 
     is_remote = True
-    # The statement for each list of changes
+    # The statement for each list of changes.
     _STATEMENTS: ClassVar[Mapping[str, Statement]]
 
     def __init__(self, url: DatabaseUrl, kind: str, run: str) -> None:
@@ -106,7 +106,7 @@ class PostgresTables(Tables, PostgresSql):
         self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
         self._connection: PostgresConnection | None = None
         self._owner = secrets.randbits(63)
-        # The last confirmed claim, and the number of decisions up to it
+        # The last confirmed claim, and the number of decisions up to it.
         self._turn = self._decisions = 0
         # The rows written since the newest day began, and that count when the queries were last
         # planned.
@@ -203,7 +203,7 @@ class PostgresTables(Tables, PostgresSql):
         return 0
 
     def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
-        """Create these days, and commit the next write transaction."""
+        """Create the partitions for the given days, and commit the next write transaction."""
         for day in days:
             self._maintain(partial(create_day, store=self._store, day=day))
         self.rows(self._function.call, [*self._claim(decisions), *arguments])
@@ -217,7 +217,9 @@ class PostgresTables(Tables, PostgresSql):
         self._history = enter_history(connection)
         self._origin = connection.value(f"SELECT {ORIGIN}")
         if replaced := replaced_tables(connection, store, table_names(connection)):
-            raise self.damaged(f"tables were dropped or restored alone: {', '.join(replaced)}")
+            raise self.damaged(
+                f"tables were dropped or restored individually: {', '.join(replaced)}"
+            )
         with connection.driver.transaction():
             ((self.epoch, self.restarts),) = connection.rows(
                 "UPDATE catalog SET epoch = epoch + 1, run = ?, "
@@ -228,9 +230,9 @@ class PostgresTables(Tables, PostgresSql):
             if connection.value("SELECT run FROM deployment") not in ("", run):
                 raise DefiniteError(
                     ErrorCode.STORE_REFUSED,
-                    f"{self.name}: the deployment was started again since this actor was",
+                    f"{self.name}: the deployment has been restarted since this actor started",
                 )
-            # A predecessor's write in progress keeps its number, and is visible from here on
+            # A predecessor's write in progress keeps its number, and is visible from here on.
             last = connection.rows(_LAST_TURN, [store.number]) or [(0, None, 0)]
             while last[0][1] != self._owner:
                 connection.rows(
@@ -259,7 +261,7 @@ class PostgresTables(Tables, PostgresSql):
         return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
 
     def _maintain(self, work: Callable[[PostgresConnection], object]) -> None:
-        """Run statements that create or drop something, in a write transaction of their own."""
+        """Run statements that create or drop tables, in a separate write transaction."""
 
         def turn(connection: PostgresConnection) -> None:
             with connection.driver.transaction():
@@ -299,7 +301,8 @@ class PostgresTables(Tables, PostgresSql):
                     self._give_up(connection)
                 raise
             if self._warnings:
-                # A commit whose wait for the standby is cancelled succeeds with a warning
+                # If its wait for the standby is cancelled, a commit reports success with only a
+                # warning.
                 raise psycopg.OperationalError(self._warnings[0])  # noqa: TRY301 - retried like a lost answer
         except BaseException:
             # Also disconnect if a query's time limit interrupts the driver.
@@ -319,11 +322,11 @@ class PostgresTables(Tables, PostgresSql):
         is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
         if not is_cut and present == [(self._history, self._origin)]:
-            reason = f"a successor of epoch {self.epoch} owns it"
+            reason = f"a successor has taken it over from epoch {self.epoch}"
         else:
             enter_history(connection, self._history)
             report_loss(connection, self._store, self._history, self._turn, self._decisions)
-            reason = "the database was restarted or replaced: a successor reads it again"
+            reason = "the database was restarted or replaced, so a successor must read it again"
         self._ended = SupersededError(f"{self.name}: {reason}")
         raise self._ended
 

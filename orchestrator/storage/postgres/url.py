@@ -17,7 +17,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 DEFAULT_SCHEMA: Final = "raytx"
 # This file holds the URL of the deployment that a directory belongs to.
 URL_FILE: Final = "database.url"
-# The parameters of libpq 18 that authenticate a client
+# The parameters of libpq 18 that authenticate a client.
 _SECRETS: Final = (
     "password",
     "sslpassword",
@@ -65,8 +65,8 @@ class DatabaseUrl(NamedTuple):
                 Path(draft.name).replace(path / URL_FILE)
         except OSError as error:
             raise _invalid_url(
-                f"{path} cannot be created for its event logs ({error.strerror}): "
-                "set XDG_STATE_HOME to a directory that can be written"
+                f"cannot create {path} for the event logs ({error.strerror}): set XDG_STATE_HOME "
+                "to a writable directory"
             ) from None
         return path
 
@@ -100,7 +100,9 @@ def find_url(data: Path | str) -> DatabaseUrl | None:
 def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
     _, found, rest = text.strip().partition("://")
     if not found:
-        raise _invalid_url("a URL begins with postgresql://: pass it as text, not as a Path")
+        raise _invalid_url(
+            "a URL must begin with postgresql:// and be passed as text, not as a Path"
+        )
     user, secrets = "", {}
     if login := _USER.match(rest):
         user, rest = f"{login[1]}@", rest[login.end() :]
@@ -112,8 +114,8 @@ def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
         or not _HOSTS.fullmatch(address.partition("/")[0])
     ):
         raise _invalid_url(
-            "the URL is not postgresql://USER@HOST:PORT/DATABASE: in a password write %2F for /, "
-            "%3F for ? and %26 for &"
+            "the URL must have the form postgresql://USER@HOST:PORT/DATABASE; in a password, "
+            "write %2F for /, %3F for ? and %26 for &"
         )
     schema, options = DEFAULT_SCHEMA, []
     for option in filter(None, query.split("&")):
@@ -126,8 +128,8 @@ def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
             options.append(option)
     if not _SCHEMA.fullmatch(schema):
         raise _invalid_url(
-            f"schema={schema}: name a schema for raytx alone, in up to 63 small letters, digits "
-            "and underscores"
+            f"schema={schema}: choose a schema that only raytx uses, named with up to 63 "
+            "lower-case letters, digits and underscores"
         )
     ours = [] if schema == DEFAULT_SCHEMA else [f"schema={schema}"]
     whole, conninfo = (

@@ -35,8 +35,8 @@ _HELD: Final = 4
 # How long the owner waits for readers.
 READERS_MS_MAX: Final = 100
 _BUSY_TIMEOUT: Final = "PRAGMA busy_timeout"
-# https://sqlite.org/fileformat2.html#the_write_ahead_log: the log's header and the header of each
-# frame hold the same salts, which change whenever the log is filled from its beginning again.
+# The log's header and each frame's header hold the same salts, which change whenever the log
+# restarts from its beginning. See https://sqlite.org/fileformat2.html#the_write_ahead_log.
 _HEADER_BYTES, _FRAME_BYTES, _SALTS_BYTES = 32, 24, 8
 _SALTS_OF_HEADER, _SALTS_OF_FRAME = 16, 8
 # The bytes of the write-ahead log's index that readers lock.
@@ -74,7 +74,7 @@ class WriteAheadLog:
         return bool(salts) and self._file.read(_SALTS_BYTES, place) == salts
 
     def checkpoint(self) -> None:
-        """Copy the log into the database, except for what a reader still needs.
+        """Copy the log into the database, except for pages that a reader still needs.
 
         If everything is copied, the next commit restarts the log from its beginning.
 
@@ -113,8 +113,8 @@ class WriteAheadLog:
                 level="WARNING",
                 message=(
                     f"{self._path}: its write-ahead log has {pages * self._stride >> 20} MiB and "
-                    f"grows, because {_who(readers_of(self._path))} reads an old state of it: end "
-                    "that, unless it is a backup"
+                    f"is growing, because {_who(readers_of(self._path))} is reading an old "
+                    "snapshot: stop that reader, unless it is a backup"
                 ),
             )
         return int(copied)

@@ -79,7 +79,7 @@ _BEGIN_SNAPSHOT = (
 )
 # Larger files skip SQLite's quick check, which would keep callers waiting too long.
 QUICK_CHECK_BYTES_MAX = 64 << 20
-# Errors that say nothing about the content of the file.
+# Access errors, which do not imply that the file is damaged.
 _ACCESS_ERRORS = frozenset(
     {
         sqlite3.SQLITE_CANTOPEN,
@@ -89,7 +89,9 @@ _ACCESS_ERRORS = frozenset(
         sqlite3.SQLITE_BUSY,
     }
 )
-_GIVE_BACK = "give its directory and files back to the user that raytx runs as, then start again"
+_GIVE_BACK = (
+    "make the user that runs raytx the owner of the directory and its files, then start again"
+)
 _REMEDIES = {
     errno.EMFILE: "raise the process's limit of open files, then start again",
     errno.ENFILE: "raise the system's limit of open files, then start again",
@@ -131,14 +133,16 @@ def _existing_uuid(path: Path, kind: str, files: Files, migrations: tuple[Migrat
 
 
 def _refuse_remnants(path: Path, files: Files) -> None:
-    """Refuse to create a database beside files of a lost one: that would hide the loss."""
+    """Refuse to create a database next to a lost one's files, which would hide the loss."""
     for suffix in ("-wal", "-shm"):
         if files.identity(path.with_name(path.name + suffix)):
             raise refused(path, f"it is missing, but {path.name + suffix} is still there")
     with contextlib.suppress(OSError, ValueError):
         _, sequence = read_mark(mark_path(path), files)
         if sequence > 0:
-            raise refused(path, f"it is missing, but its mark says that it had {sequence} commits")
+            raise refused(
+                path, f"it is missing, but its high-water mark shows that it had {sequence} commits"
+            )
 
 
 def _create(
@@ -224,7 +228,7 @@ class OwnedDatabase:
         self.connection.execute("BEGIN IMMEDIATE")
         if self.meta("epoch") != self.epoch:
             self.connection.execute("ROLLBACK")
-            raise refused(self.path, f"a successor of epoch {self.epoch} owns it")
+            raise refused(self.path, f"a successor has taken it over from epoch {self.epoch}")
 
     def commit(self) -> None:
         """Make the transaction durable, then raise the high-water mark.
@@ -262,8 +266,8 @@ class OwnedDatabase:
     def make_room(self, error: BaseException) -> bool:
         """Release the reserved space if this error means a full disk; roll back first.
 
-        Returns whether the failed work can be retried, in which case it must not begin anything
-        new.
+        Returns whether the failed work can be retried. The retry must not begin any new
+        transactions.
         """
         name_cause(self.files, self.path, error)
         if not is_full(error) or not self._reserved.release(error):
@@ -341,14 +345,14 @@ class OwnedDatabase:
         if self.meta("run") == run and not is_same_machine(self.meta("machine", ""), here):
             raise DefiniteError(
                 ErrorCode.STORE_REFUSED,
-                f"{self.path}: it lies on {kind}, and another machine has opened it since the "
-                "deployment was started: SQLite's databases must not be opened by several "
-                "machines; stop the deployment, and give `store_resource` to one node",
+                f"{self.path}: it is on {kind}, and another machine has opened it since the "
+                "deployment was started. SQLite databases must not be opened by several "
+                "machines: stop the deployment, and give `store_resource` to one node",
             )
         self.set_meta("machine", here)
 
     def _checkpoint(self) -> bool:
-        """Make a checkpoint; returns whether there was room for it.
+        """Run a checkpoint, and return whether there was room for it.
 
         If there was no room, the write-ahead log still has every commit. When readers hold the log,
         the disk counts as full as soon as it has no room to copy the whole log into the database.
@@ -357,7 +361,10 @@ class OwnedDatabase:
             self.wal.checkpoint()
             held = self.wal.held_bytes
             if held and held > self.files.free_bytes(self.path):
-                why = f"its write-ahead log has {held >> 20} MiB, because a process reads it"
+                why = (
+                    f"its write-ahead log has grown to {held >> 20} MiB, because a process is "
+                    "reading it"
+                )
                 self.make_room(OSError(errno.ENOSPC, why))
                 return False
         except sqlite3.Error as error:
@@ -486,14 +493,16 @@ def _check(
             raise refused(path, f"it is damaged: its meta value {name!r} cannot be looked up")
     for whose, uuid in (
         ("the deployment's", expected_uuid or found["uuid"]),
-        ("the one its mark belongs to", mark.uuid),
+        ("the one that its mark belongs to", mark.uuid),
     ):
         if found["uuid"] != uuid:
-            raise refused(path, f"it is another database ({found['uuid']}) than {whose} ({uuid})")
+            raise refused(
+                path, f"it is a different database ({found['uuid']}) from {whose} ({uuid})"
+            )
     if found["sequence"] < mark.sequence:
         raise refused(
             path,
-            f"it is an older copy: it ends at commit {found['sequence']}, its mark at "
+            f"it is an older copy: it ends at commit {found['sequence']}, but its mark is at "
             f"{mark.sequence}",
         )
     return str(found["uuid"])
@@ -512,7 +521,8 @@ def open_reader(path: Path, files: Files = REAL_FILES) -> sqlite3.Connection:
         raise unusable(path, error) from error
     raise unusable(
         path,
-        "a copy made after a disk error is taking its place: start the deployment, or ask again",
+        "it is being replaced by a copy made after a disk error: start the deployment, or try "
+        "again",
     )
 
 
@@ -531,8 +541,8 @@ def _refuse_other_machine(path: Path, files: Files) -> None:
     if holder:
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,
-            f"{path}: it lies on {kind}, and {holder} of another machine has it open: SQLite's "
-            "databases must not be opened by several machines; run this command there",
+            f"{path}: it is on {kind}, and {holder} on another machine has it open. SQLite "
+            "databases must not be opened by several machines: run this command on that machine",
         )
 
 
@@ -563,7 +573,7 @@ def _checked_meta(connection: sqlite3.Connection, path: Path, kind: str) -> dict
         if type(found.get(name)) is not expected:
             raise refused(path, f"it is damaged: its meta value {name!r} is {found.get(name)!r}")
     if found.get("kind") != kind:
-        raise refused(path, f"it is not a database of kind {kind!r} but {found.get('kind')!r}")
+        raise refused(path, f"it is a database of kind {found.get('kind')!r}, not {kind!r}")
     if found["schema"] < FIRST_SCHEMA:
         raise refused(path, f"it is damaged: its meta value 'schema' is {found['schema']!r}")
     return found
@@ -587,7 +597,7 @@ def refuse_damaged(path: Path) -> Iterator[None]:
 
 
 def refused(path: Path, reason: str) -> DefiniteError:
-    """E_STORE_REFUSED for a file that is damaged, lost or replaced: it must be restored."""
+    """Build the E_STORE_REFUSED for a damaged, lost or replaced file that must be restored."""
     return DefiniteError(
         ErrorCode.STORE_REFUSED,
         f"{path}: {reason}; restore the newest copy of the whole data directory, never a part of "
@@ -596,7 +606,7 @@ def refused(path: Path, reason: str) -> DefiniteError:
 
 
 def unusable(path: Path, reason: Exception | str) -> DefiniteError:
-    """E_STORE_REFUSED for a file that cannot be opened now, but that shows no damage."""
+    """Build the E_STORE_REFUSED for an undamaged file that cannot be opened at the moment."""
     remedy = _REMEDIES.get(getattr(reason, "errno", 0) or 0, "fix that, then start again")
     return DefiniteError(
         ErrorCode.STORE_REFUSED, f"{path}: it cannot be opened: {reason}; nothing is lost: {remedy}"

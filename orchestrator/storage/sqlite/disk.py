@@ -19,7 +19,7 @@ from raytx.orchestrator.storage.sqlite.file_system import unsafe_file_system
 BUSY_TIMEOUT_S: Final = 5.0
 # A checkpoint is due when the write-ahead log has this many pages (16 MiB).
 WAL_PAGES: Final = 4_000
-# Prepared statements that a connection keeps.
+# The number of prepared statements that a connection caches.
 STATEMENTS_MAX: Final = 256
 # Connections that cannot be closed without a checkpoint stay open until the process exits.
 _LEFT_OPEN: Final[list[sqlite3.Connection]] = []

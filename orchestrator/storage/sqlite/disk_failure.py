@@ -85,7 +85,7 @@ def note_failure(files: Files, path: Path, error: BaseException) -> None:
 
 
 def is_io_error(error: BaseException) -> bool:
-    """Whether the disk failed: the kernel may have marked pages clean that are not on it."""
+    """Whether the disk failed, so that the kernel may have marked unwritten pages as clean."""
     if isinstance(error, sqlite3.Error):
         return _primary_code(error) == sqlite3.SQLITE_IOERR and not lacks_index(error)
     return isinstance(error, OSError) and error.errno == errno.EIO
@@ -191,7 +191,8 @@ class ReservedSpace:
             "disk_full",
             level="ERROR",
             code=ErrorCode.DISK_FULL,
-            message=f"{self._path}: released; nothing new begins until there is room ({error})",
+            message=f"{self._path}: the reserved space was released; no new transactions are "
+            f"admitted until there is room ({error})",
         )
         return True
 
@@ -206,7 +207,8 @@ class ReservedSpace:
         self.held = self._reserve()
         if self.held:
             log_event(
-                "room_again", message=f"{self._path}: reserved again, new transactions are admitted"
+                "room_again",
+                message=f"{self._path}: the space is reserved again; new transactions are admitted",
             )
         return self.held
 
@@ -228,7 +230,7 @@ class ReservedSpace:
 
 
 def is_full(error: BaseException) -> bool:
-    """Whether the disk has no room: nothing was stored, and no page was wrongly marked clean."""
+    """Whether the disk is full, in which case nothing was stored and no page was lost."""
     if isinstance(error, sqlite3.Error):
         return _primary_code(error) == sqlite3.SQLITE_FULL
     return isinstance(error, OSError) and error.errno in _NO_ROOM

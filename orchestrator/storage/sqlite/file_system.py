@@ -42,10 +42,10 @@ _BY_MAGIC: Final = {
 UNSAFE: Final = frozenset(
     {
         *_BY_MAGIC.values(),
-        # Other network file systems
+        # Other network file systems.
         *("nfs3", "nfs4", "smb3", "smbfs", "ncpfs", "openafs", "glusterfs", "mmfs", "fhgfs"),
         *("pvfs2", "wekafs", "davfs"),
-        # Folders that a virtual machine or Docker Desktop shares with its host
+        # Folders that a virtual machine or Docker Desktop shares with its host.
         *("v9fs", "virtiofs", "drvfs", "grpcfuse", "osxfs", "fakeowner"),
         # FUSE file systems that are backed by a server.
         *("fuse", "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs"),
@@ -66,8 +66,8 @@ LOCAL_IN_USER_SPACE: Final = frozenset(
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 _OPTIONAL_FIELDS: Final = 6
 REMEDY: Final = (
-    "name a directory on a disk of this machine "
-    "(in a container: a volume, and not a folder of the host)"
+    "choose a directory on a local disk (in a container, use a volume rather than a folder of "
+    "the host)"
 )
 
 
@@ -76,11 +76,11 @@ def check_directory(path: Path, *, is_new: bool) -> list[str]:
     kind = unsafe_file_system(path)
     if not kind:
         return []
-    problem = f"data directory {path}: it lies on {kind}, {danger_of(kind)}"
+    problem = f"data directory {path}: it is on {kind}, {danger_of(kind)}"
     if is_new:
         raise DefiniteError(ErrorCode.DATA_DIR, f"{problem}: {REMEDY}")
-    remedy = "stop the deployment, copy the whole directory to a disk of this machine, and start it"
-    return [f"{problem}: use it from this machine only, and move it soon: {remedy} there"]
+    remedy = "stop the deployment, copy the whole directory to a local disk, and start it"
+    return [f"{problem}. Use it from this machine only, and move it soon: {remedy} there"]
 
 
 def check_nodes(path: Path, resource: str, machines: Iterable[str]) -> None:
@@ -89,9 +89,9 @@ def check_nodes(path: Path, resource: str, machines: Iterable[str]) -> None:
     kind = unsafe_file_system(path)
     if kind and len(names) > 1:
         raise config_error(
-            f"store_resource: {', '.join(names)} have the resource {resource!r}, and {path} lies "
-            f"on {kind}: SQLite's databases must not be opened by several machines; give the "
-            "resource to one node"
+            f"store_resource: {', '.join(names)} have the resource {resource!r}, and {path} is on "
+            f"{kind}. SQLite databases must not be opened by several machines: give the resource "
+            "to one node"
         )
 
 
@@ -110,8 +110,8 @@ def danger_of(kind: str) -> str:
     if kind in UNSAFE:
         return "where SQLite's write-ahead log can lose and damage data"
     return (
-        "a file system in user space that is unknown to raytx and counts as unsafe, since SQLite's "
-        "write-ahead log can lose and damage data on most of them"
+        "a file system in user space that is unknown to raytx and is treated as unsafe, because "
+        "SQLite's write-ahead log can lose and damage data on most such file systems"
     )
 
 
@@ -177,7 +177,7 @@ def is_same_machine(one: str, other: str) -> bool:
 
 
 def _nearest(path: Path) -> Path:
-    """The path without symbolic links, or the nearest directory above it that can be read."""
+    """Return the resolved path, or its nearest readable parent directory."""
     for place in (path, *path.parents):
         with contextlib.suppress(OSError):
             return place.resolve(strict=True)

@@ -21,7 +21,7 @@ _FILE_BYTES = 2 * _SLOT_STRIDE
 
 
 class HighWaterMark:
-    """An existing mark file, open for its one writer; raises like `read_mark`."""
+    """An existing mark file, open for its only writer; raises the errors of `read_mark`."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
         self._file = files.open(path)

@@ -49,7 +49,7 @@ def migrate(connection: sqlite3.Connection, found: int, migrations: tuple[Migrat
             if is_io_error(error) or is_full(error):
                 raise
             raise MigrationError(
-                f"it cannot be brought to schema {number}: {type(error).__name__}: {error}"
+                f"it cannot be migrated to schema {number}: {type(error).__name__}: {error}"
             ) from error
     return schema_after(migrations)
 
@@ -60,8 +60,8 @@ def refuse_newer(path: Path, schema: int, migrations: tuple[Migration, ...]) -> 
     if schema > known:
         raise incompatible(
             path,
-            f"its schema {schema} is newer than this program; upgrade (this one knows schema "
-            f"{known}, and there is no way back)",
+            f"its schema {schema} is newer than this program; upgrade raytx (this release "
+            f"supports schema {known}, and data cannot be downgraded)",
         )
 
 
@@ -75,8 +75,8 @@ def check_readable(
     if schema < oldest:
         raise incompatible(
             path,
-            f"its schema {schema} is older than this program's {schema_after(migrations)}: "
-            "`raytx up` brings it up to date, and nothing is lost by that",
+            f"its schema {schema} is older than this program's {schema_after(migrations)}: `raytx "
+            "up` brings it up to date without losing data",
         )
 
 

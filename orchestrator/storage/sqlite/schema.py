@@ -142,10 +142,10 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _FLOW_TABLES,
     _WAKES_BY_SAGA,
 )
-# The oldest schema that readers accept: later migrations only added tables and indexes
+# The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
 
-# The tables of the first release. Never edit this: append changes to STORE_MIGRATIONS
+# The tables of the first release. Never edit this: append changes to STORE_MIGRATIONS.
 SCHEMA_SQL: Final = (
     "\n"
     "CREATE TABLE ledger (\n"

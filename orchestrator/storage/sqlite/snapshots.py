@@ -128,7 +128,7 @@ def _align(snapshots: Sequence[QuerySnapshot]) -> None:
         if time.monotonic() > end_s:
             raise DefiniteError(
                 ErrorCode.OVERLOADED,
-                f"the databases were written without a gap for {ALIGN_S_MAX:.0f} s: try again when "
+                f"the databases were written continuously for {ALIGN_S_MAX:.0f} s: try again when "
                 "there is less load, or stop the deployment first",
             )
         for snapshot in stale:

@@ -110,7 +110,7 @@ class SqliteTables(Tables):
     """
 
     _MIGRATIONS: ClassVar[tuple[Migration, ...]]
-    # The statement for each list of changes
+    # The statement for each list of changes.
     _STATEMENTS: ClassVar[Mapping[str, str]]
 
     def __init__(self, path: Path, kind: str, run: str, **options: Any) -> None:
@@ -189,7 +189,7 @@ class SqliteTables(Tables):
         self.commit()
 
     def _write(self, changes: object) -> None:
-        # Most lists are empty, and `compress` skips them without running Python code
+        # Most lists are empty, and `compress` skips them without running Python code.
         lists = self._lists_of(changes)
         for statement, rows in compress(zip(self._STATEMENTS.values(), lists, strict=True), lists):
             self._execute(statement, rows)
@@ -365,7 +365,7 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         if exempt is not self._exempt and any(txn not in exempt for txn in self._exempt):
-            # Rows that were exempt may be purged now
+            # Rows that were exempt may be purged now.
             self._next_pass = _START
         self._exempt, end = exempt, oldest_id(watermark_ms)
         # Finish the current pass first. If the purge went back at once, it might never get past a

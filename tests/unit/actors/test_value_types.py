@@ -169,7 +169,7 @@ def local():
         ([{"deep": Fraction(1, 3)}], "fractions.Fraction is not plain data"),
         (3j, "complex is not plain data"),
         (Path("/a"), "is not plain data"),
-        (local(), "write value.value"),
+        (local(), "use the member's .value"),
         (range(3), "range is not plain data"),
         (time(8, tzinfo=ZoneInfo("Europe/Berlin")), "use a datetime"),
         ("\ud800", "surrogates not allowed"),

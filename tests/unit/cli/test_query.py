@@ -80,7 +80,11 @@ def test_the_answer_is_printed_as_json_without_secrets() -> None:
         (["is silent", "balance"], 3, "error E_UNREACHABLE: no answer"),
         (["payment", "balance", "ann"], 2, "error E_INVALID_INPUT: JSON: line 1: not JSON"),
         (["till", "quote", "[]"], 2, "error E_INVALID_INPUT: quote: it must be a JSON object"),
-        (["payment", "balance", ""], 2, "E_INVALID_INPUT: JSON: line 1: there is no JSON"),
+        (
+            ["payment", "balance", ""],
+            2,
+            "E_INVALID_INPUT: JSON: line 1: the input contains no JSON",
+        ),
         (["payment", "balance", "\udcff"], 2, "error E_INVALID_INPUT: JSON: "),
         (["payment"], 2, "Missing argument 'NAME'"),
     ],

@@ -64,13 +64,13 @@ async def test_a_wrong_key_is_refused(client, headers):
         (b"{}", {}, 415, "send Content-Type"),
         (b"{}", {"Content-Type": "text/plain"}, 415, "send Content-Type"),
         (b"{}", {"Content-Type": "application/json; charset=latin-1"}, 415, "in UTF-8"),
-        (b"", JSON, 400, "there is no JSON"),
+        (b"", JSON, 400, "the input contains no JSON"),
         (b'{"a": "\xe4"}', JSON, 400, "not UTF-8"),
         ('{"a": 1}'.encode("utf-16"), JSON, 400, "not UTF-8"),
         (b'{"a": 1, "a": 2}', JSON, 400, '"a" twice'),
         (b'{"a": NaN}', JSON, 400, "NaN is not a JSON number"),
         (b"[" * 100_000, JSON, 400, "nested too deeply"),
-        (b"{}{}", JSON, 400, "more after the document"),
+        (b"{}{}", JSON, 400, "extra text after the document"),
     ],
 )
 async def test_only_json_in_utf_8_is_read(client, content, headers, status, text):

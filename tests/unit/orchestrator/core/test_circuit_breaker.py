@@ -174,7 +174,10 @@ def test_any_answer_closes_the_breaker_of_a_silent_service(word: str) -> None:
     watched = Watched()
     watched.silence()
     getattr(watched.breaker, word)(9_000)
-    assert watched.turns[-1] == (False, "it answers again; it was open for 5000 ms")
+    assert watched.turns[-1] == (
+        False,
+        "the service is answering again; the breaker was open for 5000 ms",
+    )
     assert not watched.breaker.has_failures
 
 

@@ -69,7 +69,7 @@ def test_a_drain_ends_when_its_lease_expires() -> None:
 
 def test_the_client_raises_an_error_with_a_retry_delay() -> None:
     message = OutcomeMessage(
-        1, "", OutcomeStatus.REJECTED, [], "E_DRAINING", "about to be stopped", retry_after_ms=1_000
+        1, "", OutcomeStatus.REJECTED, [], "E_DRAINING", "about to stop", retry_after_ms=1_000
     )
     outcome, error = from_message(message, "k")
     assert outcome is None
@@ -77,6 +77,6 @@ def test_the_client_raises_an_error_with_a_retry_delay() -> None:
     copied = pickle.loads(pickle.dumps(error))
     assert (copied.code, copied.message, copied.retry_after_ms) == (
         "E_DRAINING",
-        "about to be stopped",
+        "about to stop",
         1_000,
     )

@@ -123,7 +123,7 @@ def test_waiters_are_reported_and_fill_the_bulkhead_of_their_operation() -> None
     assert bench.core.lock_waits == [
         (one.transaction, "sample", "a", "A", "account/7", HOLDER, 1_000) for one in prepares
     ]
-    assert bench.core.overloaded == {"sample": "2 transactions wait for locks in 'a' of A"}
+    assert bench.core.overloaded == {"sample": "2 transactions are waiting for locks in 'a' of A"}
     bench.reply(prepares[0], Status.YES)
     bench.core.cancel(CALLER, "y", "", bench.now_ms)
     assert bench.core.lock_waits == []

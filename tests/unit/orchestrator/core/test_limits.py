@@ -122,7 +122,7 @@ def refused(call: Any, *arguments: Any, **named: Any) -> tuple[str, str]:
         ("", "1 to 256 bytes"),
         ("k" * 257, "1 to 256 bytes"),
         ("é" * 129, "1 to 256 bytes"),
-        ("\ud800", "not valid UTF-8"),
+        ("\ud800", "must be valid UTF-8"),
         (b"k", "must be text"),
         (None, "must be text"),
         ("a\nb", "control"),
@@ -265,7 +265,7 @@ def test_the_number_of_steps_of_a_saga_is_limited() -> None:
     assert len(saga_of(Typed, STEPS_MAX).steps) == STEPS_MAX
     code, message = refused(saga_of, Typed, STEPS_MAX + 1)
     assert code == "E_SAGA_DEFINITION"
-    assert "129 steps, at most 128" in message
+    assert "129 steps, but the limit is 128" in message
 
 
 def test_a_request_that_is_too_long_counts_as_a_failed_builder() -> None:

@@ -131,7 +131,7 @@ def test_an_abort_counts_the_calls_and_not_the_messages() -> None:
     shard.wait(27_500)
     outcome = shard.told[1]
     assert (outcome.code, outcome.attempts) == ("E_TIMEOUT", 1)
-    assert "from outside (calls: 1)" in outcome.message
+    assert "an external system (calls: 1)" in outcome.message
     rollback = shard.sent[-1][1]
     assert rollback.kind is Kind.ROLLBACK
     shard.say(rollback, Status.WORKING, 1)
@@ -166,7 +166,7 @@ def test_slow_calls_block_only_the_sagas_that_make_them() -> None:
     )
     assert (
         refused.message
-        == f"{OUTSIDE_MAX} transactions wait for external calls that 'call' of bank has made"
+        == f"{OUTSIDE_MAX} transactions are waiting for external calls that 'call' of bank has made"
     )
     assert set(shard.core.full_ms) == {"call", "twice"}
     # At the same service, without a slow call
@@ -236,7 +236,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
         shard.say(command, Status.WORKING, 1)
     assert set(shard.core.full_ms) == kept_out
     for name in kept_out:
-        assert "wait for external calls" in shard.told[shard.submit(name)].message
+        assert "waiting for external calls" in shard.told[shard.submit(name)].message
     shard.say(slow[0], Status.YES if kind is Kind.PREPARE else Status.ACK)
     assert shard.core.full_ms == {}
 

@@ -88,10 +88,10 @@ DECIDED = Decided("t", Decision.ABORT, 0)
 @pytest.mark.parametrize(
     ("part", "changes", "says"),
     [
-        (lambda txn: txn, {"decided": DECIDED, "deciding": DECIDED}, "ends every proposal"),
+        (lambda txn: txn, {"decided": DECIDED, "deciding": DECIDED}, "no proposal remains"),
         (lambda txn: txn, {"state": TransactionState.COMMITTING}, "only a decision"),
         (lambda txn: txn, {"run_state": RunState.NEW}, "before Begun"),
-        (lambda txn: txn, {"run_state": RunState.HELD, "decided": DECIDED}, "releases it"),
+        (lambda txn: txn, {"run_state": RunState.HELD, "decided": DECIDED}, "is not held"),
         (lambda txn: txn, {"run_state": RunState.HELD}, "awaits no vote"),
         (lambda txn: txn, {"waits": {"other": Wait(0)}}, "its own steps"),
         (lambda txn: txn.steps["silent"], {"parked": True}, "every parked step"),

@@ -71,7 +71,7 @@ def test_a_stored_decision_applies_once_and_a_different_one_is_an_error() -> Non
     assert (again.records, again.commands, again.outcomes) == ([], {}, [])
     (decided,) = deciding.records
     other = AppendResult(AppendStatus.STORED, Decided(decided.transaction, Decision.ABORT, 1))
-    with pytest.raises(InvariantViolation, match="two decisions"):
+    with pytest.raises(InvariantViolation, match="two different decisions"):
         bench.core.appended([(decided, other)], NOW_MS)
 
 

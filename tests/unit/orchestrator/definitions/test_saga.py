@@ -32,12 +32,12 @@ def saga(*steps: Step, **more) -> Saga:
     [
         (
             lambda: saga(step("a", after=["b"]), step("b", after=["a"])),
-            "'a', 'b' come after each other in a cycle",
+            "'a', 'b' depend on each other in a cycle",
         ),
         (lambda: saga(step("a", after=["zz"])), "'a' comes after 'zz'"),
         (lambda: saga(step("a"), step("a")), "two steps are named 'a'"),
         (lambda: step("a", after_abort=True), "'a' is after_abort and never undone"),
-        (lambda: step("a", after_commit=True, after_abort=True), "make two steps"),
+        (lambda: step("a", after_commit=True, after_abort=True), "into two steps"),
         (lambda: step("a", compensation=None, after_abort=True, after=["b"]), "remove its after"),
         (lambda: saga(step("a", compensation=None, after_abort=True)), "no step that prepares"),
         (

@@ -105,7 +105,7 @@ def test_a_long_running_reader_of_an_old_state_is_logged(
     reported = [line for line in capsys.readouterr().err.splitlines() if "checkpoint_held" in line]
     # Logged at every doubling.
     assert 2 <= len(reported) <= 5
-    assert all(f"process {other.pid} reads an old state" in line for line in reported)
+    assert all(f"process {other.pid} is reading an old snapshot" in line for line in reported)
     assert readers_of(database.path) == []
     for number in range(2_000, 4_000, 10):
         put(database, number)

@@ -181,8 +181,8 @@ def test_a_record_of_a_newer_program_is_refused(directory):
     assert code_of(directory.record) == (
         "E_DATA_DIR",
         (
-            f"data directory {directory.path}: deployment.json has schema 99, newer than this "
-            "program; upgrade"
+            f"data directory {directory.path}: deployment.json has schema 99, which is newer than "
+            "this program; upgrade raytx"
         ),
     )
 
@@ -275,7 +275,7 @@ def test_a_lock_that_is_passed_on_is_held_without_a_gap(directory):
     fd = lock.pass_on()
     assert os.get_inheritable(fd)
     lock.release()
-    with pytest.raises(DefiniteError, match="runs on"):
+    with pytest.raises(DefiniteError, match="already running on"):
         directory.lock()
     taken_over = directory.lock(fd)
     assert not os.get_inheritable(fd)

@@ -104,9 +104,9 @@ def test_a_lost_database_with_its_write_ahead_log_is_never_created_again(tmp_pat
 
 
 def test_a_database_of_another_kind_is_refused_on_creation_and_on_opening(path: Path) -> None:
-    with pytest.raises(DefiniteError, match="not a database of kind 'log' but 'shop'"):
+    with pytest.raises(DefiniteError, match="a database of kind 'shop', not 'log'"):
         create_database(path, SCHEMA, "log")
-    with pytest.raises(DefiniteError, match="not a database of kind 'log' but 'shop'"):
+    with pytest.raises(DefiniteError, match="a database of kind 'shop', not 'log'"):
         OwnedDatabase(path, "log", "run")
 
 
@@ -161,7 +161,7 @@ def test_a_successor_fences_the_first_owner(path: Path, occurred) -> None:
 
 def test_a_process_cannot_own_a_database_twice(path: Path) -> None:
     database = OwnedDatabase(path, "shop", "run")
-    assert "held by this very process" in refusal(path)
+    assert "already held by this process" in refusal(path)
     database.close()
 
 
@@ -250,7 +250,7 @@ def test_an_older_copy_is_refused(path: Path, tmp_path: Path, occurred) -> None:
     put(database, "ink")
     database.close()
     copy_of(tmp_path / "old.sqlite", path)
-    assert "an older copy: it ends at commit 2, its mark at 3" in refusal(path)
+    assert "an older copy: it ends at commit 2, but its mark is at 3" in refusal(path)
     occurred("database_lost_or_older")
 
 
@@ -267,11 +267,11 @@ def test_a_mark_without_a_valid_slot_is_refused(path: Path) -> None:
 def test_a_substituted_database_is_refused(path: Path, tmp_path: Path) -> None:
     create_database(tmp_path / "other.sqlite", SCHEMA, "shop")
     shutil.copy(tmp_path / "other.sqlite", path)
-    assert "than the one its mark belongs to" in refusal(path)
+    assert "from the one that its mark belongs to" in refusal(path)
 
 
 def test_a_uuid_that_differs_from_the_deployments_is_refused(path: Path) -> None:
-    assert "another database" in refusal(path, expected_uuid="f" * 32)
+    assert "a different database" in refusal(path, expected_uuid="f" * 32)
 
 
 def test_a_missing_database_is_refused_and_not_created(path: Path) -> None:

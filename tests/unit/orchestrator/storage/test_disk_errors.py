@@ -68,7 +68,7 @@ class FailingLock(RealFiles):
 @pytest.mark.parametrize(
     ("error", "remedy"),
     [
-        (errno.EACCES, "give its directory and files back"),
+        (errno.EACCES, "the owner of the directory"),
         (errno.EROFS, "make the file system writable"),
         (errno.EMFILE, "raise the process's limit of open files"),
         (errno.ENFILE, "raise the system's limit"),

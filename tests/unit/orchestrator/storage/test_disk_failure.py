@@ -190,7 +190,7 @@ def test_readers_do_not_write_to_a_failed_file_and_wait_for_its_copy() -> None:
     failed_at_commit(disk)
     assert "pen" in items(PATH, disk.files)
     disk.files.rename(PATH.with_name("shop.sqlite-wal"), complete_copy_path(PATH))
-    with pytest.raises(DefiniteError, match="a copy made after a disk error is taking its place"):
+    with pytest.raises(DefiniteError, match="replaced by a copy made after a disk error"):
         open_reader(PATH, disk.files)
 
 

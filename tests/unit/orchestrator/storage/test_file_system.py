@@ -166,7 +166,7 @@ def test_an_unsafe_file_system_refuses_a_new_directory_and_warns_about_an_existi
     tmp_path: Path,
 ) -> None:
     with pytest.raises(
-        DefiniteError, match=r"E_DATA_DIR.*nfs4.*name a directory on a disk of this machine"
+        DefiniteError, match=r"E_DATA_DIR.*nfs4.*choose a directory on a local disk"
     ):
         check_directory(tmp_path / "data", is_new=True)
     (reported,) = check_directory(tmp_path / "data", is_new=False)
@@ -189,7 +189,7 @@ def test_an_unknown_fuse_file_system_is_reported_as_unknown(
     monkeypatch.setattr(file_system, "file_system_of", lambda _path: "fuse.newfs")
     with pytest.raises(
         DefiniteError,
-        match=r"E_DATA_DIR.*fuse\.newfs.*unknown to raytx.*name a directory on a disk of this",
+        match=r"E_DATA_DIR.*fuse\.newfs.*unknown to raytx.*choose a directory on a local disk",
     ):
         check_directory(tmp_path / "data", is_new=True)
     (warning,) = check_directory(tmp_path / "data", is_new=False)
@@ -268,7 +268,7 @@ def test_a_database_that_another_machine_has_open_is_not_read_from_here(
         fcntl.flock(held, fcntl.LOCK_EX)
         assert held_elsewhere(lock) == ProcessId("another boot", "pid:[1]", 77, 5)
         with pytest.raises(
-            DefiniteError, match=r"E_STORE_REFUSED.*process 77 of another machine has it open"
+            DefiniteError, match=r"E_STORE_REFUSED.*process 77 on another machine has it open"
         ):
             open_reader(path)
     owned = database(path, "run")
@@ -286,4 +286,4 @@ def test_the_preflight_check_reports_the_same() -> None:
     found = check_of_doctor(Reading())  # type: ignore[arg-type]
     assert found.health is Health.BAD
     assert "virtiofs" in found.found
-    assert "a disk of this machine" in found.do
+    assert "a local disk" in found.do

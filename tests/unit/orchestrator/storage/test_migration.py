@@ -139,7 +139,7 @@ def test_a_migrated_database_is_refused_by_the_older_program(old: Path) -> None:
 def test_a_migration_that_fails_changes_nothing(old: Path) -> None:
     with pytest.raises(
         DefiniteError,
-        match=r"cannot be brought to schema 3: ValueError: a price is no number; nothing",
+        match=r"cannot be migrated to schema 3: ValueError: a price is no number; nothing",
     ):
         OwnedDatabase(old, "shop", "run", migrations=(*SECOND, broken))
     assert schema_of(old) == 1

@@ -75,10 +75,10 @@ def test_a_process_that_released_the_lock_is_not_killed(
 ) -> None:
     let_go(holder)
     successor = os.open(path, os.O_RDWR)
-    # The new holder has not recorded itself yet.
+    # The new holder an unidentified process yet.
     fcntl.flock(successor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     monkeypatch.setattr(owner_lock, "ACQUIRE_S_MAX", 0.1)
-    with pytest.raises(HeldError, match="has not recorded itself"):
+    with pytest.raises(HeldError, match="an unidentified process"):
         OwnerLock(path)
     assert holder.poll() is None
     os.close(successor)

@@ -111,7 +111,7 @@ def test_databases_that_are_written_continuously_are_refused(
 ) -> None:
     monkeypatch.setattr(snapshots, "ALIGN_S_MAX", 0.05)
     write_between(chain.step, 1_000_000)
-    with pytest.raises(DefiniteError, match="without a gap") as caught:
+    with pytest.raises(DefiniteError, match="written continuously") as caught:
         take_snapshots(chain.paths)
     assert caught.value.code == ErrorCode.OVERLOADED
 

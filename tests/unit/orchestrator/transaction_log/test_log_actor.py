@@ -221,6 +221,6 @@ async def test_a_log_of_another_deployment_is_refused(tmp_path: Path) -> None:
     create_log(tmp_path / "log" / "log.sqlite")
     (tmp_path / "created.json").write_text('{"schema": 1, "log": "ffff", "services": {}}')
     actor = TransactionLog(spec(tmp_path))
-    with pytest.raises(IndefiniteError, match="another database"):
+    with pytest.raises(IndefiniteError, match="a different database"):
         await actor.owner(7)
     actor._readers.shutdown()

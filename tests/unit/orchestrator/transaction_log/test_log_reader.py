@@ -330,9 +330,9 @@ def grown(record: Record) -> list[str]:
         ),
         (
             grown(Decided(COMMITTED, Decision.ABORT, NOW)),
-            "a second decision, the index names record 5",
+            "it is a second decision; the index names record 5",
         ),
-        (grown(Ended(COMMITTED, NOW)), "a second end, the index names record 6"),
+        (grown(Ended(COMMITTED, NOW)), "it is a second end; the index names record 6"),
         (
             grown(Begun(COMMITTED, "key-2", b"", "order", 1, b"", NOW, NOW, 1)),
             "its transaction was begun by record 4",
@@ -356,9 +356,12 @@ def grown(record: Record) -> list[str]:
         ),
         (
             ["UPDATE transactions SET key = 'other' WHERE state = 2"],
-            "its key is bound to something else",
+            "its key is bound to a different transaction",
         ),
-        (["DELETE FROM keys WHERE begun_sequence = 4"], "its key is bound to something else"),
+        (
+            ["DELETE FROM keys WHERE begun_sequence = 4"],
+            "its key is bound to a different transaction",
+        ),
         ([f"DELETE FROM transactions WHERE txn = '{COMMITTED}'"], "which was never begun"),
         (
             [f"UPDATE transactions SET decided_sequence = 99 WHERE txn = '{PREPARING}'"],
@@ -366,9 +369,9 @@ def grown(record: Record) -> list[str]:
         ),
         (
             ["UPDATE transactions SET ended_sequence = 0 WHERE state = 2"],
-            "a second end, the index names record 0",
+            "it is a second end; the index names record 0",
         ),
-        (["DELETE FROM parkings"], "the index has 0 Parked records, the log holds 1"),
+        (["DELETE FROM parkings"], "the index has 0 Parked records, but the log holds 1"),
     ],
 )
 def test_verify_finds_each_kind_of_damage(path: Path, damage: list[str], problem: str) -> None:
@@ -389,7 +392,7 @@ def test_verify_finds_a_flipped_byte_anywhere_in_a_record(path: Path, occurred) 
         flipped[place] ^= 1
         connection.execute("UPDATE records SET data = ? WHERE sequence = 2", (bytes(flipped),))
         reader = LogReader(SqliteLogSnapshot(path))
-        assert "record 2 is damaged: its checksum does not fit" in reader.verify()
+        assert "record 2 is damaged: its checksum does not match" in reader.verify()
         reader.close()
     connection.close()
     occurred("corrupt_record")

@@ -218,19 +218,19 @@ def test_retained_records_are_purged_with_their_transaction(compacted: tuple[Log
     [
         (
             "DELETE FROM records WHERE sequence = 1",
-            "the index has 2 Begun records, the log holds 1",
+            "the index has 2 Begun records, but the log holds 1",
         ),
         (
             "DELETE FROM records WHERE sequence = 2",
-            "the index has 1 Decided records, the log holds 0",
+            "the index has 1 Decided records, but the log holds 0",
         ),
         (
             "DELETE FROM records WHERE sequence = 3",
-            "the index has 1 Parked records, the log holds 0",
+            "the index has 1 Parked records, but the log holds 0",
         ),
         (
             "DELETE FROM transactions WHERE txn < '{young}'",
-            "record 2 (Decided) is of {parked}, which was never begun",
+            "record 2 (Decided) belongs to {parked}, which was never begun",
         ),
         ("DELETE FROM records WHERE sequence = 34", "records 34 to 34 are missing at the end"),
     ],

@@ -364,10 +364,10 @@ def test_a_services_database_may_not_fall_behind_what_it_reported(log: Log, occu
     assert log.store.register_store("payment", "u1", 5) == ""
     assert log.store.register_store("payment", "u1", 7) == ""
     log.reopen()
-    assert "older copy: it ends at commit 6, it had 7" in log.store.register_store(
+    assert "older copy: it ends at commit 6, but had reached 7" in log.store.register_store(
         "payment", "u1", 6
     )
-    assert "another one" in log.store.register_store("payment", "u2", 8)
+    assert "is not the one" in log.store.register_store("payment", "u2", 8)
     occurred("database_lost_or_older")
 
 

@@ -208,17 +208,17 @@ def test_actions_older_than_a_year_are_purged_except_for_the_newest(log: Log) ->
 @pytest.mark.parametrize(
     ("damage", "problem"),
     [
-        ("DELETE FROM acts WHERE number = 2", "acts 2 to 2 are missing"),
+        ("DELETE FROM acts WHERE number = 2", "actions 2 to 2 are missing"),
         (
             "UPDATE acts SET data = (SELECT data FROM acts WHERE number = 1) WHERE number = 2",
-            "act 2 is damaged",
+            "action 2 is damaged",
         ),
-        ("UPDATE acts SET txn = 'other' WHERE number = 3", "act 3 is of another transaction"),
-        ("UPDATE resolutions SET step = 'ship'", "it does not"),
+        ("UPDATE acts SET txn = 'other' WHERE number = 3", "action 3 is indexed under the wrong"),
+        ("UPDATE resolutions SET step = 'ship'", "the index wrongly says"),
         ("DELETE FROM parkings", "the index has 0 Parked records"),
         (
             "UPDATE transactions SET state = 1 WHERE state = 3",
-            "it asserts ABORT, the index says COMMITTING",
+            "it asserts ABORT, but the index says COMMITTING",
         ),
         ("UPDATE transactions SET decided_sequence = 0", "it comes before a decision"),
     ],

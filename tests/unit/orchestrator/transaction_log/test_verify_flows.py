@@ -16,7 +16,7 @@ from raytx.orchestrator.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
 _WOKEN = "(SELECT txn FROM flow_records WHERE kind = 1)"
-_NO_WAIT = "the index of sleepers does not have its wait"
+_NO_WAIT = "its wait is missing from the index of sleepers"
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ _NO_WAIT = "the index of sleepers does not have its wait"
         ("UPDATE transactions SET ended_sequence = 0", _NO_WAIT),
         ("UPDATE transactions SET ended_sequence = -1", "the index has 2 sleepers"),
         (f"INSERT INTO sleepers VALUES ({_WOKEN}, 7, 'order', 1, 1, 3, 1)", "has 2 sleepers"),
-        ("DELETE FROM flow_records WHERE kind = 2", "flow records does not have it"),
+        ("DELETE FROM flow_records WHERE kind = 2", "missing from the index of flow records"),
         ("DELETE FROM flow_records WHERE sequence = 2", "has number 1, but follows 0 stages"),
         ("INSERT INTO flow_records VALUES ('other', 99, 0)", "the index has 7 Staged records"),
     ],

@@ -276,7 +276,7 @@ def test_data_is_not_read_as_another_member_of_a_union():
             assert data["what"]["amount"]
             return data
 
-    with pytest.raises(ValidationError, match="a Refund in it would arrive as another class"):
+    with pytest.raises(ValidationError, match="a Refund in it would arrive as a different class"):
         sent_as_data({"what": Refund(amount=5)}, Picky)
 
 
@@ -296,7 +296,7 @@ def test_a_reader_without_a_subclass_accepts_it_only_if_no_field_is_lost():
         return codec_of(Entry).decode(payload.replace(name, name.upper())).what
 
     assert read_without_class(Helpful(amount=1)) == Charge(amount=1)
-    with pytest.raises(ValidationError, match="GIFT, and this process has no such class"):
+    with pytest.raises(ValidationError, match="GIFT, but this process has no such class"):
         read_without_class(Gift(amount=1, text="love"))
 
 
@@ -311,7 +311,7 @@ def test_a_reader_without_a_subclass_accepts_it_only_if_no_field_is_lost():
     ],
 )
 def test_damaged_notes_are_a_validation_error(notes):
-    with pytest.raises(ValidationError, match="its notes"):
+    with pytest.raises(ValidationError, match="its stored type notes"):
         codec_of(Entry).decode(with_notes(encode_plain({"what": {"amount": 1}}), notes))
 
 

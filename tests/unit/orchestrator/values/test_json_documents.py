@@ -78,8 +78,8 @@ def test_line_numbers_match_those_of_an_editor():
     ("text", "told"),
     [
         ('{"a": 1}\n{"a": 1, }', f"line 2: not JSON: column {TRAILING_COMMA_COLUMN}"),
-        ('{"a": 1}\n\n{"a": 1', "line 3: not JSON: the value that begins here has no end"),
-        ('\n[{"a": 1},\n{"a": 2}', "line 2: the list that begins here has no end"),
+        ('{"a": 1}\n\n{"a": 1', "line 3: not JSON: the value that begins here is incomplete"),
+        ('\n[{"a": 1},\n{"a": 2}', "line 2: the list that begins here is never closed"),
         ('[{"a": 1},\n{"a": 2},\n]', "line 3: not JSON: remove the comma before the ]"),
         ('[{"a": 1}\n{"a": 2}]', "line 2: not JSON: a comma is missing"),
         ('{"a": 1},\n{"a": 2}', "put all of them between [ and ]"),
@@ -125,11 +125,11 @@ def test_the_size_of_a_document_is_limited(monkeypatch):
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        (b"", "there is no JSON"),
-        (b"{} []", r"there is more after the document: '\['"),
+        (b"", "the input contains no JSON"),
+        (b"{} []", r"there is extra text after the document: '\['"),
         (b'{"a": 1, "a": 2}', 'an object has "a" twice'),
         (b'{"a": [NaN]}', "a.0: NaN is not a JSON number"),
-        (b'{"a": ', "has no end"),
+        (b'{"a": ', "the file is cut off"),
     ],
 )
 def test_text_that_is_not_exactly_one_document_is_refused(text: bytes, problem: str) -> None:

@@ -90,7 +90,7 @@ def test_other_fields_get_the_value_in_their_own_type(
         (int, "20000000000000000000", "64 bits"),
         (int, "-9223372036854775809", "64 bits"),
         (Any, "20000000000000000000", "64 bits"),
-        (Any, "99999999999999.99", "more digits than a float keeps"),
+        (Any, "99999999999999.99", "more digits than a float can hold"),
     ],
 )
 def test_a_number_that_cannot_be_kept_is_refused_with_its_field(

@@ -121,7 +121,7 @@ def test_a_short_timer_needs_no_poll() -> None:
         ({"n": "many"}, "E_INVALID_INPUT", "event approval: n"),
         ({"body": b"\xc1"}, "E_INVALID_INPUT", "not msgpack"),
         ({"item": "a\nb"}, "E_INVALID_INPUT", "item must be"),
-        ({"body": encode_plain("x" * 70_000)}, "E_TOO_LARGE", "at most 65536"),
+        ({"body": encode_plain("x" * 70_000)}, "E_TOO_LARGE", "the limit is 65536"),
     ],
 )
 def test_a_bad_event_gets_its_own_error_and_changes_nothing(
