@@ -13,7 +13,7 @@ VIOLATIONS_MAX = 100
 # The states of ledger rows.
 PREPARED, COMMITTED, DONE = "PREPARED", "COMMITTED", "DONE"
 
-# Amounts by account or SKU
+# Amounts by account or SKU.
 Sums = defaultdict[str, int]
 
 

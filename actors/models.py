@@ -118,7 +118,7 @@ class Address(Message):
     city: ShortText
     country: Annotated[str, Field(strict=True, max_length=64)]
     postcode: Annotated[str, Field(strict=True, max_length=20)] | None = omit_default(None)
-    # State, province or county
+    # The state, province or county.
     region: Annotated[str, Field(strict=True, max_length=200)] | None = omit_default(None)
 
 

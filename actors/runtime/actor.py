@@ -325,7 +325,7 @@ class ServiceActor(Actor):
         return store
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
-        """Whether to trust a sender's watermark. After a failover, a fenced one may be too high."""
+        """Whether to trust a sender's watermark; a failover can leave a stale one too high."""
         if self._state != "serving":
             return False
         admits = self._runner.fence.admits

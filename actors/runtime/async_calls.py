@@ -47,7 +47,7 @@ REPORT_AFTER_MS = 250
 
 # An event loop that does not respond within this time counts as blocked.
 RESPONSE_S_MAX = 0.2
-# How long `close` waits for the thread
+# How long `close` waits for the thread.
 CLOSE_S_MAX = 2.0
 
 
@@ -257,7 +257,7 @@ class _TooLongError(TimeoutError):
 def _expected_message(error: BaseException) -> str:
     """Return the message of an error that needs no traceback, or "" for other errors."""
     if isinstance(error, RefusedRequest):
-        # The model has changed since the prepare
+        # The request is invalid because its model has changed since the prepare.
         return str(error.args[1])
     if isinstance(error, RaytxError):
         return clipped(redact(error.message))
@@ -291,7 +291,7 @@ class _Pending:
     command: Command
     # The result of the prepare, if this is a commit or rollback call.
     result: bytes | None
-    # How many calls were made, how many are running, and when the latest one started
+    # How many calls were made, how many are running, and when the latest one started.
     made: int = 0
     running: int = 0
     newest_ms: int = 0

@@ -59,7 +59,7 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     call: Command | None = None
     # For a commit or rollback call, the result of the prepare, or None if it is unknown.
     result: bytes | None = None
-    # Whether this call is the only one that was ever made for the step
+    # Whether this call is the only one that was ever made for the step.
     is_only: bool = False
 
 
@@ -334,7 +334,7 @@ class BatchRunner:
         try:
             encoded, decoded = encode_result(operation, result)
         except RefusedRequest:
-            # The result cannot be stored, so the external effect is undone at once
+            # The result cannot be stored, so the external effect is undone at once.
             if operation.calls_outside:
                 operation.finish(replace(command, kind=Kind.ROLLBACK), state, request, result)
                 state.merge()
@@ -507,7 +507,7 @@ class BatchRunner:
     def _refuse(self, command: Command, batch: ServiceBatch, code: str, message: str) -> Reply:
         """Refuse a request or result that does not fit the service's code."""
         key = (command.transaction, command.step)
-        # An ASKED row must be replaced, since its external effect has been undone
+        # An ASKED row must be replaced, since its external effect has been undone.
         has_row = key in batch.changed or key in batch.loaded
         is_provisional = command.may_park and code != ErrorCode.TOO_LARGE and not has_row
         if command.kind is Kind.PREPARE and not is_provisional:

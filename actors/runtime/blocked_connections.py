@@ -105,7 +105,7 @@ def _guard_psycopg2() -> None:
 def _guarded(function: Callable[..., Any], driver: str) -> Callable[..., Any]:
     @wraps(function)
     def guarded(first: Any, /, *arguments: Any, **options: Any) -> Any:
-        # The arguments may contain a password, so the error shows none of them
+        # The arguments may contain a password, so the error shows none of them.
         if _blocked and _is_blocked() and first not in _allowed:
             raise _refusal(f"uses PostgreSQL through {driver}")
         return function(first, *arguments, **options)

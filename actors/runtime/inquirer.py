@@ -25,7 +25,7 @@ INQUIRIES_MAX = 256
 # overdue.
 RECOVERED_MAX = 1_024
 OVERDUE_MAX = 4_096
-# The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work
+# The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work.
 SWEEP_PAUSE_S = 0.5
 SWEEP_AGAIN_S = 60.0
 

@@ -132,9 +132,9 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The code and message of a refusal.
     code: str
     message: str
-    # The highest attempt that has changed the row
+    # The highest attempt that has changed the row.
     attempts: int
-    # When the step was prepared or refused
+    # When the step was prepared or refused.
     prepared_ms: int
     # When the step was committed, rolled back or refused; 0 while it is PREPARED or ASKED.
     finished_ms: int

@@ -193,7 +193,7 @@ class LockTable:
         self._add(lock)
 
     def release(self, transaction: str, execution_max: int) -> list[LockRow]:
-        """Drop a transaction's rows and waiters up to an execution; returns the rows, in order."""
+        """Drop a transaction's rows and waiters up to an execution, and return the rows."""
         if transaction in self._waiters:
             for waiter in list(self._waiters[transaction].values()):
                 if waiter.execution <= execution_max:
@@ -261,7 +261,7 @@ class LockTable:
         rows = {(one.row.transaction, one.row.step): one for one in self.rows()} | self.changed
         waiters = {one.key: one for one in self.waiters()} | self._waited
         table = LockTable(filter(None, rows.values()), filter(None, waiters.values()))
-        # The undone changes may have moved a waiter's `blocked_on` to a key that is free again
+        # The undone changes may have moved a waiter's `blocked_on` to a key that is free again.
         table._freed = dict.fromkeys(table._queues)
         return table
 
@@ -370,7 +370,7 @@ class LockTable:
                 self._wound(transaction, key)
 
     def _drop(self, transaction: str, dropped: list[LockRow]) -> None:
-        """Release all of a transaction's locks, then take those of its remaining rows again."""
+        """Release all of a transaction's locks, then reacquire the locks of its remaining rows."""
         rows = self._rows.pop(transaction)
         self._buffers.pop(transaction, None)
         self._wounded.discard(transaction)

@@ -49,7 +49,7 @@ class ServiceMeter:
         metrics.value("restarts", store.tables.restarts)
         metrics.value("epoch", store.tables.epoch)
         metrics.value("pending", pending, service=service)
-        # A locking step has no ledger row before its decision, and never belongs to a sleeper
+        # A locking step has no ledger row before its decision, and never belongs to a sleeper.
         held = store.open_rows.count if locking is None else len(in_doubt)
         metrics.value("held", held, service=service)
         metrics.value("in_doubt", in_doubt.in_doubt, service=service)

@@ -166,10 +166,10 @@ class Operation:
     commit: Callable[..., Any] | None = None
     rollback: Callable[..., Any] | None = None
     ask: Callable[[Any], Awaitable[Any]] | None = None
-    # Whether the handlers are `async def`, and take a `Call` instead of the state
+    # Whether the handlers are `async def`, and take a `Call` instead of the state.
     is_async: bool = False
     call_ms_max: int = CALL_MS_MAX
-    # Whether it is a `transact_x`, which has no commit and no rollback
+    # Whether it is a `transact_x`, which has no commit and no rollback.
     locks: bool = False
     # If the request is frozen, the commit can reuse the request object of its prepare.
     request_is_frozen: bool = field(init=False)
@@ -220,7 +220,7 @@ class Operation:
         return returned
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:  # noqa: ARG002 - for wrappers
-        """Prepare or perform; returns the result, `Refused` or `NotYet`."""
+        """Run the prepare or perform, and return its result, `Refused` or `NotYet`."""
         if self.is_async:
             return answer
         return self.run(state, request) if self.ask is None else self.run(state, request, answer)

@@ -141,7 +141,7 @@ class Quarantine:
     def __init__(self, service: str, store: Store, run: str, marks: CrashMarks) -> None:
         self._service, self._store, self._run, self._marks = service, store, run, marks
         self._suspects = _stored_suspects(store, run)
-        # Only one suspect runs at a time, so that a crash never counts against two of them
+        # Only one suspect runs at a time, so that a crash never counts against two of them.
         self._alone = threading.Lock()
         for mark in marks.found:
             self._count_crash(mark)

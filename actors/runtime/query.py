@@ -66,7 +66,7 @@ class Query:
         return answer, encoded
 
     def reply(self, state: State, payload: bytes) -> bytes:
-        """Answer an encoded request; returns the encoded answer.
+        """Answer an encoded request, and return the encoded answer.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; E_SERVICE_ERROR, with file and line, if

@@ -171,7 +171,7 @@ class QueryServer:
         """Run a view's handlers first, so that no query is blamed if they hang or crash."""
         finished = self._limit.run(partial(view.finish, self._quarantine))
         if self._quarantine is not None:
-            # The time limit may have interrupted a handler
+            # The time limit may have interrupted a handler.
             self._quarantine.clear_marks([Lane.BATCHES])
             self._quarantine.acquit(view.finished)
         if finished is None:

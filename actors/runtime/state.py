@@ -23,12 +23,12 @@ decode_value = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 _UNREAD: Final = b"\xc1"
 # The msgpack type markers for binary data of up to 255 bytes, up to 65,535 bytes, and more.
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
-# Up to this many new keys are inserted into a sorted list one by one
+# Up to this many new keys are inserted into a sorted list one by one.
 _INSERTS_MAX = 64
-# A scan without a limit begins with a short page, because its caller may stop early
+# A scan without a limit begins with a short page, because its caller may stop early.
 _PAGE_MIN, _PAGE_MAX = 16, 1_024
 
-# Keys with their encoded values, in key order
+# Keys with their encoded values, in key order.
 Items = Iterator[tuple[str, bytes]]
 # A function with the arguments of `State.scan`. The limit is only a hint, so the iterator continues
 # past it if the caller wants more.
@@ -350,7 +350,8 @@ class OperationState(State):
         return _overlaid_keys(self._batch.keys(), self._own_writes("", None, ALL_ROWS))
 
     def clear(self) -> None:
-        # The inherited method would skip all deleted keys again to find each next one
+        # The inherited method is slow, because it would rescan all deleted keys to find each next
+        # key.
         for key in self:
             del self[key]
 

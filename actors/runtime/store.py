@@ -133,7 +133,7 @@ class Store:
         return self.tables.open_keys(after, limit)
 
     def count_open_rows(self, limit: int) -> bool:
-        """Add a page to `open_rows`, between two batches; returns whether all are counted."""
+        """Count one more page of open rows between batches; return True when all are counted."""
         if (after := self.open_rows.counted_to) is not None:
             self.open_rows.add_page(self.open_keys(after, limit), limit)
         return self.open_rows.counted_to is None

@@ -95,7 +95,7 @@ class StoreReader:
         damaged: list[str] = []
         rows = self._audited_rows(damaged)
         report = self._checked(rows)
-        # Verify the checksums of rows that the service's audit has not read
+        # Verify the checksums of rows that the service's audit has not read.
         for _ in rows:
             pass
         damaged.extend(self._damaged_values())

@@ -17,7 +17,7 @@ class _Skipping(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            # No timer is set, so only another thread can wake the loop
+            # No timer is set, so only another thread can wake the loop.
             return super().select(None)
         self.skipped_s += max(timeout, 0.0)
         return super().select(0)

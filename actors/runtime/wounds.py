@@ -9,7 +9,7 @@ from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.orchestrator.wire.messages import Inquiry
 
-# The status lists at most this many steps that wait for a lock
+# The status lists at most this many steps that wait for a lock.
 WAITS_SHOWN_MAX = 100
 
 

@@ -37,7 +37,7 @@ async def place(tx: Tx, order: Order) -> None:
         tx.step("inventory.reserve", shop.reserve_request(order)),
         tx.step("payment.authorize", shop.authorize_request(order)),
     )
-    # Stock and money stay on hold during the review
+    # Stock and money stay on hold during the review.
     await _await_review(tx, order)
     parcel = shop.ship_request(order, reserved.warehouse, reserved.allocation)
     shipped = await tx.step("shipping.create", parcel, name="ship")
@@ -46,7 +46,7 @@ async def place(tx: Tx, order: Order) -> None:
 
 
 async def place_serializably(tx: Tx, order: Order) -> None:
-    # A flow cannot keep locks while it waits, so the review comes first
+    # A flow cannot keep locks while it waits, so the review comes first.
     await _await_review(tx, order)
     _, shipped = await tx.gather(
         tx.step("payment.authorize", shop.authorize_request(order)),

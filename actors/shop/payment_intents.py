@@ -47,11 +47,11 @@ URL_VARIABLE, KEY_VARIABLE = "RAYTX_PAYMENT_URL", "RAYTX_PAYMENT_SECRET"
 # `payment_method_types`, and the parameters of an open payment cannot change, because its
 # idempotency key is bound to them.
 API_VERSION = "2026-08-26.dahlia"
-# How long to wait before the status of a pending refund is read again
+# How long to wait before the status of a pending refund is read again.
 REFUND_POLL_MS = 60_000
 # The provider keeps idempotency keys for 24 hours. One hour is subtracted for clock skew.
 KEYS_KEPT_MS = 23 * 3_600_000
-# For these currencies, the provider's minor units differ from those of ISO 4217
+# For these currencies, the provider's minor units differ from those of ISO 4217.
 _OTHER_UNITS = frozenset({"ISK", "MGA", "UGX"})
 _REFUND_PENDING = ("pending", "requires_action")
 # These statuses are definite refusals. Any other error may be temporary or need an operator.
@@ -121,7 +121,7 @@ class PaymentIntents:
             return _refused(payment)
         confirmed = {
             "payment_method": _id_of(method),
-            # The customer is no longer present to authenticate
+            # The customer is no longer present to authenticate.
             "error_on_requires_action": "true",
         }
         refused = await self._change(

@@ -25,7 +25,7 @@ class OrderLine(Message):
 class Costs(NamedTuple):
     """How an amount is divided among the goods and the fees of an order."""
 
-    # SKU and quantity of each line of goods
+    # The SKU and quantity of each line of goods.
     units: list[tuple[str, int]]
     # The cost of each of these lines, minus its share of all discounts.
     minor: list[int]

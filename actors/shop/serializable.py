@@ -36,7 +36,7 @@ def _at_once(prepare: Callable[..., Any], commit: Callable[..., None]) -> Callab
             commit(state, request, result)
         return result
 
-    # A service reads its models from the annotations
+    # A service reads its models from the annotations.
     models = commit.__annotations__
     transact.__annotations__ = {"request": models["request"], "return": models["result"] | Refused}
     return transact

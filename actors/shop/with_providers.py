@@ -63,7 +63,7 @@ place_order = _with(
     Step(
         name="record", service="cards", request=_record, after=("authorize",), compensation="forget"
     ),
-    # No money is held for goods that are out of stock
+    # No money is held for goods that are out of stock.
     authorize={"service": "cards", "request": _authorize, "after": ("reserve",)},
     notify={"request": _notify},
 )

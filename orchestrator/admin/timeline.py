@@ -629,7 +629,7 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
             LanePhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
-        # A flow rolls back an abandoned step without waiting for its decision
+        # A flow rolls back an abandoned step without waiting for its decision.
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
             until_ms = step.finished_ms if is_early else view.decided_ms

@@ -514,7 +514,7 @@ def connect(
             # An embedded deployment stops when its last user leaves, but a standalone one may
             # restart.
             is_standalone = deployment.record.keeper
-            # On a cluster another supervisor may be about to take over
+            # On a cluster another supervisor may be about to take over.
             is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
             if is_final or time.monotonic() > until_s:
                 raise
@@ -542,7 +542,7 @@ os.register_at_fork(after_in_child=_leave_all_to_parent)
 
 def _checked_deadline(deadline: int | timedelta) -> int:
     deadline_ms = in_ms(deadline)
-    # On the wire, 0 means the saga's own deadline
+    # On the wire, 0 means the saga's own deadline.
     check_deadline(deadline_ms or -1)
     return deadline_ms
 

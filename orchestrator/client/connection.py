@@ -70,7 +70,7 @@ GATHER_S_MAX = 0.005
 # The deadline heap may keep this many stale entries, plus one for each waiting request.
 _STALE_ENDS_MAX = 1_000
 
-# A shard and a saga, since a shard may be full for one saga only
+# A shard and a saga. The saga is included because a shard may be full for just one saga.
 Slot = tuple[int, str]
 
 __all__ = ["Connection", "InheritedConnection", "Request", "open_connection"]
@@ -190,7 +190,7 @@ class Connection:
         self._woken = False
         self._closed, self._failure = False, ""
         self._loop = loop or uvloop.new_event_loop()
-        # uvloop's own clock advances only between callbacks
+        # uvloop's own clock advances only between callbacks.
         self._now_s = time.monotonic if loop is None else loop.time
         self._loop.set_exception_handler(self._uncaught)
         self._thread = threading.Thread(target=self._run, name="raytx-client", daemon=True)
@@ -316,7 +316,7 @@ class Connection:
 
     def move(self, shards: int, waiting_max: int) -> None:
         """Change the number of shards and reroute unanswered requests; runs on the event loop."""
-        # A connection to a new run may open while this one closes
+        # A connection to a new run may open while this one closes.
         if self._closed:
             return
         before, self._shards, self._waiting_max = self._clients, shards, waiting_max

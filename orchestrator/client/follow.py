@@ -134,7 +134,7 @@ class Follower:
         self._loop, self._shards = loop, shards
         self._lock = threading.Lock()
         self._failure = ""
-        # The handles to fail when the connection closes
+        # The handles to fail when the connection closes.
         self._open: dict[Pending[Any], None] = {}
         # The remaining attributes are used only on the event loop.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -196,7 +196,7 @@ class Follower:
             handle.settle(None, unreachable_error(text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        # The parent's thread may have held the lock at the fork
+        # The parent's thread may have held the lock at the fork.
         self._lock, self._failure = threading.Lock(), error.message
         for handle in list(self._open):
             handle.leave_to_parent(error)
@@ -246,7 +246,7 @@ class Follower:
 
     async def _waiting(self, handle: Handle) -> Waiting | None:
         if self._shards.unanswered(handle.number) is not None:
-            # The shard answers the handle's own request when the flow sleeps or is decided
+            # The shard answers the handle's own request when the flow sleeps or is decided.
             await self._wait(self._loop.create_future(), None, handle.number)
         elif handle._waiting is not None and not handle._done:
             transaction, delays = handle._waiting.transaction, backoff(RETRY_S_MIN, RETRY_S_MAX)
@@ -297,7 +297,7 @@ class Follower:
     def _poll_on_demand(self, handle: Pending[Any], goal: _Goal) -> None:
         handle._demand = partial(self._demanded, goal)
         if handle._callbacks:
-            # The shard has only just answered, so the first lookup can wait
+            # The shard has only just answered, so the first lookup can wait.
             self._register(handle, self._join, handle, goal, POLL_S_MIN)
 
     def _demanded(self, goal: _Goal, handle: Pending[Any]) -> None:
@@ -396,7 +396,7 @@ def _deliver(handle: Pending[Any], goal: _Goal, message: OutcomeMessage) -> None
         if isinstance(handle, Handle):
             handle._waiting = waiting_of(message)
     elif message.status is OutcomeStatus.REJECTED:
-        # The transaction existed, so a definite error would wrongly say that nothing happened
+        # The transaction existed, so a definite error would wrongly say that nothing happened.
         text = (
             f"the log no longer has transaction {goal.transaction}: it ended longer ago than the "
             "retention period, or was lost in a failover"

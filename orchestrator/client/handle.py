@@ -184,7 +184,7 @@ class Snapshot(dict[str, Any]):
     """
 
     position: int
-    # The answers as their services encoded them
+    # The answers as their services encoded them.
     _encoded: dict[str, bytes]
 
 
@@ -341,7 +341,7 @@ class Handle(Pending[Outcome[ValueT]]):
         self.key, self.number = key, number
         self._cancel, self._progress, self._value_type = cancel, progress, value_type
         self._id: str | None = None
-        # The last wait that a shard has reported
+        # The last wait that a shard has reported.
         self._waiting: Waiting | None = None
 
     def __repr__(self) -> str:

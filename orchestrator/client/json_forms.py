@@ -120,7 +120,7 @@ def json_value(models: Iterable[type[BaseModel]], payload: bytes, *, redacted: b
     for model in models:
         if is_plain_in_json(model):
             break
-        # The app's validators and serializers may raise anything
+        # The app's validators and serializers may raise anything.
         with suppress(Exception):
             value = codec_of(model).decode(payload)
             if _is_form_of(plain, value) or _is_form_of(plain, codec_of(model).dump(value)):

@@ -106,7 +106,8 @@ def _path_of(app: App) -> str:
 
     def likelihood(index: int) -> tuple[bool, bool, int]:
         name = candidates[index][0].__name__
-        # A module is in sys.modules before the modules that it imports
+        # A module is added to sys.modules before the modules that it imports, so prefer later
+        # entries.
         return name != MAIN, name.partition(".")[0] in packages, index
 
     module, attribute = candidates[max(range(len(candidates)), key=likelihood)]

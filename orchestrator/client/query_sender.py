@@ -213,7 +213,7 @@ class SnapshotReader:
         finally:
             for call in calls:
                 call.cancel()
-        # A reply is missing only after an error, which is raised here
+        # A reply is missing only after an error, which is raised here.
         labels = list(queries)
         answers = {
             labels[number]: _in_snapshot(labels[number], reply)

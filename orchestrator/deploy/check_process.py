@@ -36,7 +36,7 @@ from raytx.orchestrator.storage.place import Definitions, Place, directory_error
 
 # How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0
-# After this many transactions have hung or crashed, the remaining ones are skipped too
+# After this many transactions have hung or crashed, the remaining ones are skipped too.
 SKIPPED_MAX: Final = 3
 
 
@@ -139,7 +139,7 @@ def _main(task: _Task, pipe: int) -> None:
         reporter.result()
     except RaytxError as error:
         reporter.error(error)
-    # Threads that the app has started must not keep the process alive
+    # Threads that the app has started must not keep the process alive.
     os._exit(0)
 
 

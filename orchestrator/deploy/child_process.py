@@ -48,7 +48,7 @@ class Reporter:
 
     def _send(self, report: _Report) -> None:
         if self._pipe is not None:
-            # The parent may have stopped reading
+            # The parent may have stopped reading.
             with suppress(OSError):
                 os.write(self._pipe, msgspec.json.encode(report) + b"\n")
 

@@ -392,7 +392,7 @@ def _write(
     links |= {tree.inside(path): str(path) for tree in projects for path in tree.linked}
     for place, target in links.items():
         _create_parents(draft / place)
-        # Some file systems do not support links
+        # Some file systems do not support links.
         with suppress(PermissionError):
             (draft / place).symlink_to(target)
     order = {str(Path(entry or ".").resolve()): number for number, entry in enumerate(sys.path)}

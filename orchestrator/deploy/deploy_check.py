@@ -287,7 +287,7 @@ def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> di
     for service, ledger in ledgers.items():
         query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants
         for row in map(row_of, ledger.rows_in(query, ids)):
-            # Damaged rows are reported by their service, and a tombstone has no request
+            # Skip damaged rows, which their service reports, and tombstones, which have no request.
             if row is not None and row.fingerprint:
                 found[row.transaction].ledger.append((service, row))
         for lock in filter(None, map(lock_of, load_lock_rows(ledger, ids))):
@@ -645,7 +645,7 @@ def definitions_of(app: App, app_path: str, code: str) -> Definitions:
 
 
 def stored_definitions(place: Place) -> Definitions | None:
-    """Return the definitions of the last deployment that served; None if they are unknown."""
+    """Return the saga definitions of the last deployment that ran, or None if they are unknown."""
     record = place.record()
     if record is None:
         return None

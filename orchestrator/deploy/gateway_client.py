@@ -43,7 +43,7 @@ from raytx.orchestrator.wire.address import ActorAddress
 
 # The delay between attempts to reconnect to an embedded deployment that is restarting.
 REJOIN_S = 0.2
-# After this long without a deployment the client logs why its requests wait
+# After this long without a deployment the client logs why its requests wait.
 ABSENT_S = 5.0
 LEAVE_S_MAX = 2.0
 # How long the event loop may block while the deployment record is read from a database.
@@ -139,9 +139,9 @@ class GatewayTransport:
         self._presence = asyncio.get_running_loop().create_task(session.call("stay", os.getpid()))
         self._presence.add_done_callback(retrieve_exception)
         try:
-            # Let the task send its request first
+            # Let the task send its request first.
             await asyncio.sleep(0)
-            # The gateway answers this after it has accepted or refused the other request
+            # The gateway answers this call only after it has accepted or refused the registration.
             await session.call("users", 0)
             await asyncio.sleep(0)
         except asyncio.CancelledError:

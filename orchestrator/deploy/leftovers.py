@@ -64,7 +64,7 @@ def remove_head(temp_dir: Path) -> list[ProcessId]:
     """Kill a head's processes and remove its directory; return the processes that survive."""
     left: list[ProcessId] = []
     if temp_dir.name.startswith(HEAD_PREFIX) and temp_dir.is_dir() and not temp_dir.is_symlink():
-        # A raylet may start one more worker while it is being killed
+        # A raylet may start one more worker while it is being killed.
         for _ in range(3):
             found = processes_of_head(temp_dir)
             if not found:

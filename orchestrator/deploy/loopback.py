@@ -6,7 +6,7 @@ import ipaddress
 def is_loopback(host: str) -> bool:
     """Return whether a host (without port) is loopback; the only trusted name is `localhost`."""
     try:
-        # Before Python 3.13, `is_loopback` is false for an IPv4-mapped address
+        # Before Python 3.13, `is_loopback` is false for an IPv4-mapped address.
         address = ipaddress.ip_address(host.strip("[]"))
         return (getattr(address, "ipv4_mapped", None) or address).is_loopback
     except ValueError:

@@ -62,7 +62,7 @@ def poll(
 
 
 def wait_for_deployment(place: Place) -> DeploymentRecord:
-    """Return the record once the deployment serves; raises E_UNREACHABLE if it does not."""
+    """Wait until the deployment is serving and return its record, or raise E_UNREACHABLE."""
     record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
     if record is None:
         raise unreachable_error(f"no deployment runs on {place.data}: start one (`raytx up`)")

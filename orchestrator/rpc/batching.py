@@ -115,7 +115,7 @@ class BatchingClient(Generic[Op, Result]):
         self._calls: set[asyncio.Task[None]] = set()
         self._session_id = ""
         self._tally = _Tally("")
-        # The batches of the calls in flight that carry operations, by their `id`
+        # The batch of each call in flight that carries operations, keyed by the batch's `id`.
         self._carrying: dict[int, list[Op]] = {}
         # A moving average of the duration of calls that carry operations.
         self._round_s = GATHER_S_MIN
@@ -231,7 +231,8 @@ class BatchingClient(Generic[Op, Result]):
     def _ended(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
         tally = self._tally
-        # While a call is in flight, the missing results may be in its answer
+        # Results count as lost only when no call is in flight, since its answer may still contain
+        # them.
         if tally.received < tally.sent and not self._calls:
             tally.received = tally.sent
             self._send_again()
@@ -266,7 +267,7 @@ class BatchingClient(Generic[Op, Result]):
             self._gathered = None
 
     def _settle(self, answer: bytes, batch: list[Op]) -> bool:
-        """Deliver the results of a call; returns whether it had any."""
+        """Deliver a call's results, and return whether there were any."""
         session_id, results, sent = self._channel.decode(answer)
         if sent:
             if session_id != self._tally.session_id:

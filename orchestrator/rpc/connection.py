@@ -35,7 +35,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.address import ActorAddress
 
 CONNECT_S_MAX = 3.0
-# After a failure, calls go through Ray for this long before a socket is tried again
+# After a failure, calls go through Ray for this long before a socket is tried again.
 FALLBACK_S = 10.0
 
 
@@ -183,7 +183,7 @@ class Session(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept calls from now on, unless another user's process listens there."""
-        # uvloop's transports do not inherit from asyncio's
+        # uvloop's transports do not inherit from asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         _SESSIONS.add(self)
         if is_same_user(transport.get_extra_info("socket")):
@@ -249,7 +249,7 @@ class Session(asyncio.Protocol):
     def _settle(self, response: Response) -> None:
         answer = self._waiting.get(response.number)
         if answer is None or answer.done():
-            # The caller has stopped waiting
+            # The caller has stopped waiting.
             return
         if response.done:
             answer.set_result(response.answer)
@@ -271,7 +271,7 @@ def leave_sessions_to_parent() -> None:
 async def open_session(address: ActorAddress, session: Session) -> None:
     """Connect and send the handshake. Raises OSError unless the listener belongs to this user."""
     loop = asyncio.get_running_loop()
-    # Connect the socket here: not every event loop supports addresses in the abstract namespace
+    # Connect the socket directly, because not every event loop supports abstract addresses.
     if address.path:
         sock = socket.socket(
             socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC

@@ -15,14 +15,14 @@ from raytx.orchestrator.wire.address import ActorAddress
 
 SCHEMA_VERSION = 1
 HANDSHAKE_BYTES_MAX = 512
-# Longer payloads go through Ray's object store
+# Payloads longer than this go through Ray's object store instead.
 FRAME_BYTES_MAX = 256 * 1024 * 1024
 # An upper bound on the bytes that a frame adds to its payload.
 ENVELOPE_BYTES = 1_024
 # A connection is closed if sent data stays unacknowledged for this long; see tcp(7).
 TCP_SILENCE_MS_MAX = 4_000
 _LENGTH_BYTES = 4
-# The argument of an actor's method
+# The argument of an actor's method.
 Payload = bytes | int
 
 

@@ -76,7 +76,7 @@ class HttpAnswer(NamedTuple):
         if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
             wait_s = float(text)
         elif until_s := _unix_s(text):
-            # The server's own clock is preferred, because ours may differ from it
+            # The server's own clock is preferred, because ours may differ from it.
             wait_s = until_s - (_unix_s(self.headers.get("Date", "")) or time.time())
         else:
             return 0
@@ -320,7 +320,7 @@ def _unix_s(http_date: str) -> float | None:
         found = parsedate_to_datetime(http_date)
     except (ValueError, OverflowError):
         return None
-    # The obsolete asctime format names no zone
+    # The obsolete asctime format names no zone.
     return found.replace(tzinfo=found.tzinfo or UTC).timestamp()
 
 

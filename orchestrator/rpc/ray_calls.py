@@ -28,7 +28,8 @@ class RayPort:
     ) -> None:
         self._actor, self._method, self.timeout_s = actor, method, timeout_s
         self._bound: Any = None
-        # get_actor blocks while it asks the cluster's head
+        # Look the actor up in a thread, because `get_actor` blocks while it asks the cluster's
+        # head.
         self._lookup = SharedCall(
             lambda: asyncio.to_thread(ray.get_actor, actor, namespace=namespace)
         )

@@ -91,7 +91,7 @@ class Endpoint:
                 message=f"temporarily unable to accept connections: {error}",
             )
             if self._servers.get(same_host) is listening:
-                # The next request for the address tries again
+                # Forget the failed server, so that the next request for the address tries again.
                 del self._servers[same_host]
             return encode(ActorAddress(self.incarnation, self.token))
         if same_host:
@@ -152,7 +152,7 @@ class _Session(asyncio.Protocol):
         self._handshake_timer: asyncio.TimerHandle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports do not inherit from asyncio's
+        # uvloop's transports do not inherit from asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         detect_lost_host(self._transport)
         self._endpoint.sessions.add(self)

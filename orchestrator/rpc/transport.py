@@ -29,7 +29,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 LOG_ACTOR = "log"
-# After this time the outcome of a call counts as unknown
+# After this time the outcome of a call counts as unknown.
 CALL_S_MAX = 30.0
 INQUIRE_S_MAX = 3.0
 RETRY_S = 0.05
@@ -149,7 +149,7 @@ class RemoteLog:
         return _PAUSES.decode(await self._pauses.call(payload))
 
     async def waiting_for(self) -> str:
-        """Return why the log waits for its database; "" if it does not."""
+        """Return why the log is waiting for its database, or "" if it is not waiting."""
         return (await self._waiting_for.call(b"")).decode()
 
     async def owner(self, partition: int) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from raytx.orchestrator.telemetry.watchdog import Watchdog
 # Python's default thresholds suit small programs, and would trigger hundreds of collections per
 # second here.
 GC_THRESHOLDS = (100_000, 50, 100)
-# How often an actor whose data is on a server confirms that it is still the owner
+# How often an actor whose data is on a server confirms that it is still the owner.
 CONFIRM_EVERY_S = 2.0
 OPEN_RETRY_S = 1.0
 

@@ -237,7 +237,7 @@ def load_app(path: str) -> App:
     if not isinstance(found, App):
         raise config_error(f"app: {path!r} is a {type(found).__name__}, not an orchestrator.App")
     if is_first_import:
-        # The module may have called `setcontext` after it made the app
+        # The module may have called `setcontext` after it made the app.
         object.__setattr__(found, "_decimal", decimal.getcontext())
     use_decimal_context(found._decimal)  # noqa: SLF001 - a class of this module
     return found

@@ -65,7 +65,7 @@ def take_app_loop() -> asyncio.AbstractEventLoop:
 
 def _app_loop() -> asyncio.AbstractEventLoop:
     with _lock:
-        # The app may have closed its current loop, or may run it in a thread of its own
+        # The app may have closed its current loop, or may run it in a thread of its own.
         if not _loops or _loops[0].is_closed() or _loops[0].is_running():
             _loops[:] = [asyncio.new_event_loop()]
         return _loops[0]
@@ -87,7 +87,7 @@ def _current_loop() -> asyncio.AbstractEventLoop | None:
     with suppress(RuntimeError, AttributeError):
         if sys.version_info >= (3, 14):
             return asyncio.get_event_loop()
-        # Up to Python 3.13, `get_event_loop` would create a loop that nobody closes
+        # Up to Python 3.13, `get_event_loop` would create a loop that nobody closes.
         return asyncio.get_event_loop_policy()._local._loop  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001
     return None
 
@@ -95,9 +95,9 @@ def _current_loop() -> asyncio.AbstractEventLoop | None:
 @contextmanager
 def as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
     """Mark a loop as this thread's running one, and hide the task that is running now."""
-    # asyncio exports these functions for implementations of event loops
+    # asyncio exports these functions for implementations of event loops.
     before = asyncio._get_running_loop()  # noqa: SLF001
-    # Since Python 3.14, a thread has one current task for all its loops
+    # Since Python 3.14, a thread has one current task for all its loops.
     task = asyncio.current_task(before) if before is not None else None
     if before is not None and task is not None:
         asyncio._leave_task(before, task)  # noqa: SLF001
@@ -114,7 +114,7 @@ def _replace_after_fork() -> None:
     """Replace the inherited loop, or the processes would consume each other's wake-ups."""
     if _loops:
         _inherited.append(_loops.pop())
-        # Newer Pythons have already forgotten the parent's current loop
+        # Newer Pythons have already forgotten the parent's current loop.
         if _current_loop() in (None, _inherited[-1]):
             _loops.append(asyncio.new_event_loop())
             asyncio.set_event_loop(_loops[0])

@@ -17,7 +17,7 @@ from raytx.orchestrator.errors import DefiniteError, invalid_input
 # Maps each model or dict in an input to its fields, and each field to the models or dicts that it
 # may hold. This is a graph, because mutually recursive models have too many paths to list.
 Shape = dict[str, dict[str, list[str]]]
-# The name of the entry that holds the input itself, and of its only field
+# The name of the entry that holds the input itself, and of its only field.
 _ROOT = ""
 # This field name matches every key of a dict.
 _ANY_KEY = "*"

@@ -333,7 +333,7 @@ def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:
 def _file_ends(logs: Path, began_ms: int) -> Iterator[bytes]:
     files = []
     for path in logs.glob("*.jsonl"):
-        # The log's rotation may delete a file at any time
+        # The log's rotation may delete a file at any time.
         with contextlib.suppress(FileNotFoundError):
             if (found := path.stat()).st_mtime_ns >= began_ms * 1_000_000:
                 files.append((found.st_mtime_ns, found.st_size, path))

@@ -53,7 +53,7 @@ BACKOFF_S_MAX = 30.0
 AWAY_FAILURES = 2
 # How long to wait for the services to apply decided transactions. The next start finishes the rest.
 FINISH_S_MAX = 5.0
-# A head that ran this long does not count as a failed start
+# A head that ran this long does not count as a failed start.
 STABLE_S = 60.0
 # The events that the supervisor waits for, in addition to the exit of a Ray server.
 UNUSED, RELOAD = "unused", "reload"
@@ -217,7 +217,7 @@ def _end(deployment: HostedDeployment) -> None:
 def _restart(options: argparse.Namespace, lock: int, code: str, **more: object) -> NoReturn:
     names = ("data", "app", "settings", "dashboard", "embedded", "address")
     kept = {name: getattr(options, name) for name in names}
-    # The signal stays ignored until a deployment runs again
+    # The signal stays ignored until a deployment runs again.
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     command = supervisor_command(**kept, lock_fd=str(lock), code=code, **more)
     os.execv(sys.executable, command)  # noqa: S606 - itself

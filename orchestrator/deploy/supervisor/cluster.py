@@ -149,7 +149,7 @@ class _Supervisor:
         self._head: Head
 
     def run(self, failed: Callable[[RaytxError], int]) -> NoReturn:
-        # Only a signal leaves this value unchanged
+        # This exit code is kept only if a signal interrupts the supervisor.
         code = _DONE
         try:
             configure_logging("keeper", self._place.path, self._settings.log_level)
@@ -262,7 +262,7 @@ class _Supervisor:
         names = actor_names(wanted)
         is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
         if wanted.definitions and wanted.definitions.sagas != launcher.definitions.sagas:
-            # The installed app was replaced, and the actors may still run the previous one
+            # The installed app was replaced, and the actors may still run the previous one.
             self._end_run(wanted)
             self._check(launcher.definitions)
             is_same = False
@@ -279,7 +279,7 @@ class _Supervisor:
         return launcher
 
     def _try_new_code(self, wanted: DeploymentRecord) -> Launcher:
-        """Begin a run after `raytx reload`; if it does not serve, the old code starts again."""
+        """Start a run after `raytx reload`, falling back to the old code if it fails."""
         try:
             self._end_run(wanted)
             launcher = self._plan(wanted.app, Settings.model_validate(wanted.all_settings))
@@ -415,7 +415,7 @@ class _Supervisor:
         try:
             self._lease.release(WRITE_S_MAX)
         finally:
-            # Ray's own shutdown would wait for a lost GCS
+            # Ray's own shutdown would wait for a lost GCS.
             os._exit(code)
 
 
@@ -467,7 +467,7 @@ class ActorRepair:
             self._waiting_since_s.clear()
         for name in actor_names(self._record):
             if not has_actor(self._record.namespace, name) and self._may_act():
-                # The name of an actor that was just killed may still be taken
+                # The name of an actor that was just killed may still be taken.
                 with suppress(ValueError):
                     self._launcher.create(name, self._targets.get(name, ""))
                     log_event("actor_replaced", level="WARNING", service=name)

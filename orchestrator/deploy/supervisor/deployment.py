@@ -95,7 +95,7 @@ _RESOURCE_SHARE = 0.001
 # requests no resources.
 _SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
 _T = TypeVar("_T")
-# An entry of `ray.nodes()`
+# An entry of `ray.nodes()`.
 Node = dict[str, Any]
 
 

@@ -33,7 +33,7 @@ _READ_AT_START = ("PYTHON", "LD_", "MALLOC_")
 _NO_JOB = "ffffffff"
 # The socket's backlog, which limits how many workers can be waiting to start.
 _QUEUE = 128
-# How long the rest of a request may take to arrive
+# How long the rest of a request may take to arrive.
 _REQUEST_S_MAX = 5.0
 
 
@@ -143,7 +143,7 @@ def _take_over(request: Any, files: Sequence[int], connection: socket.socket) ->
     from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]  # noqa: PLC0415 - it takes a second, and `main` has imported it
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    # Ray signals the process groups of workers
+    # Give the worker its own process group, because Ray sends signals to the whole group.
     os.setpgid(0, 0)
     sys.argv = request["arguments"]
     os.environ.clear()

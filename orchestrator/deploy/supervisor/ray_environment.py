@@ -11,10 +11,10 @@ PREFIX = "RAY_"
 # This variable holds the import path of the app that `preload_app` imports.
 PRELOADED_APP = "RAYTX_PRELOADED_APP"
 KEPT = (
-    # Where Ray's dashboard finds Grafana and Prometheus
+    # Where Ray's dashboard finds Grafana and Prometheus.
     "RAY_GRAFANA_",
     "RAY_PROMETHEUS_",
-    # How often Ray exports metrics
+    # How often Ray exports metrics.
     "RAY_metrics_report_interval_ms",
     # Ray's simulated failures.
     "RAY_testing_",
@@ -31,7 +31,7 @@ SETTINGS = {
     # Ray would otherwise kill the largest workers when 95 % of the machine's memory is in use, even
     # by other programs.
     "RAY_memory_monitor_refresh_ms": "0",
-    # Under `uv run` Ray would copy the working directory, databases included, to every worker
+    # Under `uv run` Ray would copy the working directory, databases included, to every worker.
     _UV: "0",
     # Ray's OpenTelemetry exporter has no token for its own agent up to Ray 2.5x, and in later
     # versions it appends _1 to the names of gauges.

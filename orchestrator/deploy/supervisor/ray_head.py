@@ -53,13 +53,13 @@ from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, 
 
 # How many consecutive ports to try, starting at the preferred port.
 _TRIES = 100
-# The object store stays empty, since Ray inlines every message
+# The object store stays empty, since Ray inlines every message.
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 PROBE_S_MAX = 10.0
 # Ray's default port. If it is taken, the next free port is used.
 DASHBOARD_PORT = 8265
 
-# Longest path of a socket, see unix(7)
+# The maximum length of a socket path; see unix(7).
 _SOCKET_PATH_MAX = 107
 # The length of /session_<date>_<time>_<microseconds>_<pid>/sockets/plasma_store.
 _SESSION_SOCKET_LENGTH = 62
@@ -68,7 +68,7 @@ _BASE_LENGTH_MAX = (
 )
 _PRELOAD_APP = "raytx.orchestrator.deploy.supervisor.preload_app"
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
-# With any other address, even one on loopback, Ray's servers listen on all interfaces
+# With any other address, even one on loopback, Ray's servers listen on all interfaces.
 _LOOPBACK = "127.0.0.1"
 # The form of that address that clients use. `ray.init` and Ray's commands would replace the plain
 # form with the default route's address, on which a private head does not listen.
@@ -140,7 +140,7 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
     def __init__(self, temp_dir: Path, ports: ReservedPorts, dashboard_port: int) -> None:
         self._ports = ports
         parameters = RayParams(
-            # This is also how many workers start at once
+            # The CPU count also limits how many workers start at once.
             num_cpus=min(max(os.cpu_count() or 1, 2), 4),
             node_ip_address=_LOOPBACK,
             # Ray would mistake any VFIO device for a TPU and query Google's metadata server about
@@ -303,7 +303,7 @@ def write_private(path: Path, text: str) -> None:
 
 
 def _use() -> Head:
-    # The user called ray.init
+    # The user's own code has called `ray.init`.
     if _Connection.head is None:
         context = ray.get_runtime_context()
         _Connection.head = Head(context.gcs_address, own=False)
@@ -343,7 +343,7 @@ def _start(
             # child processes do not.
             stack.callback(_set_variables, {"PYTHONPATH": os.environ.get("PYTHONPATH")})
             os.environ["PYTHONPATH"] = python_path(entries)
-            # Up to Ray 2.5x the head leaves a file open
+            # Up to Ray 2.5x the head leaves a file open.
             warnings.simplefilter("ignore", ResourceWarning)
             fork_server = undo.enter_context(closing(ForkServer(temp_dir)))
             _Connection.servers = servers = _Servers(temp_dir, ports, port)
@@ -411,7 +411,7 @@ def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
     main = threading.current_thread() is threading.main_thread()
     before = signal.getsignal(signal.SIGTERM) if main else None
     with warnings.catch_warnings():
-        # A user of raytx can do nothing about Ray's warnings
+        # Hide Ray's warnings, since raytx's users cannot act on them.
         warnings.simplefilter("ignore")
         context = ray.init(
             address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=runtime_env

@@ -17,9 +17,9 @@ from pathlib import Path
 
 # The prefix of the name of a head's directory.
 HEAD_PREFIX = "raytx-"
-# The fork server's socket in that directory
+# The name of the fork server's socket in a head's directory.
 FORK_SOCKET = "fork"
-# How long a worker waits for the fork server, which may still be importing
+# How long a worker waits for the fork server, which may still be importing.
 FORK_S_MAX = 20.0
 # Ray sets this score so that the kernel kills workers first when memory runs out.
 OOM_SCORE = Path("/proc/self/oom_score_adj")
@@ -68,7 +68,7 @@ def run_worker(worker: Path) -> None:
 
 
 def _is_forked() -> bool:
-    """Ask the fork server for this worker; returns whether it has started."""
+    """Ask the fork server to start this worker, and return whether it did."""
     import json  # noqa: PLC0415 - other processes import this file for its names
     import socket  # noqa: PLC0415
 
