@@ -105,7 +105,9 @@ def test_a_note_says_that_a_time_without_an_offset_is_utc(monkeypatch: pytest.Mo
     monkeypatch.setenv("TZ", "Asia/Kolkata")
     time.tzset()
     try:
-        assert "--since 2025-03-08T12:00 is UTC" in utc_remark("--since", "2025-03-08T12:00")
+        assert "--since 2025-03-08T12:00 is read as UTC" in utc_remark(
+            "--since", "2025-03-08T12:00"
+        )
         for clear in ("2025-03-08T12:00Z", "15m", "now", None):
             assert utc_remark("--since", clear) == ""
         monkeypatch.setenv("TZ", "UTC")
