@@ -113,7 +113,7 @@ def test_a_note_says_that_a_time_without_an_offset_is_utc(monkeypatch: pytest.Mo
         monkeypatch.setenv("TZ", "UTC")
         time.tzset()
         assert utc_remark("--since", "2025-03-08T12:00") == ""
-        assert "is UTC" in utc_remark("--since", "2999-01-01T12:00")
+        assert "is read as UTC" in utc_remark("--since", "2999-01-01T12:00")
     finally:
         monkeypatch.undo()
         time.tzset()

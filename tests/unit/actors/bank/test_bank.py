@@ -211,12 +211,12 @@ def test_the_checker_accepts_balances_that_match_the_decisions(books):
         (
             lambda found: found[SOUTH].update({"account/s": account(50, sent=7)}),
             Invariant.CONSERVED,
-            "received is 0, must be 30",
+            "received is 0, but must be 30",
         ),
         (
             lambda found: found[NORTH].update({"account/n": account(100, sent=39, received=7)}),
             Invariant.CONSERVED,
-            "sent is 39, must be 30",
+            "sent is 39, but must be 30",
         ),
         (
             lambda found: found[NORTH]["account/n"].update(balance_minor=78),

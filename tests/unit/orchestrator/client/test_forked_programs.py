@@ -66,7 +66,7 @@ def told():
     try:
         handle.outcome(10)
     except IndefiniteError as error:
-        return "forked" in str(error)
+        return "before a fork" in str(error)
 ok = child(told) and not handle.done() and place('p')
 """,
     "while others submit": """

@@ -131,7 +131,7 @@ def test_a_program_that_loses_the_race_to_another_app_gets_that_apps_name(
 ) -> None:
     with ExitStack() as stack:
         supervisors.before = lambda: stack.callback(SmallDeployment(tmp_path).stop)
-        with pytest.raises(DefiniteError, match=f"E_CONFIG: app: '{APP}' runs on .*bank:app"):
+        with pytest.raises(DefiniteError, match=f"E_CONFIG: app: .* runs '{APP}', not .*bank:app"):
             connect(tmp_path, app="raytx.actors.bank:app")
 
 
