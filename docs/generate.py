@@ -1,4 +1,4 @@
-"""Writes the tables of docs/ that the code knows: `python docs/generate.py [--check]`."""  # noqa: INP001 - a script
+"""Generates the tables of docs/: `python docs/generate.py [--check]`."""  # noqa: INP001 - a script
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def ledger_table() -> str:
 
 
 def commands_table() -> str:
-    """Every command with its purpose, without the remarks that the page makes for all of them."""
+    """Every command with its purpose, without the remarks that apply to all commands."""
     group: Any = typer.main.get_command(cli)
     rows = []
     for name, command in group.commands.items():
@@ -95,7 +95,7 @@ def fields_table(model: type[BaseModel]) -> str:
 
 
 def limits_table() -> str:
-    """What is bounded, by how much, and what happens beyond it."""
+    """Every limit, its value, and the result of exceeding it."""
     open_max = f"{Settings().open_transactions_max:,}"
     return _table(
         ("Item", "Limit", "Beyond the limit"),
@@ -166,7 +166,7 @@ def metrics_table() -> str:
 
 
 def events_table() -> str:
-    """Every event of the log lines, by level."""
+    """Every event that raytx logs, by level."""
     return "".join(
         f"\n### {level}\n\n" + "".join(f"- `{name}`: {about}\n" for name, about in events.items())
         for level, events in EVENTS.items()
@@ -174,7 +174,7 @@ def events_table() -> str:
 
 
 def failures_table() -> str:
-    """What can fail, what must be the result, and where it is made to happen."""
+    """Every failure, its required result, and the tests that inject it."""
     rows = [
         (
             f"{row.number} `{row.name}`",
@@ -232,7 +232,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
 
 
 def with_tables(path: Path, page: str) -> str:
-    """A page with its tables as the code has them.
+    """Return a page with its tables regenerated from the code.
 
     Raises:
         ValueError: the markers of a table are missing.

@@ -11,7 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 PUBLIC_MODULES: Final = ("raytx", "raytx.serve", "raytx.testing")
-# Types that exist for type checkers or for the import order, and how a user would write them
+# Types that exist only for type checkers or for the import order, mapped to the spelling that a
+# user would write.
 SPELLINGS: Final = {
     r"_Duration\(\)": "DEADLINE_MS_DEFAULT",
     r"_Duration": "int | timedelta",
@@ -57,7 +58,7 @@ def _rewrite(expression: Any, function: griffe.Function) -> Any:
 
 def _value_of(name: str, function: griffe.Function) -> str:
     """The source of a module-level constant or type alias; any other name is returned as it is."""
-    # A dataclass's constructor has the fields of its bases, which other modules may define
+    # A dataclass's constructor includes the fields of its bases, which other modules may define.
     bases = function.parent.mro() if function.parent.is_class else []
     for scope in (function, *bases):
         found = scope.module.members.get(name)

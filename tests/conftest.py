@@ -1,6 +1,7 @@
 """The fixture `occurred`: a test marks the row of the failure catalogue it caused and verified.
 
-`pytest --marks FILE` appends what occurred in tests that passed; tests/chaos/catalogue.py reads it.
+`pytest --marks FILE` appends the marks of passing tests to FILE, which tests/chaos/catalogue.py
+reads.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
 
 
 class MarksWriter:
-    """Writes down what occurred, test by test."""
+    """Records the failures that each test marked."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -40,14 +41,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     path = config.getoption("--marks")
-    # Not in the processes that run the tests: their reports come here
+    # Only the main process writes marks, because workers send their reports to it.
     if path and not hasattr(config, "workerinput"):
         config.pluginmanager.register(MarksWriter(Path(path)))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Spare the garbage collector what lives as long as the process: modules and tests."""
+    """Exempt modules and tests from garbage collection, since they live as long as the process."""
     gc.disable()
     try:
         return (yield)
@@ -59,9 +60,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture(scope="session", autouse=True)
 def home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
-    """A home directory for the run, so that deployments and Ray leave the user's alone."""
+    """A temporary home directory, so that deployments and Ray do not touch the user's own."""
     path = tmp_path_factory.mktemp("home")
-    # Without it, Ray's dashboard asks the metadata addresses of cloud providers
+    # Without this file, Ray's dashboard queries the metadata addresses of cloud providers.
     (path / "ray_bootstrap_config.yaml").write_text("{}")
     with pytest.MonkeyPatch.context() as changed:
         changed.setenv("PYTHONUSERBASE", site.getuserbase())
@@ -75,7 +76,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def commands_built_once() -> Generator[None]:
-    """Typer's `CliRunner` would build all commands for each call, which takes most of its time."""
+    """Build the commands once; `CliRunner` would spend most of each call rebuilding them."""
     with pytest.MonkeyPatch.context() as changed:
         changed.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
         yield

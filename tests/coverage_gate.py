@@ -1,9 +1,9 @@
-"""Branch coverage of core, ledger and log, whose error paths must all be tested: 100 %, or exit 1.
+"""Requires 100 % branch coverage of the core, ledger and log, and exits with 1 otherwise.
 
     nice python -m tests.coverage_gate
 
-Runs the tests of these modules under coverage.py (extra `proof`) and lists what they leave out. A
-branch that no test can reach is deleted, not excused.
+Runs the tests of these modules under coverage.py (extra `proof`) and lists the uncovered code. A
+branch that no test can reach must be deleted, not excluded.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def main() -> int:
     tests = [str(ROOT / "tests" / "unit" / folder) for folder in FOLDERS]
     tests.append(str(ROOT / "tests" / "conformance"))
     with tempfile.TemporaryDirectory() as scratch:
-        # the same tracer for every version of Python: the one that counts branches
+        # Use the tracer that counts branches on every Python version.
         environment = {
             **os.environ,
             "COVERAGE_FILE": f"{scratch}/coverage",

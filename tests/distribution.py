@@ -1,6 +1,6 @@
-"""Spreads a run of all tests over processes, so that tests that wait run beside tests that compute.
+"""Spreads a full test run over processes, so that waiting and CPU-bound tests overlap.
 
-A run of chosen files or tests stays in one process.
+A run of selected files or tests uses a single process.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-# One more than the two cores, for tests on a Ray cluster wait. Each collects all tests and starts a
-# Ray head, so that more take longer.
+# One process more than the two cores, because tests on a Ray cluster mostly wait. More would be
+# slower, since each process collects all tests and starts a Ray head.
 PROCESSES = 3
 WAITING = frozenset({"integration", "release"})
-# The longest begin first, so that no core is idle at the end
+# The longest files start first, so that no core is idle at the end.
 LONGEST = ("test_cluster", "test_up_down", "test_reload", "test_kills", "test_chaos", "test_load")
-# By this share of all other tests, the last one on a Ray cluster has begun
+# The last test on a Ray cluster starts once this share of the other tests has started.
 WAITING_SHARE = 0.6
 
 
@@ -29,7 +29,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Name each test's group, which runs in one process, and mix groups that wait with others."""
+    """Assign each test to a single-process group, and interleave waiting groups with the rest."""
     groups: dict[str, list[pytest.Item]] = {}
     for item in items:
         groups.setdefault(group_of(item), []).append(item)
@@ -42,13 +42,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def place(members: list[pytest.Item]) -> int:
-    """A group's place among those on a Ray cluster: the longest first, then all others."""
+    """Return a group's rank among the groups that use Ray; the longest come first."""
     name = members[0].path.stem
     return LONGEST.index(name) if name in LONGEST else len(LONGEST)
 
 
 def group_of(item: pytest.Item) -> str:
-    """A file, since its tests may share fixtures; a test that waits and shares none is alone."""
+    """Group tests by file, to share fixtures; a waiting test that shares none is its own group."""
     file, _, _ = item.nodeid.partition("::")
     shares = any(
         fixture.scope == "module"
@@ -59,14 +59,14 @@ def group_of(item: pytest.Item) -> str:
 
 
 def waits(item: pytest.Item) -> bool:
-    """Whether it is a test on a real Ray cluster."""
+    """Whether the test runs on a real Ray cluster."""
     return not WAITING.isdisjoint(item.path.parts)
 
 
 def mixed(
     waiting: list[list[pytest.Item]], computing: list[list[pytest.Item]]
 ) -> list[list[pytest.Item]]:
-    """Both lists in their order, the first spread evenly over the beginning of the second."""
+    """Merge two lists in order, spreading the first evenly over the start of the second."""
     placed = [
         (share * number / len(some), members)
         for share, some in ((WAITING_SHARE, waiting), (1.0, computing))

@@ -14,7 +14,7 @@ def blocks(language: str, text: str = TEXT) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-# By module name, from the comment in the first line
+# The examples by module name, which is taken from the comment in their first line.
 EXAMPLES = {
     named[1]: source for source in blocks("python") if (named := re.match(r"# (\w+)\.py\n", source))
 }

@@ -18,7 +18,7 @@ def write_copy(path: Path, old: str, new: str) -> int:
 
 
 def order(*, price_minor: int = 2_000, card: str = "plain", country: str = "GB", lot: int = 1):
-    """An order from two sellers, each of whom asks `price_minor`."""
+    """An order from two sellers, each of whom charges `price_minor`."""
     baskets = [
         {"seller": "ada", "items": [f"lamp-{lot}", f"vase-{lot}"], "price_minor": price_minor},
         {"seller": "bob", "items": [f"desk-{lot}"], "price_minor": price_minor},

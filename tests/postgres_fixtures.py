@@ -13,14 +13,14 @@ from raytx.testing.postgres_server import PostgresServer, find_programs
 
 @pytest.fixture(scope="session")
 def postgres_installed() -> None:
-    """The README's commands need no server; CI installs one, so there its absence is a failure."""
+    """The README's commands need no server, but CI installs one and must fail if it is missing."""
     if find_programs() is None and not os.environ.get("CI"):
         pytest.skip("PostgreSQL is not installed")
 
 
 @pytest.fixture(scope="session")
 def postgres(postgres_installed: None) -> Iterator[PostgresServer]:
-    """A server that no test stops; no power fails, so it need not sync."""
+    """A server that no test stops. It does not sync, because no test simulates a power loss."""
     with PostgresServer(fsync="off") as server:
         yield server
 

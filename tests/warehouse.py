@@ -1,4 +1,4 @@
-"""The app of docs/how-to/sql-service.md, by the name that it has there; actors import it."""
+"""The app of docs/how-to/sql-service.md, under the name used there, for actors to import."""
 
 from sql_example import FILES
 

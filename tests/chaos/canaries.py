@@ -4,13 +4,13 @@
 
 Runs an app whose inputs, requests, results, refusals and errors are full of secrets
 (`chaos.canary_app`), with log level DEBUG and tracing, while a shard and a service are killed. Then
-it calls every command that shows something, reads the console's pages and what Ray's dashboard says
-of the actors, and searches these answers, the data directory (except databases) and Ray's session
+it calls every command that displays data, and reads the console's pages and the actor data in Ray's
+dashboard. It searches this output, the data directory (except databases) and Ray's session
 directory.
 
-Prints one JSON object. The exit code is 0 if no secret was found, but the texts that are no secrets
-were: they prove that the search covers the right places. With `--leak` a service leaks a secret on
-purpose, and the exit code must be 1.
+Prints one JSON object. The exit code is 0 if no secret was found and the non-secret control strings
+were found, which proves that the search covers the right places. With `--leak` a service leaks a
+secret on purpose, and the exit code must be 1.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from urllib.error import HTTPError
 
 TESTS = Path(__file__).resolve().parents[1]
 COMMAND_S_MAX = 1_800.0
-# Databases store the data itself.
+# Database files are not searched, because they are meant to store the data.
 STORED = re.compile(r".+\.sqlite(-wal|-shm|\.mark|\.lock|\.ballast)?")
 
 
@@ -79,7 +79,7 @@ class Raytx:
 
     Args:
         work: a directory for the data and the output.
-        environment: of every command.
+        environment: the environment variables for every command.
 
     Attributes:
         data: the data directory.
@@ -121,7 +121,7 @@ class Raytx:
         (self.answers / f"{self._number:03}-{name}").write_text(text)
 
     def commands(self) -> set[str]:
-        """The ids of all transactions."""
+        """Return the names of the commands that `--help` lists."""
         return set(re.findall(r"^[│ ]+([a-z-]+)  ", self("--help", on_data=False), re.MULTILINE))
 
 
@@ -176,7 +176,7 @@ def kill(raytx: Raytx, *names: str) -> None:
 
 
 def submit(raytx: Raytx) -> None:
-    """Submit by the command line, with refusals and with input that fits no model."""
+    """Submit from the command line, including refused and invalid input."""
     word = raytx.environment["RAYTX_CANARY"]
     odd: list[dict[str, Any]] = [
         {},
@@ -226,7 +226,7 @@ def look(raytx: Raytx, shown: int) -> list[str]:
 
 
 def chosen(raytx: Raytx, shown: int) -> list[str]:
-    """Some transactions in every state."""
+    """Choose a few transactions in each state."""
     found: list[str] = []
     for which in (["--parked"], ["--state", "aborted"], ["--state", "committed"]):
         listed = json.loads(raytx("list", *which, "--limit", str(shown), "--json"))["transactions"]
@@ -236,7 +236,7 @@ def chosen(raytx: Raytx, shown: int) -> list[str]:
 
 
 def pages(raytx: Raytx) -> list[str]:
-    """The console's pages, found by links from the first one; none without a console."""
+    """Crawl the console's pages from its home page, if there is a console."""
     if "console" not in raytx.commands():
         return []
     command = [
@@ -282,7 +282,7 @@ def crawl(raytx: Raytx, first: str, pages_max: int = 60) -> None:
 
 
 def dashboard(raytx: Raytx) -> list[str]:
-    """What Ray's dashboard says of actors."""
+    """Fetch the actor data from Ray's dashboard."""
     record = json.loads((raytx.data / "deployment.json").read_text())
     token = Path(record["token_path"]).read_text().strip() if record["token_path"] else ""
     looked = []
@@ -299,7 +299,7 @@ def dashboard(raytx: Raytx) -> list[str]:
 
 
 def fetch(address: str, headers: Mapping[str, str] | None = None) -> str:
-    """Get a page, also one that reports an error."""
+    """Fetch a page, even if its status is an error."""
     request = urllib.request.Request(address, headers=dict(headers or {}))
     try:
         with urllib.request.urlopen(request, timeout=30) as answer:

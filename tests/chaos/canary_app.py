@@ -25,16 +25,16 @@ WORD = os.environ.get("RAYTX_CANARY", "unset")
 # Makes a service leak a secret on purpose, which the search must find.
 LEAK = os.environ.get("RAYTX_CANARY_LEAK", "")
 
-# In a field of the type SecretStr.
+# A secret in a field of type SecretStr.
 TYPED = f"{WORD}typed"
-# Under a key whose name says that it is a secret.
+# A secret under a key whose name marks it as secret.
 NAMED = f"{WORD}named"
-# A text that has the form of a token, in any field.
+# A secret that looks like a token and may appear in any field.
 TOKEN = f"tok_{WORD}token"
 BEARER = f"{WORD}bearer"
 ASSIGNED = f"{WORD}assigned"
 CARD = "4929 7182 6350 4418"
-# No secret: if the search does not find it, it covers the wrong places.
+# A control string that is not secret. If the search misses it, the search covers the wrong places.
 PLAIN = f"{WORD}plain"
 SECRETS: Mapping[str, str] = {
     "SecretStr": TYPED,
@@ -76,7 +76,7 @@ class Amount(BaseModel):
 
 
 class Vault(Service):
-    """Takes most payments, refuses some, and fails at the first attempt of others."""
+    """Accepts most payments, refuses some, and fails on the first attempt for others."""
 
     name = "vault"
     failed: set[int] = set()  # noqa: RUF012 - of this process
@@ -105,7 +105,7 @@ class Vault(Service):
         """Keep the payment."""
 
     def rollback_charge(self, state: State, request: Payment, result: Shown) -> None:
-        """Give the payment back."""
+        """Refund the payment."""
         del state[f"charge/{request.number}"]
 
 
@@ -115,7 +115,7 @@ class Post(Service):
     name = "post"
 
     def prepare_pack(self, state: State, request: Payment) -> Shown | Refused:
-        """Refuse some, so that the payment is given back."""
+        """Refuse some parcels, so that their payments are refunded."""
         if request.number % 7 == 4:
             return Refused("NO_BOX", f"no box for {request.card_token}")
         return Shown(memo=request.memo, pin=request.pin)
@@ -140,14 +140,14 @@ class ToFile(SpanExporter):
         self._path = path
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        """Append them."""
+        """Append the spans to the file."""
         with self._path.open("a") as file:
             file.writelines(json.dumps(json.loads(span.to_json())) + "\n" for span in spans)
         return SpanExportResult.SUCCESS
 
 
 def tracing(role: str, data_dir: Path) -> TracerProvider:
-    """A provider for one actor; see the setting `tracing`."""
+    """Return a tracer provider for one actor; see the setting `tracing`."""
     provider = TracerProvider()
     provider.add_span_processor(
         SimpleSpanProcessor(ToFile(data_dir / f"spans-{role}-{os.getpid()}.jsonl"))

@@ -5,10 +5,10 @@
     python tests/chaos/catalogue.py --marks marks.jsonl --chaos zombies.json
         [--seeds 1500] [--pairs 20] [--workers 1]
 
-Runs random schedules and the short form of the crash sweep on the sagas of the example apps and of
-the tests, and adds what tests marked and what reports of chaos runs counted. `--short` leaves out
-the rows that only a chaos run makes. The exit code is 1 if a row without a written reason never
-occurred.
+Runs random schedules and the short crash sweep on the sagas of the example apps and of the tests.
+It then adds the failures that tests marked and that chaos reports counted. `--short` skips the rows
+that only a chaos run can cause. The exit code is 1 if a row never occurred and has no documented
+reason for that.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from raytx.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Marks
 
 TESTS = Path(__file__).resolve().parents[1]
 SAGAS = ("actors.orders:place_order", "actors.orders:return_items", "simulation.trips:book_trip")
-# So many places are shown for each row.
+# The maximum number of sources shown for each row.
 SHOWN_MAX = 2
-# Rows that the report of a chaos run counts, by its field.
+# Maps the counters in a chaos report to catalogue rows.
 COUNTED = {"nodes_lost": "node_lost", "zombie_shards": "zombie_shard"}
 
 
@@ -68,10 +68,10 @@ class Occurrences:
             self.add(by, counts)
 
     def missing(self, rows: Iterable[str] | None = None) -> list[str]:
-        """Return rows that never occurred, apart from those with a reason why they cannot.
+        """Return the rows that never occurred and have no documented reason for that.
 
         Args:
-            rows: only these; None = all.
+            rows: the rows to check, or None for all rows.
         """
         asked = set(ROWS if rows is None else rows)
         return [

@@ -1,4 +1,4 @@
-"""The shop with providers, where an order also costs a point at the participant in Node."""
+"""The shop with providers, where each order also costs a point at the Node.js participant."""
 
 import os
 from dataclasses import replace
@@ -10,7 +10,7 @@ loyalty = HttpService("loyalty", os.environ["LOYALTY_URL"], operations=["redeem"
 redeem = Step(
     name="redeem",
     service="loyalty",
-    # An account for each order: none runs out, so that every prepare holds a point
+    # Each order has its own account, so no account runs out and every prepare holds a point.
     request=lambda context: {"customer": context.input.order_id, "amount": 1},
     compensation="give_back",
 )

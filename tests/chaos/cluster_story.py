@@ -1,4 +1,4 @@
-"""All that a cluster's supervisors do, in two minutes: `pytest tests/chaos/cluster_story.py`."""
+"""A two-minute test of a cluster's supervisors: `pytest tests/chaos/cluster_story.py`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -
         assert "the old code is running again" in site.raytx(head, "reload", 2).stderr
         assert draw(client, 3)["colour"] == "green"
 
-        # Only the database still has the green code
+        # After this, the green version of the code exists only in the database.
         site.cluster.kill(head)
         site.cluster.boot(head)
         site.plug_in(head)

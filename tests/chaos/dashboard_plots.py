@@ -1,8 +1,8 @@
-"""Draw panels of the dashboard as a picture, from a real Prometheus' answers to their queries.
+"""Plot the dashboard's panels by running their queries on a real Prometheus.
 
     python tests/chaos/dashboard_plots.py PICTURE SNAPSHOT... [--prometheus DIR] [--panel TITLE]...
 
-It shows a run where there is no Grafana. The snapshots are those of
+Use it to view a run without Grafana. It takes the same snapshots as
 `tests/chaos/dashboard_queries.py`.
 """
 
@@ -93,7 +93,7 @@ def series(base: str, expression: str, times: tuple[float, float]) -> list[dict[
 
 
 def draw(base: str, chosen: list[Panel], times: tuple[float, float]) -> Figure:
-    """Draw all panels, two in a row."""
+    """Draw all panels, two per row."""
     rows = -(-len(chosen) // COLUMNS)
     figure = Figure(figsize=(12, 2.9 * rows), layout="constrained")
     for number, panel in enumerate(chosen):

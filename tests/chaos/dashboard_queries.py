@@ -2,12 +2,12 @@
 
     python tests/chaos/dashboard_queries.py SNAPSHOT SNAPSHOT... [--prometheus DIR]
 
-A snapshot is the output of `raytx metrics --prometheus`. Take several, some seconds apart, while a
-deployment has work. They are written into a database of Prometheus, each at its file's time.
-`promtool` and `prometheus` (package `prometheus`) are searched for in PATH, or in DIR.
+A snapshot is the output of `raytx metrics --prometheus`. Take several, a few seconds apart, while a
+deployment is under load. Each is loaded into a Prometheus database with its file's time as the
+timestamp. `promtool` and `prometheus` (package `prometheus`) must be in PATH or in DIR.
 
-It fails where a rule or query is refused, and where a query has no answer although the newest
-snapshot has all series that it selects.
+The check fails if Prometheus rejects a rule or query, or if a query returns nothing although the
+newest snapshot has all the series that it selects.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Answer(NamedTuple):
 
 
 def open_metrics(snapshots: Iterable[tuple[str, float]]) -> str:
-    """Join snapshots (text, Unix time in s) to one OpenMetrics file, by series and time."""
+    """Merge (text, Unix seconds) snapshots into one OpenMetrics file, by series and time."""
     samples: dict[str, list[str]] = {}
     for text, at_s in sorted(snapshots, key=lambda snapshot: snapshot[1]):
         for line in text.splitlines():
@@ -155,7 +155,7 @@ def _await(base: str) -> None:
                 raise
         else:
             return
-        # Another program starts: there is no event to wait for.
+        # Poll, because there is no event to wait for while another program starts.
         time.sleep(0.2)
 
 

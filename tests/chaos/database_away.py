@@ -1,4 +1,4 @@
-"""PostgreSQL is away, or full, while orders are under way; afterwards they go on by themselves.
+"""Checks that orders in flight resume by themselves after PostgreSQL was down or full.
 
 Run as `python tests/chaos/database_away.py --seconds 600`; `--full` needs root for a tmpfs.
 """
@@ -124,7 +124,7 @@ def check(place, orders):
     outcomes = orders.outcomes()
     until(lambda: open_count(place) == 0)
     audit = raytx("audit", place)
-    # So no order that was refused has begun
+    # This proves that no refused order was started.
     assert audit["committed"] + audit["aborted"] == outcomes.total()
     assert (audit["committed"], audit["losses"]) == (outcomes["COMMITTED"], [])
     restarts = [one["restarts"] for one in raytx("status", place)["actors"]]

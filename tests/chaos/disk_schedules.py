@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 STORIES = 8
 STEPS = 20
 FAULTS_MAX = 6
-# The faults are at random ones of so many writes, syncs and renames.
+# Faults are injected at random points among this many writes, syncs and renames.
 POINTS = 400
 FAULTS = ("power loss", "kill", "sync", "write", "sync_directory", "full")
 
@@ -64,7 +64,7 @@ class Schedule:
         self.lives = Lives(story, states, self.disk)
 
     def run(self) -> Counter[str]:
-        """Run it; returns the faults that occurred.
+        """Run the schedule, and return the faults that occurred.
 
         Raises:
             LostError: something acknowledged was lost.

@@ -1,8 +1,8 @@
 """Run a script of commits over a real store on a simulated disk, through any number of crashes.
 
 A process that dies in step k must leave the store as it was after step k - 1 or after step k, and
-that state must survive everything that follows. The right state after each step is known from a run
-without faults.
+that state must survive all later faults. A run without faults gives the expected state after each
+step.
 """
 
 from __future__ import annotations
@@ -66,10 +66,10 @@ class Story(NamedTuple):
     """A script over one store.
 
     Attributes:
-        path: of the database.
+        path: the path of the database.
         open: opens the store on a disk.
-        steps: functions of the store that make one commit each (some none).
-        check: returns what else is wrong with the store on a disk.
+        steps: functions that take the store and make at most one commit each.
+        check: returns any other problems with the store on a disk.
     """
 
     path: Path
@@ -79,7 +79,7 @@ class Story(NamedTuple):
 
 
 def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
-    """Transactions begin, are decided, park and end; partitions are taken, old rows purged."""
+    """A script that begins, decides, parks and ends transactions, takes partitions and purges."""
     draw = random.Random(f"log story {seed}")
     counter, sequence = itertools.count(1), itertools.count(1)
     undecided: list[str] = []
@@ -211,7 +211,7 @@ class Lives:
 
     def __init__(self, story: Story, states: list[State], disk: SimulatedDisk) -> None:
         self.story, self.states, self.disk = story, states, disk
-        # Steps that are known to be durable.
+        # The number of steps that are known to be durable.
         self.done = 0
         self.lives = 0
         self.after_step: Callable[[], object] = lambda: None
@@ -263,7 +263,7 @@ class Lives:
     _reach = 0
 
     def _found(self, state: State, done: int) -> int:
-        """How many steps the store has made, found by its state."""
+        """Infer from the store's state how many steps it has completed."""
         for steps in range(max(self._reach, done), done - 1, -1):
             if state == self.states[steps]:
                 return steps

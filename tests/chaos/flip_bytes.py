@@ -1,15 +1,15 @@
 # ruff: noqa: T201 - a command prints
-"""Flip every byte and cut every length of a small log and a service's store, and see what notices.
+"""Flip each byte of a small log and service store, truncate them, and check the detection.
 
     python tests/chaos/flip_bytes.py [--every 1] [--seed 1] [--of "log killed"]
 
-It damages database, write-ahead log and high-water mark, as a killed process leaves them and as a
-closed one does. What was acknowledged is known, so each damage falls into one class:
+It damages the database, the write-ahead log and the high-water mark, both after a kill and after a
+clean shutdown. The acknowledged data is known, so each case falls into one class:
 
-- refused: the owner does not open the database.
+- refused: the owner refuses to open the database.
 - verified: it opens, and the verification or the audit reports the damage.
-- beside: records, rows and values are right, but something else (counters, epochs, columns for
-  lists) differs unnoticed.
+- beside: records, rows and values are correct, but other data (counters, epochs, columns for lists)
+  has changed undetected.
 - harmless: nothing differs.
 - silent: a record, an outcome, a row or a value is missing or changed, and nothing reports it.
 - raw: an error that does not say that the database is damaged.
@@ -64,7 +64,7 @@ class Subject(NamedTuple):
 
 
 def subjects(seed: int) -> Iterator[Subject]:
-    """The log and the service, killed and closed."""
+    """Return the log and the service store, each after a kill and after a clean shutdown."""
     for kind, tell in STORIES.items():
         for end in ("killed", "closed"):
             story = tell(seed, STEPS, 0)
@@ -83,7 +83,7 @@ def subjects(seed: int) -> Iterator[Subject]:
 
 
 def damages(subject: Subject, every: int, draw: random.Random) -> Iterator[tuple[str, str, bytes]]:
-    """The damages of every file: its path, the kind of damage, and the damaged content."""
+    """Every way to damage each file: its path, the kind of damage, and the damaged content."""
     for path, content in subject.files.items():
         part = path.removeprefix(str(subject.story.path)).lstrip(".-") or "database"
         for at in range(draw.randrange(every), len(content), every):
@@ -93,7 +93,7 @@ def damages(subject: Subject, every: int, draw: random.Random) -> Iterator[tuple
 
 
 def judge(subject: Subject, path: str, damaged: bytes) -> str:
-    """The class of a damage."""
+    """Classify one case of damage."""
     disk = TEMPLATE.fork(0)
     for name, content in {**subject.files, path: damaged}.items():
         disk.store(name, content)
@@ -144,7 +144,7 @@ def _outcomes(state: State) -> list[tuple[Any, ...]]:
 
 
 def place_of(content: bytes, damaged: bytes) -> str:
-    """What is damaged, in words."""
+    """Describe the location of the damage."""
     if len(damaged) < len(content):
         return f"cut to {len(damaged)} bytes"
     at = next(

@@ -2,12 +2,12 @@
 
     python tests/chaos/overload.py [--seconds 30] [--factor 3] [--after 10] [--shards 1]
 
-Measures the capacity (a closed loop), offers `--factor` times as much for `--seconds` (an open
-loop), then half the capacity for `--after` seconds without a pause. Prints one JSON object.
+Measures the capacity in a closed loop. Then it offers `--factor` times that load for `--seconds` in
+an open loop, followed at once by half the capacity for `--after` seconds. Prints one JSON object.
 
-The exit code is 0 if goodput stayed at 80 % of the peak or more, at least 95 % of what arrived was
-committed again within 5 s, every refusal was E_OVERLOADED, no role's memory grew beyond the bound,
-and the audit is ok.
+The exit code is 0 if goodput stayed at 80 % of the peak or more, at least 95 % of arriving orders
+were committed again within 5 s, every refusal was E_OVERLOADED, no role's memory grew beyond the
+limit, and the audit passed.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class TimedFeed:
 
 @dataclass
 class Memory:
-    """Resident memory by role, MB: at the start, at most, and at the end."""
+    """Resident memory in MB by role: at the start, at its peak, and at the end."""
 
     before: dict[str, float] = field(default_factory=dict)
     peak: dict[str, float] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Memory:
         self.peak = {role: max(rss, self.peak.get(role, 0.0)) for role, rss in self.after.items()}
 
     def grown(self) -> dict[str, float]:
-        """By how much each role's memory had grown at most."""
+        """Return each role's peak memory growth."""
         return {role: rss - self.before[role] for role, rss in self.peak.items()}
 
 
@@ -103,7 +103,7 @@ def measured(client: Client) -> Iterator[Memory]:
 def capacity(
     client: Client, feed: OrderFeed, seconds: float, concurrency: int
 ) -> tuple[float, dict[str, float]]:
-    """Committed orders/s of a closed loop after its warm-up, and CPU time by role for each."""
+    """Measure committed orders/s in a warmed-up closed loop, and CPU time per order by role."""
     Driver(client, TimedFeed(feed, WARM_S), concurrency=concurrency, patience_s=PATIENCE_S).run()
     meter = Meter(lambda: client.deployment.statuses(5.0))
     tally = Driver(
@@ -113,14 +113,14 @@ def capacity(
 
 
 def cpu_us(meter: Meter, tally: Tally) -> dict[str, float]:
-    """CPU time by role for a committed order; other load on the machine does not change it."""
+    """CPU time per committed order, by role; other load on the machine does not affect it."""
     used, committed = meter.stop().cpu_s, max(tally.orders.outcomes[Answer.COMMITTED], 1)
     costs = {role: round(seconds * 1e6 / committed, 1) for role, seconds in sorted(used.items())}
     return {**costs, "total": round(sum(used.values()) * 1e6 / committed, 1)}
 
 
 def recovered_after_s(seconds: list[Second]) -> int | None:
-    """Seconds until enough of what arrives is committed and stays so; None = never."""
+    """Seconds until the share of committed orders recovers for good; None if it never does."""
     good = [
         second.became[Answer.COMMITTED] >= RECOVERED_SHARE * second.offered for second in seconds
     ]

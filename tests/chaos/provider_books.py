@@ -1,7 +1,7 @@
-"""`raytx chaos` on a checkout with two providers; afterwards their books must equal the log.
+"""Runs `raytx chaos` on a checkout with two providers, and compares their records to the log.
 
-The payment provider loses every tenth answer; the other is the participant in Node.
-Run as `python tests/chaos/provider_books.py --minutes 10`; all options go to `raytx chaos`.
+The payment provider drops every tenth response. The other provider is the Node.js participant. Run
+as `python tests/chaos/provider_books.py --minutes 10`; all options are passed to `raytx chaos`.
 """
 
 # ruff: noqa: T201, E402 - a command
@@ -83,7 +83,7 @@ def committed_orders(data):
 
 
 def wrong_payments(orders, payments):
-    """Each order that costs something is captured once, nothing else is, and nothing is held."""
+    """Check that exactly the non-free orders are captured, once each, and that no hold remains."""
     captured = defaultdict(list)
     for payment in payments:
         transaction = transaction_of(payment["metadata"]["key"])

@@ -3,10 +3,10 @@
     python tests/chaos/service_down.py [--seconds 20] [--rate 60] [--service payment] [--shards 1]
         [--data DIR] [--open-max N]
 
-Offers `--rate` orders a second, stops the service's process (SIGSTOP) after 5 s, continues it after
-`--seconds`, and offers as much for 15 s more. Prints a line per second to stderr and one JSON
-object to stdout. A deployment that runs on `--data` is used, so that `raytx top`, the console and
-the dashboard can show it meanwhile.
+Offers `--rate` orders per second, stops the service's process (SIGSTOP) after 5 s, resumes it after
+`--seconds`, and keeps the load up for another 15 s. Prints a line per second to stderr and one JSON
+object to stdout. If a deployment is running on `--data`, it is used, so that you can watch it in
+`raytx top`, the console and the dashboard.
 
 The exit code is 0 if the service's breaker opened within 8 s and closed within 5 s after the
 service continued; every refusal while it was open was E_UNAVAILABLE; every admitted order ended;
@@ -42,7 +42,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 BEFORE_S, AFTER_S = 5, 15
 OPENED_S_MAX = 8.0
 CLOSED_S_MAX = 5.0
-# Of the orders that arrived in the last seconds.
+# The minimum share of committed orders among those that arrived in the final seconds.
 COMMITTED_SHARE_MIN = 0.9
 LAST_S = 5
 ANSWER_S = 0.6
@@ -76,14 +76,14 @@ class Watcher:
     """Records the deployment's state every second, in a thread of its own.
 
     Args:
-        client: of the deployment.
-        service: whose breaker is recorded.
-        tally: what the load has counted so far.
+        client: a client of the deployment.
+        service: the service whose breaker is recorded.
+        tally: the load generator's counts so far.
     """
 
     def __init__(self, client: Client, service: str, tally: Callable[[], Tally | None]) -> None:
         self.moments: list[Moment] = []
-        # When the breaker had changed its state, monotonic seconds.
+        # The breaker's state changes, with their times in monotonic seconds.
         self.turned: list[tuple[float, str]] = []
         self._client, self._service, self._tally = client, service, tally
         self._directory = DataDirectory(client.deployment.data_dir)
@@ -220,7 +220,7 @@ def figures(
     watcher: Watcher,
     times: dict[str, float],
 ) -> dict[str, Any]:
-    """Return when the breaker opened and closed, and what became of the orders."""
+    """Return when the breaker opened and closed, and the outcomes of the orders."""
     seconds = BEFORE_S + options.seconds + AFTER_S
     opened_s = next(
         (at_s for at_s, state in watcher.turned if state == "open" and at_s > times["stopped"]),

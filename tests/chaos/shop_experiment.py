@@ -1,4 +1,4 @@
-"""The frame of an experiment with the shop under load: options, deployment, audit and report."""
+"""Shared code for load experiments on the shop: options, deployment, audit and report."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 PATIENCE_S = 60.0
-# Few orders are kept in memory, and repeated under new ids
+# Only this many orders are kept in memory. They are reused under new ids.
 BASKETS = 5_000
 
 Report = dict[str, Any]

@@ -1,13 +1,13 @@
 # ruff: noqa: T201 - a command prints
-"""Run the real stores in a process that the kernel kills, or gives EIO or ENOSPC, at its N-th call.
+"""Run the real stores, and inject SIGKILL, EIO or ENOSPC at the N-th system call.
 
     python tests/chaos/strace_points.py [--points 200] [--seed 1]
 
 A forked process runs a script of commits; strace attaches to it and injects the fault (`-e
-inject=pwrite64:signal=KILL:when=N`). After each point the next process opens the store. It must
-find the state after the last acknowledged step or after the one under way, and completes the
-script. Prints one JSON object; the exit code is 0 if nothing was lost and every kind of fault
-occurred. It needs strace and the right to trace.
+inject=pwrite64:signal=KILL:when=N`). After each fault, a new process opens the store and completes
+the script. It must find the state after the last acknowledged step or after the step that was in
+progress. Prints one JSON object; the exit code is 0 if nothing was lost and every kind of fault
+occurred. It needs strace and permission to trace.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from unit.orchestrator.transaction_log.log_bench import DAY
 
 STORIES = {"log": log_story, "service": store_story}
 STEPS = 10
-# Exit code of a process that met an error of unknown outcome.
+# The exit code of a process that hit an error with an unknown outcome.
 FAILED = 7
 CALLS = ("pwrite64", "fdatasync", "fsync", "ftruncate", "unlink")
 # The faults, each with its system call, and their share of a hundred points.
@@ -66,7 +66,7 @@ FAULTS = {
 
 
 class Point(NamedTuple):
-    """One point: a store, a fault, and the number of the call that gets it."""
+    """An injection point: a store, a fault, and the number of the system call that fails."""
 
     kind: str
     fault: str
@@ -75,18 +75,18 @@ class Point(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The end of a process: the last step that it acknowledged, and its exit code (-signal)."""
+    """How a process exited: its last acknowledged step, and its exit code or negated signal."""
 
     acknowledged: int
     code: int
 
 
 class Sweep:
-    """Points in one script of each store.
+    """Injects faults into one script for each store.
 
     Args:
-        directory: where to work.
-        seed: of the stories.
+        directory: the working directory.
+        seed: the random seed for the scripts.
     """
 
     def __init__(self, directory: Path, seed: int) -> None:
@@ -105,7 +105,7 @@ class Sweep:
             self.calls[kind] = self._count(kind)
 
     def points(self, count: int) -> list[Point]:
-        """Points spread over stores, calls and their numbers."""
+        """Return injection points, spread over stores, system calls and call numbers."""
         found = []
         for kind, calls in self.calls.items():
             for (fault, call), share in FAULTS.items():
@@ -218,7 +218,7 @@ def database(directory: Path, kind: str) -> Path:
 
 
 def open_store(directory: Path, kind: str) -> Any:
-    """The production store, without reserved space: a full disk is an error of the present step."""
+    """Open the production store without reserved space, so a full disk fails the current step."""
     path = database(directory, kind)
     if kind == "log":
         return with_frequent_checkpoints(
@@ -235,7 +235,7 @@ def open_store(directory: Path, kind: str) -> Any:
 
 
 def work_through(kind: str, directory: Path, steps: list[Any], acknowledging: int) -> NoReturn:
-    """Run the script in the forked process; an error of unknown outcome ends it, like an actor."""
+    """Run the script in the forked process; like an actor, exit if an outcome is unknown."""
     code = 1
     try:
         store = open_store(directory, kind)
@@ -254,7 +254,7 @@ def attach(pid: int, *options: str) -> subprocess.Popen[str]:
     """Attach strace to a process, and wait until it traces.
 
     Raises:
-        PermissionError: it may not trace.
+        PermissionError: tracing is not permitted.
     """
     strace = subprocess.Popen(
         ["strace", "-f", *options, "-p", str(pid)], stderr=subprocess.PIPE, text=True
@@ -269,7 +269,7 @@ def attach(pid: int, *options: str) -> subprocess.Popen[str]:
 
 
 def missing() -> str:
-    """Why it cannot run here; "" = it can."""
+    """Return the reason why the sweep cannot run on this machine, or "" if it can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
     sleeper = subprocess.Popen(["sleep", "60"])

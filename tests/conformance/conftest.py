@@ -8,7 +8,7 @@ from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
 
 @pytest.fixture
 def engine(request):
-    """Makes an engine by its name."""
+    """A factory that creates an engine by name."""
 
     def make(name: str):
         if name == "postgres":

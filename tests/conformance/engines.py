@@ -1,4 +1,4 @@
-"""A new log and a new store of the shelf, on each engine."""
+"""Creates an empty log and an empty store for the `Shelf` service on each engine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RUN = "run"
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 # Ten seconds before midnight
 START_MS = 19_700 * DAY_MS - 10_000
-# What an engine might escape, cut, fold or sort otherwise
+# Strings that an engine might escape, truncate, case-fold or sort differently.
 TEXTS = (
     "a",
     "B",
@@ -41,9 +41,9 @@ TEXTS = (
 
 
 class MemoryEngine:
-    # How long after it has expired something may still be there
+    # How long data may remain after it has expired.
     purge_lag_ms = 0
-    # Whether an owner can live beside its successor; a file's lock prevents that
+    # Whether an owner can keep running alongside its successor. A file lock prevents this.
     has_zombies = True
 
     def __init__(self) -> None:
@@ -114,7 +114,7 @@ class PostgresEngine:
 
 
 def same(what: str, found: object, expected: object) -> None:
-    """Assert that two values are equal; of two lists, show the first difference."""
+    """Assert that two values are equal; for lists, show the first difference."""
     if found != expected and isinstance(found, list) and isinstance(expected, list):
         for number, pair in enumerate(zip(found, expected, strict=False)):
             same(f"{what} [{number}]", *pair)

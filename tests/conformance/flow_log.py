@@ -12,7 +12,7 @@ WEEKS_MS = 60 * DAY
 
 
 class FlowLog(Log):
-    """`open_log` takes the run and returns the tables."""
+    """Wraps a log for flow tests; `open_log` takes the run and returns the tables."""
 
     def __init__(self, open_log, retention_ms: int = 1_000) -> None:
         self.open_tables = open_log
@@ -46,7 +46,7 @@ class FlowLog(Log):
         return [one.transaction for one in self.store.due(DueRequest([7], now_ms, limit))]
 
     def purge(self, now_ms: int) -> None:
-        # The first call makes the watermark durable by which the others delete
+        # The first call makes the watermark durable, and later calls delete up to it.
         self.store.purge(now_ms, 256)
         while self.store.purge(now_ms, 256) == 256:
             pass

@@ -43,7 +43,7 @@ PURGE_LIMIT = 5
 
 
 def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> LogBatches:
-    """Run so many actions on each of several days; without purges, every engine gets the same."""
+    """Run a number of actions on each of several days; without purges, engines get equal input."""
     batches = LogBatches(engine, Random(seed), 6 * HOUR_MS if purges else 100 * DAY_MS)
     try:
         batches.take(list(PARTITIONS))
@@ -60,7 +60,7 @@ def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> Log
 
 
 class LogBatches:
-    """Shards take partitions, append, repeat and send late; the log fails, restarts and purges.
+    """Shards take partitions and send new, duplicate or late batches; the log fails and purges.
 
     Attributes:
         seen: how often each result and event occurred.
@@ -86,7 +86,7 @@ class LogBatches:
         )
         self._takes[shard] += not self._takes[shard] or rng.random() < 0.7
         incarnation = f"{shard}-{self._takes[shard]}"
-        # Like a real shard, a successor leaves no partition to its predecessor
+        # Like a real shard, a successor takes over all of its predecessor's partitions.
         inherited = [one for one, (owner, _, _) in model.owners.items() if owner == shard]
         partitions = list(dict.fromkeys(partitions + inherited))
         reply = self.store.take(
@@ -118,7 +118,7 @@ class LogBatches:
         self._sent = (self._sent + requests)[-6:]
 
     def fail(self) -> None:
-        """A turn that is written but not committed leaves nothing, so that it can be repeated."""
+        """Check that an uncommitted write transaction leaves no trace and can be retried."""
         requests, tables = self._requests(), self.store.tables
         with (
             patch.object(tables, "commit", side_effect=StoreFullError),
@@ -147,7 +147,7 @@ class LogBatches:
         same("refusal", self.store.register_store("pay", "id", self._registered), "")
 
     def reopen(self) -> None:
-        """A successor has all that was answered; its predecessor can store nothing."""
+        """Check that a successor has all acknowledged data and its predecessor cannot write."""
         with ExitStack() as life:
             old = life.enter_context(closing(self.store))
             if not self.engine.has_zombies:
@@ -164,7 +164,7 @@ class LogBatches:
                     raise AssertionError("a predecessor has answered")
 
     def purge(self) -> None:
-        """Only what has expired goes, and it does go."""
+        """Check that a purge deletes the expired data and nothing else."""
         model, due_ms = self.model, self.model.watermark_ms - self.engine.purge_lag_ms
         while self.store.purge(model.now_ms, PURGE_LIMIT) == PURGE_LIMIT:
             pass
@@ -181,7 +181,7 @@ class LogBatches:
             self.check_contents()
 
     def next_day(self) -> None:
-        """End or park what holds the watermark back, and let about a day pass."""
+        """End or park the transactions that hold back the watermark, and advance about a day."""
         self.append([self._request(home, self.records.closing(home)) for home in PARTITIONS])
         self.model.now_ms += DAY_MS + self.rng.choice([-30_000, 8 * HOUR_MS])
         self.append()
@@ -240,7 +240,7 @@ class LogBatches:
 
 
 class Records:
-    """Draws records: mostly such as a shard might send, and often several of one transaction."""
+    """Generates mostly plausible random records, often several for the same transaction."""
 
     def __init__(self, rng: Random, model: LogModel) -> None:
         self._rng, self._model = rng, model
@@ -263,7 +263,7 @@ class Records:
         else:
             records += rng.choices(way + records, k=rng.randint(1, 8))
         if rng.random() < 0.5:
-            # Its answer shows the transaction in the middle of the batch
+            # The reply to this record shows the transaction's state in the middle of the batch.
             records.insert(rng.randint(len(records) // 2, len(records)), self._first(home, key))
         return records
 
@@ -293,7 +293,7 @@ class Records:
         return Begun(txn, key, mark, saga, 1, data, at_ms, at_ms + 9, 9, rng.choice(["", *TEXTS]))
 
     def _way(self, txn: str) -> list[Record]:
-        """The longest way of a transaction, which records in random order seldom take."""
+        """Return a transaction's longest record sequence, which chance would rarely produce."""
         rng, at_ms, decided = self._rng, self._time_ms(), self._decided(txn)
         steps, text = rng.choices(STEPS, k=2), rng.choice(TEXTS)
         return [
@@ -323,12 +323,12 @@ class Records:
         return self.keys[-1]
 
     def _time_ms(self) -> int:
-        """By a shard's clock, which may be days off."""
+        """Return the time on a shard's clock, which may be off by days."""
         return self._model.now_ms + self._rng.choices([0, -2 * DAY_MS, DAY_MS], [30, 1, 1])[0]
 
 
 class FlowTraffic:
-    """Draws the records of flows: mostly the next one, and often a repeated, early or late one."""
+    """Generates flow records: usually the next in order, but often duplicate, early or late."""
 
     def __init__(self, rng: Random, model: LogModel, records: Records) -> None:
         self._rng, self._model, self._records = rng, model, records
@@ -387,7 +387,7 @@ def id_of(stored) -> str:
 
 
 def _check_reader(reader, expected: list) -> None:
-    """The log is whole, and its indexes find what is left after a purge."""
+    """Check that the log is intact and that its indexes find the rows that survive a purge."""
     same("problems", reader.verify(), [])
     same(
         "summaries",

@@ -1,6 +1,6 @@
 """The rules of the transaction log in the simplest form: dictionaries, one record at a time.
 
-It shares no code with the log, which has to give the same answers on every engine.
+The model shares no code with the log, which must give the same answers on every engine.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Entry:
     decided: Decided | None = None
     ended: int = 0
     parked: dict[str, Parked] = field(default_factory=dict)
-    # By step, the code of its last Parked record.
+    # The code of each step's last Parked record.
     codes: dict[str, str] = field(default_factory=dict)
     recoveries: int = 0
     progress: bool = True
@@ -56,7 +56,7 @@ class Entry:
     stages: list[Staged] = field(default_factory=list)
     wakes: list[Woken] = field(default_factory=list)
     events: dict[tuple[str, str], Signalled] = field(default_factory=dict)
-    # The event and item that it sleeps for, and those whose last wait has timed out
+    # The event and item that the flow is waiting for, and the pairs whose last wait timed out.
     asleep: tuple[str, str] | None = None
     closed: set[tuple[str, str]] = field(default_factory=set)
 
@@ -74,24 +74,24 @@ class Entry:
 
     @property
     def unsettled(self) -> bool:
-        """Whether the ledger of a resolved step does not agree with the operator yet."""
+        """Whether a resolved step's ledger row does not yet match the operator's resolution."""
         return any(one.awaited for one in self.resolved.values())
 
 
 class LogModel:
-    """What the log should contain."""
+    """The expected contents of the log."""
 
     def __init__(self) -> None:
-        # By partition: shard, epoch, incarnation.
+        # Maps each partition to its shard, epoch and incarnation.
         self.owners: dict[int, tuple[int, int, str]] = {}
         self.transactions: dict[str, Entry] = {}
         self.keys: dict[str, str] = {}
-        # By shard: incarnation, sequence.
+        # Maps each shard to its newest incarnation and sequence number.
         self.newest: dict[int, tuple[str, int]] = {}
-        # By shard: its first incarnation in this run.
+        # Maps each shard to its first incarnation in this run.
         self.first: dict[int, str] = {}
         self.watermark_ms = 0
-        # What has been exempt under this watermark
+        # The transactions that have been exempt under the current watermark.
         self.published: set[str] = set()
         self.now_ms = 0
         self.acts: list[Act] = []
@@ -375,11 +375,11 @@ class LogModel:
         return AppendResult(AppendStatus.STORED, entry.decided)
 
     def _bound(self, txn: str) -> StoredTransaction:
-        """Without its waits: the shard that appends has the transaction open, and knows them."""
+        """Omits the waits, which the appending shard already knows because it has the flow open."""
         return replace(self.stored(txn), waits=[])
 
     def _end_ms(self, at_ms: int) -> int:
-        """Return when retention begins: at the end, or now where that is more than a minute ago."""
+        """Return the start of retention: the end time, or now if that was over a minute ago."""
         return max(self.now_ms if at_ms < self.now_ms - 60_000 else at_ms, self.watermark_ms)
 
     def _state(self, entry: Entry) -> TransactionState:

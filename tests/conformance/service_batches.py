@@ -23,9 +23,9 @@ STEPS = ("a", "B", "é\0")
 
 
 def run_service(engine, seed: int, *, actions: int = 20, purges: bool = True) -> ServiceBatches:
-    """Run so many actions on each of several days; without purges, every engine gets the same."""
+    """Run a number of actions on each of several days; without purges, engines get equal input."""
     batches = ServiceBatches(engine, Random(seed))
-    # Small pages, so that odd keys stand at their ends
+    # Use small pages, so that unusual keys fall on page boundaries.
     with patch("raytx.actors.runtime.store.KEYS_PAGE", 7):
         try:
             for _ in range(DAYS):
@@ -41,7 +41,7 @@ def run_service(engine, seed: int, *, actions: int = 20, purges: bool = True) ->
 
 
 class ServiceModel:
-    """What the committed batches have written."""
+    """The data that committed batches have written."""
 
     def __init__(self) -> None:
         self.rows: dict[Key, Row] = {}
@@ -59,10 +59,11 @@ class ServiceModel:
 
 
 class WatchedStore(Store):
-    """Copies what it commits into the model.
+    """A store that copies each commit into the model.
 
     Attributes:
-        reads: what, found and expected; compared later, since a batch catches errors of handlers.
+        reads: each read with its actual and expected result. They are compared later, because a
+            batch catches its handlers' errors.
     """
 
     def __init__(self, tables, model: ServiceModel) -> None:
@@ -97,7 +98,7 @@ class ServiceBatches:
     """Messages arrive in any order; the service fails, restarts and purges.
 
     Attributes:
-        replies: of all batches.
+        replies: the replies of all batches.
         seen: how often each state of a row and each event occurred.
     """
 
@@ -121,7 +122,7 @@ class ServiceBatches:
         self._check_tables()
 
     def fail(self) -> None:
-        """A turn that is written but not committed leaves nothing, and purges nothing."""
+        """Check that an uncommitted write transaction leaves no trace and purges nothing."""
         with (
             patch.object(self.store.tables, "commit", side_effect=StoreFullError),
             suppress(StoreFullError),
@@ -135,7 +136,7 @@ class ServiceBatches:
         self._check_tables()
 
     def reopen(self) -> None:
-        """A successor has all that was answered; its predecessor can answer nothing."""
+        """Check that a successor has all acknowledged data and its predecessor cannot reply."""
         runner, works = self._runner, self._works()
         with ExitStack() as life:
             old = life.enter_context(closing(self.store))
@@ -153,15 +154,15 @@ class ServiceBatches:
         self._check_reader()
 
     def purge(self) -> None:
-        """Raise the watermark: what has expired does go."""
+        """Raise the watermark, and check that expired rows are deleted."""
         exempt = frozenset(txn for txn in self.ids if self.rng.random() < 0.15)
         self._retention = Retention(self.now_ms - self.rng.choice([6, 24]) * HOUR_MS, exempt)
         self.fail()
         due = self.model.expired(self._retention, self.engine.purge_lag_ms)
-        # An engine may purge a part in each turn
+        # An engine may spread a purge over several write transactions.
         for works in (None, [], []):
             self.run(works)
-        # A step that stays may keep the other steps of its transaction
+        # A retained step may cause the other steps of its transaction to be retained too.
         staying = {key[0] for key in self.model.rows.keys() - due}
         same("not purged", {key[0] for key in self.model.rows} - staying, set())
         self._check_reader()

@@ -1,4 +1,4 @@
-"""Every engine keeps the promises of the port; CONFORMANCE_SEEDS=100 makes a long run."""
+"""Every engine meets the storage interface's contract; CONFORMANCE_SEEDS=100 runs longer."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_log_readers_agree_across_engines(engine, seed) -> None:
     same("answers", *found)
 
 
-# Seed 5 holds two steps of one transaction that were not written in their order
+# Seed 5 produces two held steps of one transaction that were written out of order.
 @pytest.mark.parametrize("seed", range(5, 5 + SEEDS))
 @pytest.mark.parametrize("name", ["memory", "postgres"])
 def test_service_replies_and_readers_agree_across_engines(engine, name, seed) -> None:
@@ -112,7 +112,7 @@ def test_a_broken_engine_is_found(engine, run, where, old, new) -> None:
 
 
 def answers(reader, calls: Mapping[str, list[tuple]]) -> list:
-    """Call every public method of a reader: one that is new has to get its calls."""
+    """Call every public method of a reader; fails for a new method that has no test calls."""
     methods = sorted(
         {name for name, _ in getmembers(type(reader), callable) if name[0] != "_"} - {"close"}
     )

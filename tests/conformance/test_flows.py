@@ -147,11 +147,11 @@ def test_a_sleeper_outlives_the_retention_and_is_not_purged_after_it_wakes(log) 
     woken = log.reply(Woken(txn, 1, LATER), now_ms=LATER)
     assert (woken.watermark_ms, woken.exempt) == (before.watermark_ms, [txn])
     assert only(woken.results).stored.flow.stages == [step(txn), wait(txn, 1)]
-    # It does not hold the watermark back, also after a restart
+    # The sleeper does not hold back the watermark, even after a restart.
     log.reopen()
     risen = log.reply(now_ms=LATER + DAY)
     assert (risen.watermark_ms, risen.exempt) == (LATER + DAY - 1_000, [txn])
-    # It leaves the list only when the watermark rises
+    # The transaction leaves the exempt list only when the watermark rises.
     assert log.reply(wait(txn, 2), now_ms=LATER + DAY).exempt == [txn]
     assert log.reply(Woken(txn, 2, LATER), now_ms=LATER + DAY).exempt == [txn]
     log.append(decided(txn, COMMIT), Ended(txn, LATER + DAY), now_ms=LATER + DAY)

@@ -20,7 +20,7 @@ from raytx.orchestrator.transaction_log import actor, store
 from raytx.orchestrator.wire.records import DueRequest, TakeRequest, Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, NOW, decided, sole
 
-# Two sleepers fit, and three do not
+# A reply of this size has room for two sleepers, but not for three.
 BYTES_MAX = 50_000
 
 

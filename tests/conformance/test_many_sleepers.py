@@ -80,7 +80,8 @@ def new_place(data: Path | str):
 
 @pytest.mark.parametrize("name", ["sqlite", "postgres"])
 def test_sleepers_add_no_work_to_orders_or_a_restart(name, request, monkeypatch) -> None:
-    # These two checks at the start are bounded, and the same in any log that is long enough
+    # Skip these two startup checks. Their cost is bounded, and equal for all sufficiently long
+    # logs.
     monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.QUICK_CHECK_BYTES_MAX", 0)
     monkeypatch.setattr("raytx.orchestrator.storage.sql_tables.TAIL_RECORDS", 100)
     is_sqlite = name == "sqlite"

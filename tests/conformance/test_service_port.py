@@ -1,4 +1,4 @@
-"""Lock rows, range scans and pages of open rows are the same on every engine."""
+"""Lock rows, range scans and paging through open rows behave the same on every engine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raytx.orchestrator.wire.ids import make_id
 
 pytestmark = pytest.mark.parametrize("name", ["memory", "sqlite", "postgres"])
 IDS = [make_id(START_MS, 0, 1, number) for number in range(4)]
-# Around the gap of the surrogates, and the highest character
+# Includes characters on both sides of the surrogate range, and the highest code point.
 KEYS = [*TEXTS, "", "\ud7ff", "\ud7ffa", "\ue000", "a\U0010ffff", "a\U0010ffffb", "\U0010ffff", "b"]
 
 

@@ -1,4 +1,4 @@
-"""An app that charges cards through a Ray actor of its own, which stands outside of raytx."""
+"""An app that charges cards through its own Ray actor, which raytx does not manage."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pydantic import BaseModel
 from raytx import App, Call, Refused, Saga, Service, Step
 
 NAMESPACE = "money"
-# An authorization of this amount is made and never answered
+# The bank authorizes this amount but never replies.
 SILENT = 13
 
 
 class Bank:
-    """The provider; a Ray actor makes it."""
+    """The payment provider, which runs as a Ray actor."""
 
     def __init__(self) -> None:
         self.held: dict[str, int] = {}

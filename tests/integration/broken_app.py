@@ -20,7 +20,7 @@ IMPATIENT = RetryPolicy(attempt_timeout_ms=500, backoff_ms=20, backoff_ms_max=20
 
 
 class Vault(Service):
-    """Holds what it cannot return."""
+    """A service whose rollback fails until the file exists."""
 
     name = "vault"
 
@@ -38,7 +38,7 @@ class Vault(Service):
 
 
 class Gate(Service):
-    """Refuses the requests that ask for it."""
+    """Refuses any request that asks to be refused."""
 
     name = "gate"
 

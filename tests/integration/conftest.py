@@ -14,9 +14,9 @@ from integration.shop import Shop, open_shop
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head
 
-# Ray measures the machine and all processes every 5 s, which no test reads
+# By default, Ray samples the machine and all processes every 5 s. No test reads these samples.
 os.environ["REPORTER_UPDATE_INTERVAL_MS"] = "600000"
-# What all actors import: the head's fork server does it once
+# Every actor needs these modules, so the head's fork server imports them once.
 MODULES = [
     "raytx.orchestrator.deploy.supervisor.deployment",
     "raytx.actors.shop",
@@ -26,7 +26,7 @@ MODULES = [
 
 @pytest.fixture(scope="session")
 def payment_port() -> Iterator[socket.socket]:
-    """Where a test may start a payment provider; services know it by the head's environment."""
+    """The port for a test's payment provider; services read it from the head's environment."""
     with socket.create_server(("127.0.0.1", 0)) as port, pytest.MonkeyPatch.context() as changed:
         changed.setenv("RAYTX_PAYMENT_URL", f"http://127.0.0.1:{port.getsockname()[1]}")
         changed.setenv("RAYTX_PAYMENT_SECRET", "sk_test_not_a_real_key")
@@ -36,7 +36,8 @@ def payment_port() -> Iterator[socket.socket]:
 @pytest.fixture(scope="session")
 def head(tmp_path_factory: pytest.TempPathFactory, payment_port: socket.socket) -> Iterator[None]:
     tests = str(Path(__file__).parent.parent)
-    # One process of a test run after the other: Ray gives up a head that takes 30 s to start
+    # Test processes start their heads one at a time, because Ray gives up on a head that takes 30 s
+    # to start.
     with (tmp_path_factory.getbasetemp().parent / "head.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         token = tmp_path_factory.mktemp("head") / "token"

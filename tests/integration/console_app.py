@@ -1,7 +1,7 @@
-"""Letters that an office posts after the commit.
+"""An app in which an office posts letters after the commit.
 
-It refuses all letters while it is closed, and always those to nobody. Letters to the castle make
-its handler raise.
+The office refuses all letters while it is closed, and always refuses letters addressed to nobody.
+Letters to the castle make its handler raise.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def running_console(data):
 
 @contextmanager
 def running_browser():
-    """Run a browser, which takes longer to start than a page to open."""
+    """Run a shared browser, because starting one is slower than opening a page."""
     from playwright.sync_api import sync_playwright  # noqa: PLC0415 - optional
 
     with sync_playwright() as started:
@@ -61,7 +61,7 @@ def running_browser():
 
 @contextmanager
 def opened_page(browser, url, **options):
-    """Open a page with its own cookies; it may neither log errors nor ask other servers."""
+    """Open a page with its own cookies; it must not log errors or contact other servers."""
     with browser.new_context(base_url=url, viewport=DESK, **options) as context:
         page = context.new_page()
         page.set_default_timeout(WAIT_MS)

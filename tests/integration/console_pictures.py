@@ -148,7 +148,7 @@ def shop(data: Path, out: Path, rate: int, seconds: int) -> None:
         ]
         os.kill(pid, signal.SIGSTOP)
         try:
-            # Until its circuit breaker is open
+            # Wait until the service's circuit breaker opens.
             time.sleep(14)
             for name, path in (
                 ("overview", "/"),
@@ -227,7 +227,7 @@ def _read(terminal: int) -> bytes:
     try:
         return os.read(terminal, 1 << 16)
     except OSError:
-        # How Linux reports that a terminal has ended
+        # Linux reports a closed terminal with this error.
         return b""
 
 

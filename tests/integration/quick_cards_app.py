@@ -1,4 +1,4 @@
-"""The shop with providers, whose payment provider does within 2 s what it ever does."""
+"""The shop with providers, where a payment request takes effect within 2 s or never."""
 
 from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.email_notification import EmailNotification, MailServer

@@ -36,7 +36,7 @@ def order(
     account: str = "13047",
     **more: Any,
 ) -> dict[str, Any]:
-    """A valid order of one line at 2.55 pounds."""
+    """A valid order with a single line costing 2.55 pounds."""
     made = {
         "order_id": order_id or f"order-{next(_NUMBERS)}",
         "customer": account,
@@ -67,7 +67,7 @@ def running(data: Path, app: str, settings: Settings | None = None) -> Iterator[
 
 
 class Shop:
-    """A client, and what tests ask of its deployment."""
+    """A client with helpers for inspecting and controlling its deployment."""
 
     def __init__(self, client: Client, ending: ExitStack) -> None:
         self.client = client
@@ -88,7 +88,7 @@ class Shop:
         return pid
 
     def audit(self) -> dict[str, Any]:
-        """Audit until all transactions have ended; every audit on the way must be ok.
+        """Audit repeatedly until all transactions have ended; every audit must pass.
 
         It polls, since there is no event when a transaction ends.
         """

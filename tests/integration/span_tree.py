@@ -35,12 +35,12 @@ def parent(span: Span) -> str:
 def problems(
     spans: Sequence[Span], *, steps: Iterable[str], above: str = "", recovered: bool = False
 ) -> list[str]:
-    """Return what is wrong with one transaction's tree; empty if nothing is.
+    """Return the problems with one transaction's span tree, if any.
 
     Args:
-        spans: of the transaction, and of its callers.
+        spans: the spans of the transaction and of its callers.
         steps: the steps that must have a span, each with an attempt of the shard or of its service.
-        above: id of the caller's span above the transaction's; "" if the transaction's is the root.
+        above: the id of the caller's parent span, or "" if the transaction's span is the root.
         recovered: whether a shard died in between, so that the root must show a recovery.
     """
     by_id, found = _distinct(spans)
@@ -72,7 +72,7 @@ def problems(
 
 
 def _distinct(spans: Sequence[Span]) -> tuple[dict[str, Span], list[str]]:
-    """Return the spans by id; one that a successor wrote again must have the same place."""
+    """Return the spans by id; a span that a successor rewrote must keep its position."""
     by_id: dict[str, Span] = {}
     found = []
     for span in spans:

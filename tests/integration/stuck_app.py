@@ -23,7 +23,7 @@ class Request(BaseModel):
 
 
 def stick(once: str) -> None:
-    """Hang for ever, the first time."""
+    """Hang forever on the first call."""
     if once and not Path(once).exists():
         Path(once).touch()
         time.sleep(3_600)

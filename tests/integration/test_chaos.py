@@ -1,6 +1,6 @@
 """`raytx chaos` and `raytx load --chaos` as a user runs them, for some seconds.
 
-The long forms are commands: see tests/chaos.
+The longer runs are scripts in tests/chaos.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
     assert told["terminal_s"] <= 10
     assert told["checks"]["history"]["counts"]["duplicates"] > 0
     assert all(check["violations"] == 0 for check in told["checks"].values())
-    # The deployment has ended
+    # The deployment has stopped.
     assert raytx("status", "--data", tmp_path / "data").returncode == 3
 
 

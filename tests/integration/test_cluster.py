@@ -1,4 +1,4 @@
-"""A deployment on two machines; the long form is tests/chaos/cluster_story.py."""
+"""A deployment on two machines; tests/chaos/cluster_story.py is the longer version."""
 
 from __future__ import annotations
 

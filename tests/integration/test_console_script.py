@@ -1,4 +1,4 @@
-"""The console's pages in a real browser over a fake deployment: what only a browser does."""
+"""Browser-only behaviour of the console, tested in a real browser with a fake deployment."""
 
 from __future__ import annotations
 

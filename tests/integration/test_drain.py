@@ -22,7 +22,7 @@ SETTINGS = Settings(shards=2, faults={"shipping": FaultSettings(latency_ms=2_000
 
 
 def await_open(shop: Shop, count: int) -> None:
-    """Wait until so many transactions have begun: a submit returns before that."""
+    """Wait until `count` transactions have begun, since a submit returns earlier."""
     end_s = time.monotonic() + 30
     while True:
         with closing(LogReader(DataDirectory(shop.deployment.data_dir).read_log())) as log:
@@ -34,7 +34,7 @@ def await_open(shop: Shop, count: int) -> None:
 
 
 def draining_ms(shop: Shop) -> list[int]:
-    """Return for how much longer each shard begins nothing new."""
+    """Return how much longer each shard will refuse new transactions."""
     return [
         status["detail"].get("draining_ms", 0)
         for status in shop.statuses()
@@ -54,7 +54,7 @@ def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> 
         os.kill(shop.statuses()[-1]["pid"], signal.SIGKILL)
         joined = shop.client.lookup(key="open-0")
         report = draining.result()
-    # Some transactions of each shard
+    # Submit enough transactions to reach every shard.
     new = [shop.client.submit("place_order", order(), key=f"new-{number}") for number in range(8)]
     assert (report.complete, report.left, report.parked) == (True, [], [])
     for handle in new:

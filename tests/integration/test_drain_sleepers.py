@@ -1,4 +1,4 @@
-"""Sleeping flows hold up neither a drain nor the end of an embedded deployment."""
+"""Sleeping flows delay neither a drain nor the shutdown of an embedded deployment."""
 
 from __future__ import annotations
 

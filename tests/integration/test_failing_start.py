@@ -1,4 +1,4 @@
-"""A start whose app fails only in the actors ends with the app's error, not at its time limit."""
+"""If an app fails only in the actors, startup reports the app's error instead of timing out."""
 
 from __future__ import annotations
 

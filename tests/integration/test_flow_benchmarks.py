@@ -1,4 +1,4 @@
-"""The benchmarks of locks and flows run to their end and are valid; no time is asserted."""
+"""The lock and flow benchmarks complete with valid results; timings are not checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flows and snapshots on Ray, by the ways from outside: command line, HTTP API and webhooks."""
+"""Flows and snapshots on Ray, through the command line, the HTTP API and webhooks."""
 
 from __future__ import annotations
 

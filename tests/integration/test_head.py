@@ -1,4 +1,4 @@
-"""An own Ray head, as a default `raytx up` starts it, stays on its machine."""
+"""The private Ray head that `raytx up` starts by default never contacts another machine."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from integration.test_up_down import UP_S_MAX, Raytx
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
 
-# Replaces the function that asks the metadata addresses, and records what the dashboard calls. The
-# home directory of the test run has Ray's configuration file as well, so nothing is asked even if
-# this module is not loaded and raytx does nothing about it.
+# Replaces the function that queries the metadata addresses, and records the dashboard's calls. The
+# test run's home directory also contains Ray's configuration file, so no query is sent even if this
+# module is not loaded and raytx fails to prevent it.
 SITECUSTOMIZE = """
 import os, sys
 
@@ -68,7 +68,7 @@ def test_the_dashboard_needs_no_metadata_address_and_no_file_in_the_home_directo
     configuration, *asked = (folder / "calls").read_text().splitlines()
     assert asked == []
     assert Path(configuration).is_relative_to(record.temp_dir)
-    # Workers, and so the app, have the raylet's environment
+    # Workers inherit the raylet's environment, and so does the app.
     assert psutil.Process(record.servers["raylet"]).environ()["HOME"] == os.environ["HOME"]
 
 

@@ -1,4 +1,4 @@
-"""kill -9 of every role with orders in flight: a pause, never a wrong outcome."""
+"""Killing any role with orders in flight causes a pause, but never a wrong outcome."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_a_restarted_shard_finishes_transactions_without_callers(
     for number in range(100):
         shop.client.submit("place_order", order(f"n-{number}"))
     shop.client.submit("place_order", order("last")).outcome(60)
-    # The driver ends
+    # Simulate the exit of the driver.
     shop.client._connection.close()
     for pid in [s["pid"] for s in shop.statuses() if s["role"] == "orchestrator"]:
         os.kill(pid, signal.SIGKILL)

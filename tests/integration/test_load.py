@@ -164,5 +164,5 @@ def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
     ):
         assert text in " ".join(ended.stdout.split())
     assert "_minor" not in ended.stdout
-    # Ray reports the death on stderr: stdout has the result only
+    # Ray reports the killed actor on stderr, so stdout contains only the result.
     assert "raylet" not in ended.stdout

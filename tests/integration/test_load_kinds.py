@@ -1,4 +1,4 @@
-"""Other loads than a closed loop of the shop's orders, as a user runs them on a real Ray."""
+"""Load types other than a closed loop of shop orders, run as a user would on a real Ray."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ def raytx(*arguments):
 
 @contextmanager
 def running_market(data):
-    """Run the deployment and `uvicorn marketplace:api`, which is killed; yields an HTTP client."""
+    """Run the deployment and `uvicorn marketplace:api` (killed on exit); yield an HTTP client."""
     with pytest.MonkeyPatch.context() as shell, socket.create_server(("127.0.0.1", 0)) as port:
         shell.setenv("RAYTX_DATA", str(data))
         url = f"http://127.0.0.1:{port.getsockname()[1]}"

@@ -56,8 +56,8 @@ def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:
         # Ray's workers export every 10 s, and Ray 2.52 starts a head before its agent listens
         time.sleep(0.2)
-        # The agent of the shared head also holds the metrics of earlier tests' actors. It goes on
-        # with a scrape that is given up, so short attempts would only slow each other down
+        # The shared head's agent also holds metrics from earlier tests' actors. It keeps working on
+        # a scrape that the caller has abandoned, so short attempts would only slow each other down.
         scraped = shop.deployment.scrape(max(end_s - time.monotonic(), 0.1))
         lines = [line for line in scraped.splitlines() if line.startswith("ray_raytx_serving{")]
         told = {
@@ -65,7 +65,8 @@ def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
             for name in shop.deployment.actor_names
             if any(f'actor="{name}"' in line and label in line for line in lines)
         }
-    # Ray's agent goes on without metrics where it cannot listen, and only its log says so
+    # If Ray's agent cannot listen on its port, it runs without metrics and reports this only in its
+    # log.
     agent_log = _Connection.head.temp_dir / "session_latest/logs/dashboard_agent.log"
     assert told == set(shop.deployment.actor_names), f"{scraped[:200]}\n{agent_log.read_text()}"
     assert "# no answer" not in scraped

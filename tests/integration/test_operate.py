@@ -35,7 +35,7 @@ def client(head: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli
 
 
 def until(what: Callable[[], Any]) -> Any:
-    """Poll until a condition holds: there is no event when a step is parked or a ledger agrees."""
+    """Poll a condition, since no event signals a parked step or a settled ledger."""
     end_s = time.monotonic() + WAIT_S
     while not (found := what()):
         assert time.monotonic() < end_s, "it does not come true"
@@ -77,7 +77,7 @@ def test_a_compensation_that_always_fails_is_resolved_and_settled(
         is ActionStatus.DRY_RUN
     )
     (told,) = operator.cancel([txn], who=WHO)
-    # It is aborted already
+    # The transaction is already aborted.
     assert told.done is ActionStatus.DONE
     assert operator.resolve(txn, "enter", who=WHO, reason="?").code == ErrorCode.NOT_RESOLVABLE
 
@@ -99,7 +99,7 @@ def test_a_compensation_that_always_fails_is_resolved_and_settled(
     kinds = [one.act.kind for one in operator.acts(txn)]
     assert kinds == [ActKind.RESOLVE, ActKind.RESOLVE, ActKind.RETRY]
 
-    # It has ended, and its step is still retried
+    # The transaction has ended, but its step is still being retried.
     kill_shard(client)
     fixed.touch()
     until(lambda: audited(client).asserted == 0)
@@ -117,10 +117,11 @@ def test_a_pause_is_durable_and_obeyed_by_every_shard(client: Client) -> None:
             client.submit("visit", goes).outcome(WAIT_S)
         assert refused.value.code == ErrorCode.PAUSED
         assert refused.value.retry_after_ms > 0
-        # The shard's successor must know it too
+        # The shard's successor must obey the pause too.
         kill_shard(client)
-        # A repeat is answered. It also waits for the successor: a submit that meets the lost
-        # connection is sent twice, and the refusal of one copy is not definite
+        # A duplicate submit is still answered. This call also waits for the successor. Otherwise
+        # the next submit could hit the lost connection and be sent twice, and refusing one copy is
+        # not a definite refusal.
         assert client.submit("visit", goes, key="before").outcome(WAIT_S).committed
     assert [one.service for one in operator.pauses().paused] == ["gate"]
     assert operator.resume(service="gate", who=WHO)

@@ -145,7 +145,7 @@ def test_queries_return_committed_state_without_a_transaction(shop: Shop) -> Non
         "place_order", order("o-3", quantity=1, account=POOR), key="o-3"
     ).outcome(30)
     assert outcome.committed
-    # At rest: the commits and the notification have followed
+    # Wait until the commits and the notification have been applied.
     shop.audit()
     assert ask("inventory", "stock", sku="85123A")["on_hand"] == stock["on_hand"] - 1
     paid = ask("payment", "balance", account=POOR)
@@ -248,7 +248,7 @@ def test_a_wait_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop
 
 @pytest.mark.slow
 def test_overload_is_refused_with_a_retry_delay(slow_shop: Shop, occurred) -> None:
-    # At rest: nothing is open
+    # Wait until no transaction is open.
     slow_shop.audit()
     handles = [slow_shop.client.submit("place_order", order()) for _ in range(30)]
     codes = []

@@ -1,4 +1,4 @@
-"""A client in one of a deployment's own actors does not keep it alive."""
+"""A client inside one of a deployment's own actors does not keep the deployment alive."""
 
 from __future__ import annotations
 

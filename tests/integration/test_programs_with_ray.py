@@ -1,7 +1,8 @@
-"""Programs that use Ray for other work and raytx for orders: neither touches the other's things.
+"""A program can use Ray for other work and raytx for orders without interference.
 
-Two copies of one program start at once on the new directory `own`. The one that starts the embedded
-deployment goes on to use Ray; its tasks and actors place orders on `data`, which needs no head.
+Two copies of one program start at once on the new directory `own`. The copy that starts the
+embedded deployment then uses Ray itself; its tasks and actors place orders on `data`, which needs
+no head.
 """
 
 from __future__ import annotations

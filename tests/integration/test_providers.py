@@ -34,7 +34,7 @@ def test_an_external_bank_agrees_with_the_orders(head: None, tmp_path: Path) -> 
         codes = [client.submit("charge", {"amount": n}).outcome(30).code for n in (5, 500, 7)]
         assert codes == ["", "DECLINED", ""]
         until(lambda: books() == ({}, 12, []))
-        # The process dies while the bank holds the money and has not answered
+        # Kill the process while the bank holds the money and has not yet replied.
         lost = client.submit("charge", {"amount": SILENT}, deadline_ms=1_500)
         until(lambda: books()[0])
         (pid,) = [s["pid"] for s in client.deployment.statuses() if s["role"] == "cards"]

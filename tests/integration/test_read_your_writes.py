@@ -13,7 +13,7 @@ STOCK = 1_000_000
 
 @pytest.mark.slow
 def test_plain_sql_sees_each_commit_at_once(head, postgres_url):
-    # Long enough that a busy machine does not end the wait
+    # The wait is long enough not to time out on a busy machine.
     settings = Settings(apply_wait_ms=SETTLE_S * 1_000)
     with (
         own_tables(postgres_url, FILES["stock.sql"]) as (data, other),

@@ -70,7 +70,7 @@ def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
 
 
 def steady(line: str) -> str:
-    """A line of output without the ids, times and padding that differ between runs."""
+    """Strip the ids, times and padding that vary between runs from a line of output."""
     return " ".join(re.sub(r"[0-9a-f]{32}|\S+Z\b|[\d.,]+ m?s\b", "*", line).split())
 
 

@@ -1,4 +1,4 @@
-"""The recovery benchmark runs to its end; no time is asserted."""
+"""The recovery benchmark runs to completion; timings are not checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An app whose files change: the deployed code runs on until `raytx reload` deploys the new."""
+"""When an app's files change, the deployed code keeps running until `raytx reload`."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
         assert "saga send version 1" in json.dumps(refused)
         assert stamp() == "first blue"
 
-        # As if the transaction had begun after the command's own check
+        # Simulate a transaction that begins after the command's own check.
         monkeypatch.setattr(reload, "check_deploy", lambda *_: None)
         renamed = APP.replace('name="stamp"', 'name="frank", operation="stamp"')
         data.with_name("office.py").write_text(renamed)

@@ -26,13 +26,13 @@ from raytx.serve import ray_serve_app
 ORDERS = "/v1/sagas/place_order/transactions"
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 WAIT_S = 60
-# Long enough for the server to end while an order is open
+# The latency is long enough for the server to stop while an order is open.
 SETTINGS = Settings(faults={"shipping": FaultSettings(latency_ms=1_000)})
 
 
 @contextmanager
 def receiver() -> Iterator[tuple[str, Queue[dict]]]:
-    """A program that gets webhooks."""
+    """A server that receives webhooks."""
     events: Queue[dict] = Queue()
 
     class Handler(BaseHTTPRequestHandler):
@@ -51,7 +51,7 @@ def receiver() -> Iterator[tuple[str, Queue[dict]]]:
 
 @contextmanager
 def running_api(shop: Shop, *options: str) -> Iterator[tuple[httpx2.Client, Callable[[], None]]]:
-    """Run the command `raytx serve`; its `end` sends SIGTERM, which must end it in order."""
+    """Run `raytx serve`; `end` sends SIGTERM, which must shut it down cleanly."""
     command = [sys.executable, "-m", "raytx.cli.main", "serve", "--port", "0", *options]
     with subprocess.Popen(
         [*command, "--data", str(shop.deployment.data_dir)], stdout=subprocess.PIPE, text=True
@@ -90,7 +90,7 @@ def test_orders_are_placed_through_raytx_serve(shop: Shop, monkeypatch: pytest.M
             while http.get("/v1/transactions?key=http-4").status_code != 200:
                 time.sleep(0.01)
             end()
-            # Where this machine is slow, the order may have been decided before the end
+            # On a slow machine, the order may be decided before the server stops.
             assert waiting.result(WAIT_S).status_code in {201, 202}
     assert shop.client.lookup(key="http-4").outcome(WAIT_S).committed
     assert Counter(event["type"] for event in got) == Counter(

@@ -21,7 +21,7 @@ SETTINGS = Settings(breaker_failures=5, breaker_silent_ms=300, breaker_probe_ms=
 
 
 def until(shop: Shop, fits: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """Return the report of payment's breaker once it matches."""
+    """Poll the payment breaker's report until it matches, and return it."""
     end_s = time.monotonic() + WAIT_S
     while True:
         (shard,) = [
@@ -35,7 +35,7 @@ def until(shop: Shop, fits: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
 
 
 def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
-    """Submit an order when the client may try again; returns its outcome."""
+    """Submit an order once the client may retry, and return its outcome."""
     while True:
         try:
             return shop.client.submit("place_order", data).outcome(WAIT_S)
@@ -65,7 +65,7 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
         assert [
             one.what.split()[:4] for one in advise(observed) if one.severity is Severity.BAD
         ] == [["service-payment", "does", "not", "answer"], ["payment", "has", "been", "down"]]
-        # It repeats an accepted request
+        # This submit duplicates an accepted request.
         waiting.append(shop.client.submit("place_order", first, key="mine"))
         with pytest.raises(RefusedForNowError) as refused:
             shop.client.submit("place_order", order()).outcome(WAIT_S)

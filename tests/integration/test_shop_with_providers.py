@@ -1,4 +1,4 @@
-"""The shop with providers: a provider loses answers, its service dies, the books agree."""
+"""The shop and its providers stay consistent when responses are lost and a service dies."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ without_settings = make_app(
 def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.socket) -> None:
     provider = PaymentProvider(every(10, "lost"))
     with serving(provider, payment_port.dup()):
-        # Few calls at once and a late deadline: on a busy machine each still ends in its 2 s
+        # Limit concurrent calls and allow a long deadline, so that each call finishes within its 2
+        # s even on a busy machine.
         shop = shop_of(Settings(outside_calls_max=8), app=APP)
         cards = [
             "tok_chargeDeclined" if number % 20 == 7 else "tok_visa" for number in range(ORDERS)
@@ -48,7 +49,7 @@ def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.so
             for one in orders
         ]
         for _ in range(2):
-            # So many more only come once the service runs again
+            # The provider reaches this request count only after the service has restarted.
             enough = len(provider.requests) + ORDERS
             until(lambda enough=enough: len(provider.requests) > enough)
             shop.kill("cards")
@@ -95,7 +96,7 @@ def test_a_missing_setting_is_named_before_anything_is_created(tmp_path: Path) -
     path, data = f"{__name__}:without_settings", tmp_path / "data"
     with pytest.raises(DefiniteError, match="set RAYTX_PAYMENT_URL"):
         start_deployment(data, path)
-    # On a cluster that is joined, the service's process may have another environment
+    # On an existing cluster, the service's process may have a different environment.
     spec = ParticipantSpec("cards", path, str(data), "", "", b"")
     with pytest.raises(DefiniteError, match="set RAYTX_PAYMENT_URL"):
         ServiceProcess().load_service(spec)

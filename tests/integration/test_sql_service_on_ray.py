@@ -18,7 +18,7 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from sql_example import FILES, PAGE, own_tables
 
 ORDERS = 400
-# Notes the database transaction of every change
+# A trigger that records the database transaction of every change.
 TRIGGER = """
 CREATE TABLE changes (transaction xid8 DEFAULT pg_current_xact_id());
 CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql

@@ -1,4 +1,4 @@
-"""A stuck process on a real Ray ends, and its successor finishes the open transactions."""
+"""A stuck process on a real Ray exits, and its successor finishes the open transactions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raytx top` and `raytx watch` beside a deployment that serves."""
+"""`raytx top` and `raytx watch` against a running deployment."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ SLOW_MS = 1_500
 
 
 def spans(shop: Shop, until: Callable[[Sequence[Span]], bool]) -> list[Span]:
-    """Return all written spans once they suffice: there is no event when a transaction ends."""
+    """Poll until enough spans are written, since no event signals the end of a transaction."""
     end_s = time.monotonic() + SETTLE_S
     while True:
         found = spans_of(Path(shop.deployment.data_dir, "spans").glob("*.jsonl"))
@@ -34,7 +34,7 @@ def spans(shop: Shop, until: Callable[[Sequence[Span]], bool]) -> list[Span]:
 
 
 def held(found: Sequence[Span]) -> bool:
-    """Return whether the money is held and the parcel is still being asked for."""
+    """Return whether the money is held while the parcel request is still pending."""
     return any(
         span["name"] == "payment prepare" and span["attributes"]["raytx.step"] == "authorize"
         for span in found

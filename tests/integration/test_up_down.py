@@ -1,7 +1,7 @@
 """The command `raytx` as a user runs it, killed in every way; nothing is left behind.
 
-The tests share one data directory: each goes on with what the one before it left there, and starts
-a deployment if none runs.
+The tests share one data directory. Each continues from the state that the previous test left, and
+starts a deployment if none is running.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ ORDER = {
 class Raytx:
     """Runs the command on one data directory.
 
-    What starts or ends processes is a process itself; the others run in this one, which takes less.
+    Commands that start or stop processes run as subprocesses. The others run in this process, which
+    is faster.
     """
 
     def __init__(self, data: Path) -> None:
@@ -84,7 +85,7 @@ class Raytx:
 
 
 def hostile(address: str) -> dict[str, str]:
-    """Return variables for another cluster, at an address where no process listens."""
+    """Return environment variables that point Ray at another, unreachable cluster."""
     return {
         "RAY_REDIS_ADDRESS": address,
         "RAY_ADDRESS": address,
@@ -113,7 +114,7 @@ def raytx(tmp_path_factory):
 
 @pytest.fixture
 def record(raytx):
-    """The record of the deployment that runs."""
+    """The record of the running deployment."""
     if raytx.directory.running() is None:
         raytx.up()
         raytx("submit", "-", "--saga", "open_books", given=json.dumps(BOOKS))
@@ -128,7 +129,7 @@ def gone(processes, within_s=10.0):
 
 
 def read_proc(process, name):
-    """Empty if it has ended since it was listed, as one does that asks for a forked worker."""
+    """Read a /proc file; empty if the process has exited, as one that requests a fork does."""
     try:
         return Path(f"/proc/{process.pid}/{name}").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
@@ -195,7 +196,7 @@ def test_the_head_has_no_memory_monitor_and_copies_nothing_under_uv(record):
 
 
 def hosts_of(pid):
-    """Return the addresses that a process listens on or is connected by."""
+    """Return the addresses of a process's listening and connected sockets."""
     ends = [end for one in psutil.Process(pid).net_connections() for end in (one.laddr, one.raddr)]
     return {ipaddress.ip_address(end.ip.removeprefix("::ffff:")) for end in ends if end}
 
@@ -215,7 +216,7 @@ def shard_pid(deployment):
 
 def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
     deployment, end_s = attach(raytx.data), time.monotonic() + UP_S_MAX
-    # More often than Ray has workers left over from the start
+    # Kill the actor often enough to use up the workers that Ray started in advance.
     for _ in range(3):
         killed = shard_pid(deployment)
         os.kill(killed, signal.SIGKILL)
@@ -304,7 +305,7 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
     audit = raytx.json("audit")
     assert (audit["ok"], audit["open"]) == (True, 0)
     record = raytx.directory.record()
-    # Kill the supervisor only: `raytx down` must end what it leaves behind
+    # Kill only the supervisor. `raytx down` must stop the processes that it leaves behind.
     os.kill(record.owner.pid, signal.SIGKILL)
     assert raytx.json("down")["stopped"]
     assert gone(record.processes)

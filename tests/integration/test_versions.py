@@ -1,6 +1,6 @@
-"""Versions of a saga in flight through restarts: each transaction ends by its own definition.
+"""With several saga versions in flight, each transaction keeps its version across restarts.
 
-`unit/core/test_saga_versions.py` tests what happens to one that is not deployed.
+`unit/core/test_saga_versions.py` tests transactions whose version is not deployed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def found(data: Path, **query: Any) -> list[Any]:
 
 
 def wait_until(is_so: Callable[[], Any]) -> Any:
-    """Poll until a condition holds: the log's file reports no changes."""
+    """Poll until a condition holds, since no event signals a change to the log file."""
     end_s = time.monotonic() + WAIT_S
     while not (so := is_so()):
         assert time.monotonic() < end_s

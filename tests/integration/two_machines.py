@@ -52,7 +52,7 @@ app = App([Desk()], [Saga(name="draw", input=Ticket, deadline_ms=600_000, steps=
 
 
 class Site:
-    """The cluster; each machine reaches the database by a link on its own disk."""
+    """A cluster in which each machine reaches the database through a link on its own disk."""
 
     def __init__(self, cluster: MachineCluster, server: PostgresServer, url: str) -> None:
         self.cluster, self._server = cluster, server

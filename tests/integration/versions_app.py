@@ -1,4 +1,4 @@
-"""One saga in three states of a program: its first version, both versions, the second one.
+"""Three releases of an app: with version 1 of a saga, with both versions, and with version 2.
 
 Every step waits until a file exists, so a test can hold it open.
 """

@@ -1,4 +1,4 @@
-"""A proxy before a server's Unix socket that breaks a connection after a chosen number of bytes."""
+"""A proxy for a server's Unix socket that breaks a connection after a given number of bytes."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
         self.passed, self.cuts, self.plan = [0, 0], 0, None
 
     def cut_after(self, direction, count):
-        """Let so many more bytes pass in a direction, then break that connection."""
+        """Let a given number of bytes pass in one direction, then break that connection."""
         self.plan = direction, self.passed[direction] + count
 
     def measure(self, work):
-        """The bytes of some work, by direction."""
+        """Count the bytes that some work transfers in each direction."""
         before = list(self.passed)
         work()
         return [now - then for now, then in zip(self.passed, before, strict=True)]

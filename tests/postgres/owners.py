@@ -1,4 +1,4 @@
-"""Owners of the log and of a service whose turns can be counted afterwards."""
+"""Owners of a log and of a service store, whose write transactions can be counted later."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _NUMBERS = itertools.count(1)
 
 
 class Log:
-    """Each turn begins and decides one transaction."""
+    """A log owner that begins and decides one transaction per write."""
 
     def __init__(self, place):
         self.tables = place.open_log("run")
@@ -56,7 +56,7 @@ class Log:
 
 
 class Service:
-    """Each turn writes one ledger row, and its id into the state."""
+    """A service owner; each write adds one ledger row and stores its id in the state."""
 
     def __init__(self, place):
         self.tables = place.open_service("stock", "run")
@@ -101,7 +101,7 @@ class Stores(ExitStack):
 
 
 def until(condition):
-    """Poll, since a call that waits for its server gives no notice."""
+    """Poll a condition, since no event signals that a call is waiting for the server."""
     end_s = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < end_s

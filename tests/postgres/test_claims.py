@@ -1,4 +1,4 @@
-"""Every turn is stored exactly once, also with broken connections and two owners."""
+"""Each write transaction is stored exactly once, even with broken connections or two owners."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 
 pytestmark = pytest.mark.parametrize("kind", [Log, Service])
-# Of each kind of store
+# The number of connection cuts for each kind of store.
 CUTS = 150
 NO_CLAIM = (
     "CREATE OR REPLACE FUNCTION claim(bigint, bigint, bigint, bigint, bigint) RETURNS boolean "
@@ -61,7 +61,7 @@ def cut_turns(stores, proxy, kind, cuts):
         commit()
         proxy.plan = None
 
-    # The other tests cut reads too
+    # Cut only commits here. The other tests also cut reads.
     owner.tables.commit = cut_commit
     while proxy.cuts < cuts:
         done.append(owner.turn())
@@ -70,7 +70,7 @@ def cut_turns(stores, proxy, kind, cuts):
 
 @pytest.mark.slow
 def test_a_store_survives_connections_cut_at_random_bytes(stores, proxy, kind):
-    # A claim updates its row only where it finds the turn committed
+    # A claim updates its row only if it finds that the write transaction was committed.
     stores.rows("CREATE TABLE repeats (number bigint)")
     stores.rows(
         "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS "

@@ -1,4 +1,4 @@
-"""`raytx copy` takes a deployment into PostgreSQL and back, whole or not at all."""
+"""`raytx copy` copies a deployment into PostgreSQL and back, completely or not at all."""
 
 import json
 import shutil
@@ -115,7 +115,7 @@ def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, postgres_url
         code = copier.wait()
     source.write_record(replace(source.record(), code=code.digest))
     assert copy(source.data, target.data)[0] == 0
-    # As on another machine
+    # Remove the directory, as if this were another machine.
     shutil.rmtree(target.path)
     target = place_at(postgres_url)
 

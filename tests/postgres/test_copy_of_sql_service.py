@@ -1,4 +1,4 @@
-"""Backups and copies lack the tables of a `SqlService`: they say so, and need a confirmation."""
+"""Backups and copies omit a `SqlService`'s tables, so they warn and require confirmation."""
 
 from __future__ import annotations
 

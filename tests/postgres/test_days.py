@@ -1,4 +1,4 @@
-"""Old transactions go with their day's partitions; what has to stay, stays."""
+"""Old transactions are dropped with their day's partitions, unless they must be retained."""
 
 from collections import Counter
 from contextlib import closing
@@ -95,7 +95,7 @@ def test_parked_unsettled_and_late_transactions_outlive_their_day(log):
     for day in (4, 5):
         log.purge(NOW + day * DAY)
     assert log.keys() == set()
-    # A shard whose clock is behind has its day created again
+    # If a shard's clock is behind, the partition for its day is created again.
     log.begin("ended")
     assert log.keys() == {"ended"}
 
@@ -162,7 +162,8 @@ def test_query_plans_made_for_an_empty_day_do_not_scan_it_when_it_is_full(log):
 def test_a_running_dump_fails_instead_of_missing_retained_rows(log):
     log.append(Ended(log.decided("old"), NOW), Parked(log.decided("parked"), "pay", "E_X", "", NOW))
     with borrowed(log.path.url) as dump:
-        # As pg_dump does: first the snapshot and the list of tables, then the locks
+        # Like pg_dump, take the snapshot and list the tables first, and acquire the locks
+        # afterwards.
         dump.script("BEGIN ISOLATION LEVEL REPEATABLE READ")
         name = dump.value(
             "SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = 'keys'::regclass"
@@ -175,7 +176,7 @@ def test_a_running_dump_fails_instead_of_missing_retained_rows(log):
 
 
 async def test_the_watermark_of_a_fenced_shard_does_not_count(postgres_url):
-    """After a failover it may be above transactions that are open again."""
+    """After a failover, that watermark may be past transactions that are open again."""
     rig = Rig(postgres_url)
     try:
         first = replace(message(Kind.PREPARE), epoch=2)

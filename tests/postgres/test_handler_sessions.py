@@ -1,4 +1,4 @@
-"""Every handler of a `SqlService` gets a new session's state, in a deployment and on the bench."""
+"""Every `SqlService` handler starts with fresh session state, in a deployment or on the bench."""
 
 from __future__ import annotations
 

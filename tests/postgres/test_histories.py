@@ -1,4 +1,4 @@
-"""Restarts, failovers, restores and a full disk: what is lost is counted, and all is fenced."""
+"""After a restart, failover, restore or full disk, losses are counted and old owners fenced."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def pristine(postgres_installed):
 
 @pytest.fixture
 def pair(pristine):
-    """A primary, a server without data, and a deployment on whichever of them is the primary."""
+    """A primary, an empty server, and a deployment on whichever of them is the primary."""
     with PostgresServer(empty=True) as primary, PostgresServer(empty=True) as other:
         primary.copy(pristine)
         primary.start()
@@ -40,7 +40,7 @@ def stores(postgres_url):
 
 @pytest.fixture
 def beside(monkeypatch):
-    """Runs a call that waits for its server in a thread."""
+    """Run a call in a thread, because it blocks on its server."""
     monkeypatch.setattr(tables, "SLOW_S", 0.001)
     pool = ThreadPoolExecutor(2)
     yield pool.submit
@@ -48,19 +48,19 @@ def beside(monkeypatch):
 
 
 class Running:
-    """Owners of both stores, each after a first turn."""
+    """The owners of both stores, each after its first write transaction."""
 
     def __init__(self, stores):
         self.stores, self.log, self.service = stores, stores.open(Log), stores.open(Service)
         self.kept = {Log: [self.log.turn()], Service: [self.service.turn()]}
 
     def work(self):
-        """Five turns with three decisions."""
+        """Run five write transactions with three decisions."""
         for owner in (self.log, self.service, self.log, self.service, self.log):
             owner.turn()
 
     def is_replaced(self):
-        """Both owners end, nothing of their epoch counts any more, and successors go on."""
+        """Check that both owners exit, their epoch is fenced, and their successors continue."""
         for call in (self.service.turn, self.log.tables.confirm):
             with pytest.raises(SupersededError, match="restarted or replaced"):
                 call()
@@ -79,7 +79,7 @@ class Running:
 
 
 def dump(stores, *tables):
-    """Dump the schema, or tables of it; returns what restores that."""
+    """Dump the schema or some of its tables, and return a function that restores the dump."""
     url, programs = stores.place.url, find_programs()
     chosen = [f"--table={url.schema}.{one}" for one in tables] or [f"--schema={url.schema}"]
     script = subprocess.check_output([programs / "pg_dump", *chosen, url.conninfo])
@@ -165,7 +165,7 @@ def test_a_dump_is_restored_under_running_owners(stores):
 
 
 def test_a_service_that_lost_nothing_also_exits(stores):
-    """Its next turn might commit what the log no longer knows as decided."""
+    """Its next write might commit a step whose decision the log has lost."""
     running, restore = Running(stores), dump(stores)
     running.log.turn()
     restore()
@@ -176,7 +176,7 @@ def test_a_service_that_lost_nothing_also_exits(stores):
 def test_the_epoch_floor_exceeds_the_epochs_of_lost_histories(stores):
     running, restore = Running(stores), dump(stores)
     for _ in range(3):
-        # As after a restart
+        # Simulate a restart.
         stores.rows("UPDATE histories SET origin = ''")
         running.log, running.service = stores.open(Log), stores.open(Service)
     restore()

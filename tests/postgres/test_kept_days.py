@@ -1,4 +1,4 @@
-"""An expired day with many rows that stay is rewritten rarely; days follow a corrected clock."""
+"""An expired day with many retained rows is rarely rewritten; days follow clock corrections."""
 
 from contextlib import closing
 
@@ -14,7 +14,8 @@ from unit.actors.test_store import command, held, put
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 from unit.orchestrator.transaction_log.test_wrong_clock import Machine
 
-# Rows left after each of eight is released: the first rewrite, one a day later, then by halves
+# The rows left after each of eight releases. The day is rewritten once, again a day later, and then
+# whenever its rows have halved.
 LEFT = [7, 7, 5, 5, 5, 2, 1, 0]
 
 

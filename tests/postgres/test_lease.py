@@ -1,4 +1,4 @@
-"""Record, lease and code in the database, as several machines see them."""
+"""The deployment's record, lease and code in the database, as seen from several machines."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def place(postgres_url: str) -> PostgresPlace:
 
 @pytest.fixture
 def far_place(place: PostgresPlace, tmp_path: Path, monkeypatch) -> PostgresPlace:
-    """The same place with the directory of another machine."""
+    """The same data location, with the local directory of another machine."""
     with monkeypatch.context() as changed:
         changed.setenv("XDG_STATE_HOME", str(tmp_path / "far"))
         return place_at(place.data)
@@ -66,7 +66,7 @@ def far_place(place: PostgresPlace, tmp_path: Path, monkeypatch) -> PostgresPlac
 
 @pytest.fixture
 def far_lease(place: PostgresPlace, monkeypatch) -> Iterator[Callable[..., Lease]]:
-    """Makes a supervisor of another machine that serves, and renews only when it writes."""
+    """Creates a serving supervisor on another machine, which renews its lease only on writes."""
     monkeypatch.setattr(leases, "RENEW_S", 3_600)
     made = []
 

@@ -60,7 +60,7 @@ def test_transactions_are_flagged_only_after_a_possible_loss(
         assert flagged(stores) == expected
 
         begin(stores.open(Log), "new")
-        # As after a restart of the server
+        # Simulate a restart of the server.
         stores.rows("UPDATE histories SET origin = ''")
         assert flagged(stores) == expected
 
@@ -86,7 +86,7 @@ def test_a_wake_is_flagged_if_it_may_have_happened_before_the_loss(postgres_url)
         log.take("first")
         log.sequence = 100
         log.append(replace(event(ids["event after"]), at_ms=later_ms))
-        # The second reply repeats a lost one
+        # The second reply is the retry of a lost reply.
         for _ in range(2):
             woken = log.append(*(Woken(txn, 0, later_ms) for txn in ids.values()))
             found = [name for name, one in zip(ids, woken, strict=True) if one.stored.predates_loss]

@@ -1,4 +1,4 @@
-"""Servers as providers and administrators configure them."""
+"""raytx works with servers as hosting providers and administrators configure them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables of an earlier release are read as they are, and upgraded whole or not at all."""
+"""An earlier release's tables are readable unchanged, and are upgraded atomically."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_an_upgrade_that_is_killed_at_any_statement_can_be_run_again(
 
 
 def kill_after(patched, point: int) -> None:
-    """Close the connection after so many statements, as the death of its process would."""
+    """Close the connection after a given number of statements, as if its process had died."""
     numbers = itertools.count()
 
     def dying(run):
@@ -117,7 +117,7 @@ def kill_after(patched, point: int) -> None:
 
         return statement
 
-    # An empty script only tests an idle connection, which is then replaced
+    # An empty script only probes an idle connection, which is replaced if the probe fails.
     script = dying(plain := PostgresConnection.script)
     patched.setattr(
         PostgresConnection, "script", lambda one, text: (script if text else plain)(one, text)
@@ -135,7 +135,7 @@ def test_processes_that_start_together_migrate_once(stores) -> None:
     with ThreadPoolExecutor(6) as threads:
         for _ in range(3):
             for future in [threads.submit(start) for start in 2 * starts]:
-                # A store that is opened twice at once has one owner in the end
+                # A store that two processes open at once ends up with one owner.
                 with suppress(SupersededError):
                     future.result()
             assert stores.rows(_LAYOUT) == stores.layout

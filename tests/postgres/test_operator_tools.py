@@ -12,7 +12,7 @@ from unit.cli.test_operate import run
 from unit.console import market
 from unit.console.site import BEGAN_MS, begun, transaction_id, write_log
 
-# More than the audit loads at once, so that it queries while it streams
+# More sleepers than the audit loads at once, so that it runs queries while streaming.
 SLEEPERS = 70
 
 

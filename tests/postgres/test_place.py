@@ -1,4 +1,4 @@
-"""What `--data` may name, and that no password leaves the environment."""
+"""The values that `--data` accepts, and checks that no password leaks from the environment."""
 
 import os
 from contextlib import closing
@@ -126,7 +126,7 @@ def test_a_follower_rewinds_to_where_the_log_was_truncated(postgres_url):
         log.begin(key)
     log.store.close()
     with closing(LogReader(place.read_log())) as reader:
-        # It had read two more records, whose numbers others have now
+        # The follower had read two more records, whose numbers now belong to other records.
         assert reader.resume(ReadPosition(0, 3)) == (history, 1)
         assert reader.resume(ReadPosition(history, 3)) == (history, 3)
 

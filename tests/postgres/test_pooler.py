@@ -1,4 +1,4 @@
-"""PgBouncer: a pool that shares sessions is refused and left untouched; session mode works."""
+"""PgBouncer in session mode works; a pool that shares sessions is refused and left unchanged."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SELECT pg_backend_pid(), array(SELECT name FROM pg_prepared_statements),
 
 @pytest.fixture
 def pooler(postgres, postgres_url):
-    """Starts PgBouncer on a Unix socket beside the server's; yields the URL through it."""
+    """Starts PgBouncer on a Unix socket next to the server's, and yields its URL."""
     program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None and not os.environ.get("CI"):
         pytest.skip("PgBouncer is not installed")
@@ -56,7 +56,7 @@ def pooler(postgres, postgres_url):
 
 
 def sessions(url: str, count: int) -> list[tuple]:
-    """The state of so many server sessions of a pool in transaction mode."""
+    """Return the state of several server sessions of a pool in transaction mode."""
     with ExitStack() as stack:
         clients = [
             stack.enter_context(psycopg.connect(place_at(url).url.conninfo)) for _ in range(count)

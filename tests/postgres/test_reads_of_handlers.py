@@ -1,4 +1,4 @@
-"""What the handlers of a batch read costs a few round trips, not one for each key."""
+"""The reads of a batch's handlers take a few round trips in total, not one per key."""
 
 from contextlib import closing
 from enum import StrEnum

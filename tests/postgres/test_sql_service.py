@@ -1,4 +1,4 @@
-"""A `SqlService` on a real server: each step changes the app's tables once, whatever others do."""
+"""On a real server, each `SqlService` step changes the app's tables exactly once."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ YES, NO, ACK, ERROR = Status.YES, Status.NO, Status.ACK, Status.ERROR
 CUTS = int(os.environ.get("RAYTX_TEST_CUTS", "40"))
 PLACES_OF_CUTS = list(itertools.product([TO_SERVER, TO_CLIENT], [False, True]))
 PRIVATE = "Ada Lovelace"
-# No key on `effects`, so that a step that ran twice shows
+# `effects` has no primary key, so that a step that ran twice leaves two rows.
 TABLES = """
 CREATE TABLE effects (number int, part text);
 CREATE TABLE people (name text PRIMARY KEY);
@@ -68,7 +68,7 @@ class Done(BaseModel):
 
 
 class Scripted(SqlService):
-    """Each handler writes its effect, then does what the test has planned for its number."""
+    """Each handler writes its effect, then runs the action that the test planned for it."""
 
     name = "scripted"
 
@@ -123,7 +123,7 @@ def work(number, kind=Kind.PREPARE, operation="x", day=0, **more) -> Work:
 
 
 class Owner:
-    """What one process of the service has."""
+    """The resources of one process of the service."""
 
     def __init__(self, data: str, faults: FaultSettings | None = None, **limits: int) -> None:
         self.service = Scripted(**limits)
@@ -296,7 +296,7 @@ def test_a_handler_gets_the_roles_session_settings_and_leaves_them_unchanged(dat
         assert db.execute("SELECT %s::text, %s, %s", values, binary=True).fetchone() == values
         seen.append(dict(set(db.execute(everything)) - set(database.other.execute(everything))))
 
-    # Its settings exist once a session has used it
+    # The settings of plpgsql exist only after a session has loaded it.
     database.other.execute("LOAD 'plpgsql'")
     owner.run(9)
     before = owner.store.tables.rows(everything)
@@ -411,12 +411,13 @@ def test_a_server_crash_during_a_handler_keeps_tables_and_ledger_consistent(post
 
 @pytest.mark.slow
 def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
-    # `ends` counts by direction, whether it was aimed at COMMIT, and whether handlers ran again
+    # `ends` counts the cuts by direction, by whether they targeted COMMIT, and by whether handlers
+    # ran again.
     done, ends = [], Counter()
 
     def turn():
         numbers = [len(done), len(done) + 1]
-        # Now and then the batch creates a day
+        # Some batches also create the partition for a new day.
         assert owner.run(*[work(one, day=one // 30) for one in numbers]) == [YES, YES]
         done.extend(numbers)
 

@@ -1,4 +1,4 @@
-"""A service's process that runs on beside its successor, and still reaches its provider."""
+"""A service process that keeps running alongside its successor and can still reach its provider."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from unit.actors.test_actor import OneLoop, P, message, purse, rig_of, until  # 
 
 @pytest.mark.parametrize("operation", ["lend", "slow"])
 async def test_a_superseded_service_does_not_send_its_queued_external_calls(
-    # First, so that it is undone after the actor is closed: the real `end` exits
+    # This fixture comes first so that it is undone after the actor closes. The real `end` would
+    # exit the process.
     monkeypatch,
     rig_of,  # noqa: F811 - the fixture
     postgres_url,
     operation,
 ):
-    """The successor may have undone them for the last time."""
+    """The successor may already have sent the final rollback for those calls."""
     ends = []
     monkeypatch.setattr(OneLoop, "end", lambda _, error: ends.append(error))
     rig = rig_of(postgres_url, outside_calls_max=1)

@@ -1,4 +1,4 @@
-"""`raytx test --postgres URL --schema FILE` passes a right `SqlService`, and finds wrong ones."""
+"""`raytx test --postgres URL --schema FILE` passes a correct `SqlService` and fails faulty ones."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ def test_sweep_and_schedules_run_the_audit_on_the_tables(warehouse, part) -> Non
 
 @pytest.mark.slow
 def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(warehouse) -> None:
-    # The vote has a value from a sequence, which a rollback does not reset
+    # The vote contains a value from a sequence, which a rollback does not reset.
     warehouse.edit(
         ("RETURNING available", "RETURNING nextval('numbers')"), sql="CREATE SEQUENCE numbers;"
     )

@@ -7,9 +7,10 @@ import tempfile
 from pathlib import Path
 
 MEMORY = Path("/dev/shm")
-# Containers may have 64 MiB in memory, and a database reserves 24 MiB.
+# A container may have only 64 MiB of shared memory, and each database reserves 24 MiB.
 FREE_BYTES_MIN = 1 << 28
-# What a database in it reserves: the kernel would clear 24 MiB of memory at every opening.
+# A smaller reservation for databases in memory. Otherwise the kernel would clear 24 MiB each time
+# one is opened.
 RESERVED_BYTES = 1 << 16
 
 

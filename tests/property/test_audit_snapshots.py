@@ -1,4 +1,4 @@
-"""The audit accepts every snapshot of a correct run, and finds any changed row of an ended one."""
+"""The audit accepts every snapshot of a correct run, and detects any changed row afterwards."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ ROW_STATES = ["", "PREPARED", "REFUSED", "COMMITTED", "ROLLED_BACK", "DONE"]
 
 @dataclass
 class World:
-    """What is stored at one moment."""
+    """The stored data at one moment."""
 
     log: TransactionState | None = None
     rows: dict[str, str] = field(default_factory=dict)
 
 
 class Run:
-    """The moments of one transaction, from before it begins."""
+    """The successive stored states of one transaction, starting before it begins."""
 
     def __init__(self) -> None:
         self.instants = [World()]
@@ -60,7 +60,7 @@ class Run:
 
 @st.composite
 def lawful_runs(draw: st.DrawFn) -> list[World]:
-    """Every moment of one transaction from before it begins to its end, as the protocol allows."""
+    """Generate the stored states that one transaction passes through in a valid run."""
     run = Run()
     run.log(TransactionState.PREPARING)
     if draw(st.booleans()):
@@ -132,7 +132,7 @@ def test_a_changed_row_of_an_ended_transaction_is_found(
 def test_reading_a_ledger_after_the_log_would_show_a_false_violation(
     run: list[World], data: st.DataObject
 ) -> None:
-    """A log that is read only first may lack the decision of a correct row: it is read again."""
+    """A log read before the ledgers may lack a valid row's decision, so it is read again."""
     decided = next(
         at
         for at, world in enumerate(run)

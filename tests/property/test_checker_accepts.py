@@ -1,4 +1,4 @@
-"""The checker accepts whatever a real shop does, with lost calls and unknown answers."""
+"""The checker accepts every run of a real shop, even with lost calls and unknown outcomes."""
 
 from __future__ import annotations
 

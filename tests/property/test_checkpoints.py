@@ -1,7 +1,7 @@
-"""A failed checkpoint loses nothing: every sync of the database fails once, then power is lost.
+"""Fails each database sync in turn and then cuts the power; no checkpoint may lose data.
 
-While a reader is open, a checkpoint copies only a part of the log and syncs nothing. If a later one
-fails, the kernel marks those pages clean, and only the write-ahead log still has them.
+While a reader is open, a checkpoint copies only part of the log and syncs nothing. If a later
+checkpoint fails, the kernel marks those pages clean, and they survive only in the write-ahead log.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SQLITE_DEFAULT_PAGES = 1_000
 
 
 class Reader:
-    """A process that reads an old state for some steps at a time; only a loss of power ends it."""
+    """A process that holds an old snapshot for several steps; only a power loss stops it."""
 
     def __init__(self, disk: SimulatedDisk, path: Path, seed: int) -> None:
         self._disk, self._path = disk, path
@@ -65,7 +65,7 @@ def fail_a_checkpoint(
     """Fail one sync of the database, lose power some steps later, and check what is stored.
 
     Returns:
-        Whether there was such a sync.
+        Whether the run reached that sync.
 
     Raises:
         LostError: something that was acknowledged is lost, or the file is damaged.
@@ -111,7 +111,7 @@ def fail_every_checkpoint(name: str, place: Path, *, reads: bool) -> int:
 
 
 def real_automatic_pages(place: Path) -> int:
-    """After how many pages a real connection makes a checkpoint by itself; 0: never."""
+    """The page count at which a real connection checkpoints automatically; 0 means never."""
     path = place / "real.sqlite"
     path.touch()
     with contextlib.closing(REAL_FILES.connect(path, "rw")) as connection:
@@ -119,9 +119,9 @@ def real_automatic_pages(place: Path) -> int:
 
 
 def checkpoint_automatically(monkeypatch: pytest.MonkeyPatch, real_pages: int) -> None:
-    """Have simulated connections do what `wal_autocheckpoint` does, scaled to the short logs.
+    """Emulate `wal_autocheckpoint` on simulated connections, scaled to the short logs.
 
-    The pragma itself would not do: APSW raises the error of a sync that SQLite ignores.
+    The pragma itself does not work here, because APSW raises sync errors that SQLite ignores.
     """
     connect = SimulatedFiles.connect
 

@@ -1,4 +1,4 @@
-"""After a crash anywhere in a purge, a database has the state before it or the one after it."""
+"""After a crash anywhere in a purge, a database is in its state before or after the purge."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LATER_MS = NOW + 100 * HOUR_MS
 
 
 def open_late(disk: SimulatedDisk) -> LogStore:
-    """The log with a clock that lets the watermark rise as far as it may."""
+    """Open the log with a clock so late that the watermark can rise as far as possible."""
     clock = itertools.count(0, 1_000 * HOUR_MS).__next__
     return LogStore(
         SqliteLogTables(LOG, "run", files=disk.files, reserved_bytes=RESERVED),

@@ -1,4 +1,4 @@
-"""What a store has acknowledged survives a crash, a failed write and a failed sync anywhere."""
+"""Acknowledged data survives a crash, a failed write or a failed sync at any point."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def points_of(story: Story, states: list[State]) -> list[tuple[str, str]]:
 
 
 def crash_at(disk: SimulatedDisk, story: Story, *points: int, power: bool) -> None:
-    """Crash at each of these points, each counted from the one before."""
+    """Crash at each of these points, each counted from the previous crash."""
     left = list(points)
     passed = 0
 
@@ -63,7 +63,7 @@ def test_a_crash_at_any_point_loses_nothing(case: tuple[Story, list[State]], pow
     assert (str(story.path), "sync") in points
     for point in range(len(points)):
         disk = TEMPLATE.fork(point)
-        # It crashes again during the recovery or soon after it.
+        # The process crashes again during recovery or soon afterwards.
         crash_at(disk, story, point, point % 23, power=power)
         Lives(story, states, disk).run()
         assert sum(disk.crashes.values()) >= 2
@@ -144,7 +144,7 @@ def test_a_successor_that_reuses_the_failed_file_is_caught(
 
 
 def test_a_commit_that_is_only_in_memory_is_caught(case: tuple[Story, list[State]]) -> None:
-    """The checker detects a store with less, more or other data than was acknowledged."""
+    """The checker detects missing, extra or changed data compared with the acknowledgements."""
     story, states = case
     lives = Lives(story, states, TEMPLATE.fork(0))
     lives._reach = 5

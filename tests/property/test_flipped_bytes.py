@@ -27,7 +27,7 @@ def test_every_flipped_byte_is_harmless_or_reported(occurred) -> None:
 
 @pytest.mark.slow
 def test_unreported_damage_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If nothing compared the checksums, damage would be silent: the sweep must detect that."""
+    """With checksum verification disabled, the sweep must report silent damage."""
     monkeypatch.setattr(flip_bytes, "found", lambda _subject, _disk: False)
     (subject,) = [found for found in subjects(1) if found.name == "service closed"]
     draw = random.Random(1)
@@ -49,7 +49,7 @@ def test_the_check_examines_the_real_contents_of_the_store(kind: str) -> None:
 
 
 def test_an_error_that_does_not_mention_damage_fails_the_check() -> None:
-    """A store that raises any error where it should refuse the database."""
+    """The sweep fails if a store raises an unrelated error instead of refusing the database."""
 
     def stumbles(_disk: object) -> object:
         raise TypeError("a bytes-like object is required, not 'int'")
@@ -64,7 +64,7 @@ def test_an_error_that_does_not_mention_damage_fails_the_check() -> None:
     "capital", [b"Tabletransactions", b"tableTransactions", b"tAblerecords", b"tablereCords"]
 )
 def test_a_capital_letter_in_a_table_name_changes_nothing(capital: bytes) -> None:
-    """A flipped bit may make a capital letter; SQLite still finds the table."""
+    """A flipped bit may capitalize a letter, but SQLite still finds the table."""
     (subject,) = [found for found in subjects(1) if found.name == "log closed"]
     content = subject.files[str(subject.story.path)]
     assert capital.lower() in content
@@ -73,7 +73,7 @@ def test_a_capital_letter_in_a_table_name_changes_nothing(capital: bytes) -> Non
 
 
 def test_an_id_that_is_no_longer_text_is_refused() -> None:
-    """One bit of a row's header turns a text into bytes and shifts the next columns by one byte."""
+    """A flipped bit in a row header turns text into bytes and shifts later columns by a byte."""
     (subject,) = [found for found in subjects(1) if found.name == "log closed"]
     content = subject.files[str(subject.story.path)]
     rows = [

@@ -1,4 +1,4 @@
-"""Messages are lost, repeated, reordered or cut off by a crash: each step has one effect."""
+"""Each step takes effect once, despite lost, duplicate or reordered messages and crashes."""
 
 import contextlib
 from pathlib import Path
@@ -112,7 +112,7 @@ class Interleavings(RuleBasedStateMachine):
         self.open()
 
     def check(self, reply):
-        """A vote never changes, and a step that has committed or rolled back stays so."""
+        """A vote never changes, and a committed or rolled-back step keeps that state."""
         if reply.kind is Kind.PREPARE and reply.status is Status.YES:
             assert self.votes.setdefault(reply.transaction, Status.YES) is Status.YES
         if (

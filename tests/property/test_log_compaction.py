@@ -1,4 +1,4 @@
-"""After compaction in small steps the log verifies, and has the records it needs and no others."""
+"""After incremental compaction, the log passes verification and keeps only needed records."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PICK = st.integers(0, 5)
 
 
 class Compaction(RuleBasedStateMachine):
-    """Transactions begin, park and end while time passes; the log purges and is opened again."""
+    """Transactions begin, park and end as time passes, while the log is purged and reopened."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Compaction(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 6), late_ms=st.sampled_from([0, 0, 3_000, 40_000]))
     def begin(self, count: int, late_ms: int) -> None:
-        """Begin a transaction; some are of a shard whose clock is behind."""
+        """Begin a transaction, sometimes on a shard whose clock is behind."""
         for _ in range(count):
             self.counter += 1
             txn = make_id(self.now_ms - late_ms, 7, 1, self.counter)
@@ -110,7 +110,7 @@ class Compaction(RuleBasedStateMachine):
         reader.close()
 
     def teardown(self) -> None:
-        """After enough purges, every record before the first young one is needed."""
+        """After enough purges, only needed records precede the first unexpired record."""
         for _ in range(len(self.records) + 5):
             self.now_ms += 1_000
             self.store.purge(self.now_ms, 50)

@@ -111,7 +111,7 @@ shipping_requests = st.tuples(
     ),
 )
 
-# Services keep nothing outside their state, so each serves all examples
+# Services keep nothing outside their state, so all examples can share these instances.
 INVENTORY, PAYMENT, NOTIFICATION = Inventory(), Payment(), Notification()
 SERVICES = {
     "inventory": (INVENTORY, inventory_requests),
@@ -138,7 +138,7 @@ def drive(bench, data, requests, steps):
             if is_yes(bench.prepare(f"t{number:03}", operation, request)):
                 open_.append((f"t{number:03}", operation))
             else:
-                # A refusal or a not-yet changes nothing.
+                # A refusal or a `NotYet` changes nothing.
                 assert bench.state.snapshot() == before
         assert bench.audit().violations == []
     return open_
@@ -227,7 +227,7 @@ def total_units(rows, operation):
 @settings(max_examples=40, deadline=None)
 @given(data=st.data(), steps=st.integers(3, 20))
 def test_purged_rows_never_make_an_audit_fail(name, data, steps):
-    """Retention may delete any settled rows: the state still fits those that are left."""
+    """Retention may delete any settled rows, and the state must still match the remaining rows."""
     service, requests = SERVICES[name]
     bench = ServiceBench(service)
     drive(bench, data, requests, steps)

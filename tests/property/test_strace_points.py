@@ -1,6 +1,6 @@
-"""The real stores in a process that the kernel kills or gives errors.
+"""Runs the real stores in a process that the kernel kills or whose system calls fail.
 
-`tests/chaos/strace_points.py` tries many such points.
+`tests/chaos/strace_points.py` tries many more injection points.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A mail server for tests, on 127.0.0.1: it keeps what it takes."""
+"""A mail server for tests on 127.0.0.1, which keeps every message that it accepts."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from aiosmtpd.smtp import SMTP, AuthResult
 
 
 class Mailbox:
-    """What was delivered, and which addresses are refused.
+    """The delivered messages, and the addresses to refuse.
 
     Attributes:
-        messages: as they were received.
-        envelopes: their recipients, options and bytes.
-        may_answer: while it is cleared, a message is kept and the reply to its data is withheld.
+        messages: the messages as they were received.
+        envelopes: each message's recipients, options and bytes.
+        may_answer: while this event is cleared, the server stores a message but withholds its reply
+            to DATA.
         goodbye: the reply to QUIT.
-        refused: the answer to each address that is not taken.
+        refused: the reply for each refused address.
         logins: (user, password) of every login.
     """
 
@@ -60,12 +61,12 @@ class Mailbox:
 
 @asynccontextmanager
 async def receiving(mailbox: Mailbox, *, ssl: SSLContext | None = None, **options: Any) -> Any:
-    """Take messages on the running loop; yields the port.
+    """Accept messages on the running event loop, and yield the port.
 
     Args:
-        mailbox: gets them.
-        ssl: for a connection that is encrypted from the beginning.
-        options: of `aiosmtpd.smtp.SMTP`.
+        mailbox: receives the messages.
+        ssl: the context for implicit TLS.
+        options: passed to `aiosmtpd.smtp.SMTP`.
     """
 
     def connect() -> SMTP:

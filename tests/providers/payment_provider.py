@@ -1,9 +1,10 @@
-"""A payment provider to try things with: it answers as Stripe's PaymentIntents are documented.
+"""A fake payment provider that follows the documentation of Stripe's PaymentIntents.
 
     python tests/providers/payment_provider.py --port 4242 --fault lost --every 10
 
-starts it on 127.0.0.1, where every tenth request is done and its answer lost. Cards are tokens:
-`tok_chargeDeclined` is declined, every other one pays. The secret key is SECRET_KEY.
+This command starts it on 127.0.0.1, where every tenth request takes effect but its response is
+lost. Cards are tokens: `tok_chargeDeclined` is declined, and all others are accepted. The secret
+key is SECRET_KEY.
 
 It is as strict as the documentation: it rejects unknown parameters and those that a request's API
 version lacks, replays stored answers (errors too), and returns lists a page at a time.
@@ -31,18 +32,19 @@ from starlette.routing import Route
 
 SECRET_KEY = "sk_test_not_a_real_key"
 LATE_S = 0.3
-# Before each action, and after it
+# The payment statuses before and after each action.
 MOVES = {
     "confirm": ("requires_payment_method", "requires_capture"),
     "capture": ("requires_capture", "succeeded"),
 }
 CANCELABLE = ("requires_payment_method", "requires_capture")
-# "500" is stored with the key after the request had its effect; "down" comes before all that
+# "500" is stored under the idempotency key after the request has taken effect. "down" occurs before
+# the request is processed at all.
 FAULTS = ("lost", "late", "twice", "500", "down", "html", "busy")
-# The account's default is the last one
+# The last version is the account's default.
 VERSIONS = ("2026-08-26.dahlia", "2026-09-30.endive")
 KEY_CHARS_MAX, AMOUNT_MAX, PAGE_MAX = 255, 99_999_999, 100
-# By method and path: the required parameters, and the optional ones
+# The required and the optional parameters, by method and path.
 ENDPOINTS = {
     "POST payment_methods": ("type card[token]", ""),
     "POST payment_intents": (
@@ -68,7 +70,7 @@ def invalid(code: str, message: str, status: int = 400, **more: Any) -> tuple[in
 
 
 def rejection(method: str, path: str, given: dict, headers: Mapping[str, str]) -> tuple | None:
-    """The error for a request that is not valid; it is not stored with the key."""
+    """The error for an invalid request, which is not stored under the idempotency key."""
     endpoint = f"{method} {re.sub(r'/pi_[^/]+', '/ID', path)}"
     required, optional = (set(names.split()) for names in ENDPOINTS.get(endpoint, ("", "")))
     version = headers.get("stripe-version", VERSIONS[-1])
@@ -103,14 +105,14 @@ def page_of(found: list[dict], after: str | None, given: dict) -> dict:
 
 
 class PaymentProvider:
-    """The provider's books, and the faults of its answers.
+    """The provider's records, and the faults to inject into its responses.
 
     Args:
-        earlier: a provider with whose payments this one begins.
+        earlier: a provider whose payments this provider starts with.
 
     Attributes:
-        fault: takes the number of a request, from 1, and returns one of FAULTS or "".
-        payments: every payment by id, as the provider answers it.
+        fault: takes a request's number, starting at 1, and returns one of FAULTS or "".
+        payments: every payment by id, as the provider returns it.
         refunds: every refund.
         refund_status: the status that a new refund gets.
         search_lags: whether the search finds nothing yet; it is only eventually consistent.
@@ -146,13 +148,13 @@ class PaymentProvider:
         return sum(r["amount"] for r in self.refunds if r["status"] == "succeeded")
 
     def forget_keys(self) -> None:
-        """Do what happens to idempotency keys after a day."""
+        """Expire all idempotency keys, as the real provider does after a day."""
         self._answers.clear()
 
     def answer(
         self, method: str, path: str, given: dict, headers: Mapping[str, str], fault: str = ""
     ) -> Response:
-        """Do what is asked, or repeat the answer that the key has got before, whatever it was."""
+        """Execute the request, or replay the response stored under its key, even an error."""
         if rejected := rejection(method, path, given, headers):
             return _json(rejected)
         key = headers.get("idempotency-key", "") if method == "POST" else ""
@@ -297,7 +299,7 @@ class PaymentProvider:
 
 
 class _Lost(Response):
-    """The connection ends in the middle of the answer."""
+    """The connection closes in the middle of the response."""
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         headers = [(b"content-length", b"1000")]
@@ -310,7 +312,7 @@ def _json(answer: tuple[int, dict], headers: dict[str, str] | None = None) -> Re
 
 
 def every(number: int, fault: str) -> Callable[[int], str]:
-    """Let every tenth request, say, have a fault."""
+    """Inject a fault into every n-th request."""
     return lambda count: fault if count % number == 0 else ""
 
 

@@ -1,4 +1,4 @@
-"""Data that commit 2762885 wrote, on both engines, is read, and its sleeping flows replay and finish."""
+"""Data written by commit 2762885 opens on both engines, and its sleeping flows finish."""
 
 from __future__ import annotations
 

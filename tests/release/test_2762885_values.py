@@ -1,4 +1,4 @@
-"""Keys, events and requests that commit 2762885 stored are recognised when they come again."""
+"""Keys, events and requests stored by commit 2762885 are recognised when they are resent."""
 
 import json
 from typing import Any
@@ -82,7 +82,8 @@ def test_an_event_that_is_sent_again_is_accepted(
         assert bench.said(bench.signal(event="sent", body=body)) == ("ACCEPTED", "")
 
 
-# That release sent the first one although it changes, and the set in the order of its process
+# That release sent the first value even though it changes, and sent the set in its process's
+# iteration order.
 @pytest.mark.parametrize(
     "value", [Taxed(price=100), Note(details={"tags": set("abcdefghijklmnop")}), *VALUES.values()]
 )

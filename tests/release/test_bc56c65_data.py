@@ -1,4 +1,4 @@
-"""Data that commit bc56c65 wrote, on both engines, is read, started and continued. It has no stored saga definitions."""
+"""Data written by commit bc56c65, without saga definitions, opens and runs on both engines."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from release.reading import (
 )
 from release.test_formats import WAIT_S, lasting, lost
 
-# Where each trip has stopped: its step, and the state of that step
+# The step at which each trip stopped, and the state of that step.
 STOPPED = {
     agency.UNAPPROVED: ("approve", ""), agency.NO_VISA_ANSWER: ("visa", "ASKED"), agency.NO_CARD_ANSWER: ("charge", "ASKED"),
     agency.NO_CAPTURE_ANSWER: ("charge", "PREPARED"), agency.EXPIRED_CARD: ("charge", "PREPARED"),
@@ -81,7 +81,7 @@ def go_on(name: str, data: Path, app: str) -> None:
 
 
 def delivered_webhooks(client: Client, count: int) -> set[str]:
-    """The keys of the first outcomes that a server sends: those that waited, and those that were decided since."""
+    """The keys of the first webhooks that a server sends, both pending and newly decided."""
     keys: set[str] = set()
     with receiver() as (url, events), TestClient(create_app(client, webhooks={"*": url}, webhook_secret=WEBHOOK_SECRET)):
         while len(keys) < count:

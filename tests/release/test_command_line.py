@@ -19,7 +19,7 @@ LINES = sorted({line for release in RELEASES for line in (release / "command_lin
 
 
 def missing(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    """Commands, options and arguments of `then` that are gone or changed; new ones count if they are required."""
+    """Commands, options and arguments that are gone, changed or newly required since `then`."""
     found = []
     for command, parameters in then.items():
         if command not in now:

@@ -1,4 +1,4 @@
-"""Programs of the first release's users still run: imports, arguments, fields and methods."""
+"""Programs written for the first release still run: imports, arguments, fields and methods."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data formats 4 and 5: a flow's records, a sleeper and a lock row are read, and go on."""
+"""Data formats 4 and 5: a flow's records, a sleeper and a lock row can be read and resumed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data formats 6 and 7: abandoned steps, and values with their classes and unset fields, are read and go on."""
+"""Data formats 6 and 7: abandoned steps, and values with classes and unset fields, still work."""
 
 from __future__ import annotations
 

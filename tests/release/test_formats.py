@@ -1,4 +1,4 @@
-"""This version reads the data directories of every format, and continues on them."""
+"""This version reads data directories of every format, and can keep working with them."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from raytx.orchestrator.storage.engines import place_at
 from release.postgres_dumps import DUMPS, restore
 from release.reading import DIRECTORIES, contents, expected, raytx, unpack, wait_until_ended
 
-# Apps of directories; the others have recorded theirs
+# The apps for these directories. The other directories record their own app.
 APPS = {"library": "release.lending:app", "hotel": "release.hotel:app"}
-# Codes of the msgpack extensions for types that msgpack lacks
+# The msgpack extension codes for types that msgpack does not support natively.
 EXTENSIONS = set(range(3, 16))
 WAIT_S = 60
 LASTING = (
@@ -126,7 +126,7 @@ def go_on_in_library(client: Client) -> None:
 
 
 def go_on_in_hotel(client: Client) -> None:
-    """The call of `ask_x` that a kill interrupted was repeated, so its approval was returned."""
+    """The `ask_x` call that a kill interrupted was retried, so its approval was given back."""
     assert raytx(client.deployment.data_dir, "audit")["totals"] == {
         "rooms": 3,
         "approvals": 0,
@@ -143,7 +143,7 @@ GO_ON = {
     "hotel": go_on_in_hotel,
 }
 
-# A repeat with the same key and input is the same transaction, also by another version.
+# A resubmit with the same key and input is the same transaction, even in another version.
 REPEATED = {
     "shop_finished": [
         (f"order-{number}", "place_order", sample_order(number)) for number in range(12)

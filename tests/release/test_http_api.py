@@ -13,7 +13,7 @@ from unit.serve.conftest import client, directory  # noqa: F401 - fixtures
 TRANSACTION = {
     "transaction": ID, "status": "COMMITTED", "key": "order-1", "results": {}, "code": "", "message": "", "service": "",
     "step": "", "attempts": 0}
-# Each request, its status, and what it asks of the client
+# Each request, its expected status, and what the response tells the client to do.
 REQUESTS = [
     ("POST", f"{ORDERS}?wait=5&deadline_ms=900", 201, "submit", {"saga": "place_order", "key": "order-1", "deadline_ms": 900}),
     ("GET", f"/v1/transactions/{ID}?wait=1", 200, "lookup", {"transaction": ID}),

@@ -1,4 +1,4 @@
-"""Mistakes in the code around the protocol: shard, log, client, batching and the service's shell.
+"""Bugs in the code around the protocol: shard, log, client, batching and service actor.
 
 Retries and timeouts hide most of them, so that every transaction still ends correctly.
 """

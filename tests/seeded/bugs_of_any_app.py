@@ -1,4 +1,4 @@
-"""Mistakes that the simulator has to catch on ordinary apps, which are not built to show them."""
+"""Bugs that the simulator must catch on ordinary apps that were not designed to expose them."""
 
 from __future__ import annotations
 

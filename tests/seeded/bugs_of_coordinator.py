@@ -1,4 +1,4 @@
-"""Mistakes of the shard's core before and after the decision."""
+"""Bugs in the shard's core, before and after the decision."""
 
 from __future__ import annotations
 

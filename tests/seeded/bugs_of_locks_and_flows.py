@@ -1,4 +1,4 @@
-"""Mistakes in locks, snapshots, flows and waits; each names the rule that it breaks."""
+"""Bugs in locks, snapshots, flows and waits; each names the rule that it breaks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mistakes of the transaction log, made in its rules or in the memory engine."""
+"""Bugs in the transaction log's rules or in its memory engine."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ LOG: Final = (
     ),
 )
 
-# The same mistakes alone, and a few more: the conformance suite catches them on SQLite
+# The same bugs in isolation, and a few more. The conformance suite catches them on SQLite.
 REAL_LOG: Final = (
     Bug("real log: no epoch check", "appends of a fenced shard are stored", (_ANY_OWNER,), "log"),
     Bug(

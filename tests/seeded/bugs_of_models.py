@@ -1,4 +1,4 @@
-"""The rules of locks and flows that bugs_of_locks_and_flows.py leaves out, each as a mistake."""
+"""One bug for each rule of locks and flows that bugs_of_locks_and_flows.py does not cover."""
 
 from __future__ import annotations
 
@@ -149,8 +149,8 @@ BY_SCHEDULE: Final = (
     ),
 )
 
-# Random schedules rarely or never show these, so the workload is the name of a directed test;
-# test_model_rules.py runs it
+# Random schedules rarely or never expose these bugs, so each workload names a directed test, which
+# test_model_rules.py runs.
 BY_TEST: Final = (
     _bug(
         "a vote of an earlier execution counts",

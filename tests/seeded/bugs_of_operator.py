@@ -1,4 +1,4 @@
-"""Mistakes of operator actions: resolutions against the decision, lost or never settled."""
+"""Bugs in operator actions: resolutions that contradict the decision, get lost or never settle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mistakes of a service: ledger, fence, store, calls to the outside, retention."""
+"""Bugs in a service: ledger, fencing, store, external calls and retention."""
 
 from __future__ import annotations
 

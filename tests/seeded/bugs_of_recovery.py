@@ -1,4 +1,4 @@
-"""Mistakes of recovery, ids and epochs, of answers to callers, and of appends."""
+"""Bugs in recovery, ids, epochs, replies to callers, and appends."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ APPENDS: Final = (
                 "await asyncio.sleep(delay_s); self._sequence -= 1",
             ),
             Edit(_DURABLE, "if not reply.dropped:", "if True:"),
-            # Otherwise the records would be sent again, as those of a shortened reply are
+            # Without this edit, the records would be resent, as they are after a truncated reply.
             Edit(_APPEND, "self._queue[:0] = sent[len(reply.results) :]", "pass"),
         ),
     ),

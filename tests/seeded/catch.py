@@ -19,7 +19,8 @@ from raytx.testing import Options, Scenario, Simulator, Workload, given
 from seeded.patching import Bug
 
 LOG_SEEDS_MAX = 50
-# Seeds that are tried with the same options if the known one no longer catches a bug
+# The number of further seeds to try, with the same options, if the known seed no longer catches a
+# bug.
 FURTHER = 300
 SEEDS = Path(__file__).with_name("seeds.json")
 # The workloads of random schedules: app and saga
@@ -29,7 +30,8 @@ SCHEDULES = {
     "trip": ("seeded.trips:app", "trip"),
     "purchase": ("simulation.checkout:app", "buy"),
     "providers": ("simulation.shop_with_providers:app", "place_order"),
-    # Locks in opposite orders; with compensating steps and scans; as a flow with waits
+    # These workloads take locks in opposite orders, add compensating steps and scans, and run as a
+    # flow with waits.
     "swap": ("simulation.exchange:app", "swap"),
     "settle": ("simulation.exchange:app", "settle"),
     "trade": ("simulation.exchange:app", "trade"),
@@ -39,12 +41,12 @@ Schedule = tuple[int, Options]
 
 @dataclass(frozen=True)
 class Caught:
-    """What became of the hunt for one bug.
+    """The result of the search for one bug.
 
     Attributes:
-        seed: that caught it, -1 where none did.
-        tried: how many seeds.
-        by: the guarantee's letter and what was found; empty where it escaped.
+        seed: the seed that caught the bug, or -1 if none did.
+        tried: the number of seeds tried.
+        by: the violated guarantee and the finding; empty if the bug escaped.
     """
 
     bug: Bug
@@ -63,9 +65,9 @@ def simulator(workload: str) -> Simulator:
 
 
 def known_schedules() -> dict[str, Schedule]:
-    """By name of the bug, a schedule that catches it.
+    """Return a schedule that catches each bug, by the bug's name.
 
-    The options are stored with the seed, so that a change of the mix of faults loses none.
+    The options are stored with the seed, so that changing the fault mix invalidates no schedule.
     """
     known = {}
     for name, text in json.loads(SEEDS.read_text()).items():
@@ -87,12 +89,12 @@ def hunt_again(bug: Bug, known: Schedule | None) -> Caught:
 
 
 def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caught:
-    """Run the changed product until something catches it.
+    """Run the product with a bug until a check catches it.
 
     Args:
-        bug: the change.
-        seeds: schedules to be tried.
-        options: what may happen in them, instead of what each seed draws.
+        bug: the bug to apply.
+        seeds: the seeds of the schedules to try.
+        options: the faults to allow, overriding each seed's random choice.
     """
     if bug.workload == "log":
         return _hunt_log(bug)

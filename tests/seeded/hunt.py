@@ -4,11 +4,12 @@
     python -m tests.seeded.hunt --refresh [--only NAME]
     python -m tests.seeded.hunt --survivors [--seeds-max 50000]
 
-Prints for each bug what caught it, the seeds and the seconds that it took; exit 1 if one escapes,
-or if the unchanged product breaks a guarantee. `--save` writes the seeds that the short form in
-pytest begins with. `--survivors` hunts the mistakes that are said to break nothing, and exits 1 if
-one of them is caught after all. `--refresh` finds and saves a new schedule only for the bugs whose
-known one no longer works; it begins with the known options, so it is quick.
+Prints, for each bug, the check that caught it and the number of seeds and seconds that this took.
+Exits with 1 if a bug escapes, or if the unchanged product breaks a guarantee. `--save` stores the
+seeds that the short pytest version starts with. `--survivors` tries the bugs that are believed to
+be harmless, and exits with 1 if one is caught after all. `--refresh` finds and saves a new schedule
+only for bugs whose known schedule no longer works. It starts with the known options, so it is
+quick.
 """
 
 # ruff: noqa: T201 - a command prints
@@ -20,7 +21,7 @@ import statistics
 import sys
 from pathlib import Path
 
-# So that this runs from anywhere
+# This lets the script run from any directory.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from seeded.bugs import BUGS
@@ -98,7 +99,8 @@ def _refresh(bugs: list[Bug], seeds: range) -> int:
         untried = iter(seeds)
         if not one.by:
             one = hunt(bug, untried)
-        # A schedule that also fails without the bug shows a real one, and proves nothing here
+        # A schedule that also fails without the seeded bug has found a real bug, and proves nothing
+        # here.
         while one.by and (real := simulator(bug.workload).run(one.seed, one.options).violation):
             print(f"{bug.workload}: the unchanged product, seed {one.seed} {one.options}: {real}")
             one = hunt(bug, untried)

@@ -1,4 +1,4 @@
-"""A protocol bug as a change of a few characters, applied in memory and taken back afterwards.
+"""Applies a protocol bug in memory as a small source edit, and reverts it afterwards.
 
 An edit names a function and replaces a piece of its text. The code object is swapped, so that every
 reference to the function runs the changed one. An edit whose text is not found exactly once is an
@@ -24,17 +24,17 @@ from unittest.mock import patch
 from raytx.actors.runtime.ledger import TABLE, Action, RowState
 from raytx.orchestrator.wire.messages import Kind
 
-# The text of functions that are changed already, for a second edit
+# The source of functions that are already patched, so that a second edit can build on it.
 _texts: dict[CodeType, str] = {}
 
 
 @dataclass(frozen=True)
 class Edit:
-    """One changed place.
+    """One replacement in a function's source.
 
     Args:
         where: "module:function" or "module:Class.method" (also of a property).
-        old: a piece of its text that occurs once; line breaks do not matter.
+        old: a piece of the function's source that occurs once; line breaks are ignored.
         new: the text that replaces it.
     """
 
@@ -83,10 +83,12 @@ class Bug:
 
     Args:
         name: what the product does wrong, in a few words.
-        breaks: the same with its consequence.
-        changes: several if the product has a second defence against the first.
-        workload: what has to catch it: random schedules of "order", "trip" or "purchase" (with a
-            provider outside), the scenario "blackout", or the conformance suite of the "log".
+        breaks: the mistake and its consequence.
+        changes: the edits to apply. A bug needs several if the product has a second line of
+            defence.
+        workload: the check that must catch the bug: random schedules of "order", "trip" or
+            "purchase" (which has an external provider), the scenario "blackout", or the conformance
+            suite of the "log".
     """
 
     name: str
@@ -96,7 +98,7 @@ class Bug:
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Put the mistake into the product."""
+        """Apply the bug to the product."""
         with ExitStack() as stack:
             for change in self.changes:
                 stack.enter_context(change.applied())
@@ -104,7 +106,7 @@ class Bug:
 
 
 def _anywhere(code: str) -> str:
-    """A pattern for a piece of code, however a formatter lays it out."""
+    """Return a pattern that matches a piece of code regardless of its formatting."""
     parts = re.findall(r"\w+|\s+|[^\w\s]", code)
     found = ""
     for number, part in enumerate(parts):
@@ -148,7 +150,7 @@ def _compiled(function: FunctionType, text: str) -> CodeType:
 
 
 def _check_names(function: FunctionType, code: CodeType) -> None:
-    """Refuse unknown names: every check would catch the error, and not the protocol's mistake."""
+    """Reject unknown names, or checks would catch a NameError instead of the protocol bug."""
     known = function.__globals__.keys() | vars(builtins).keys()
     for used in (code, *(const for const in code.co_consts if isinstance(const, CodeType))):
         unknown = {

@@ -1,7 +1,7 @@
-"""Mistakes that break no guarantee, each with the other part of the protocol that prevents it.
+"""Bugs that break no guarantee, each with the other part of the protocol that masks it.
 
-Hunting them is how it is known: `python -m tests.seeded.hunt --survivors`. Pairs of them that do
-harm are seeded bugs.
+`python -m tests.seeded.hunt --survivors` verifies that they are harmless. Pairs of them that do
+cause harm are listed as seeded bugs.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ FLOW_RULES = {
     "asleep_answer": "a service stops asking about a sleeper's holds",
     "log_fence": "the log refuses a stale epoch",
 }
-# Rules that sagas need too, so that their bugs are with those of the commit protocol
+# Sagas need these rules too, so their bugs are listed with the commit protocol's bugs.
 SHARED_RULES = {"log_fence": "no epoch check at the log"}
 MODULES = (
     test_abandoned_steps,
@@ -122,7 +122,7 @@ def test_a_directed_test_catches_the_bug(bug: Bug, tmp_path: Path) -> None:
     # A result of the wrong type lacks the attribute that the test compares
     with bug.applied(), pytest.raises((AssertionError, AttributeError)) as caught:
         run_directed(bug.workload, tmp_path / "changed")
-    # An error inside the product would only show that the edit does not fit
+    # An error inside the product would only show that the edit itself is broken.
     assert caught.traceback[-1].name == bug.workload
 
 

@@ -32,13 +32,13 @@ def test_a_seeded_bug_is_caught(bug: Bug) -> None:
 @pytest.mark.parametrize(
     ("workload", "seed"),
     [
-        # An append answered twice, by the log before and after it forgot the key
+        # The log answers an append twice, before and after it forgets the key.
         ("order", 3692),
-        # An append that was repeated, with a parking and the resolution after it
+        # An append is retried, followed by a parked step and its resolution.
         ("trip", 961),
-        # An outcome told without the result of a step that was parked by a shard that died of it
+        # An outcome is reported without the result of a step that crashed its shard and was parked.
         ("trip", 6040),
-        # A prepare answered by its provider after the rollback had begun
+        # A provider answers a prepare after the rollback has begun.
         ("purchase", 4039),
     ],
 )
@@ -59,7 +59,7 @@ def test_there_are_enough_seeded_bugs_and_their_names_are_unique() -> None:
 
 
 def test_every_bug_fits_the_product() -> None:
-    """Also those that only `python -m tests.seeded.hunt --survivors` tries."""
+    """This includes the bugs that only `python -m tests.seeded.hunt --survivors` tries."""
     for bug in [*BUGS, *(survivor for survivor, _ in SURVIVORS)]:
         with bug.applied():
             pass

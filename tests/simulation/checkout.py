@@ -1,4 +1,4 @@
-"""An app whose card provider lies outside: stock is reserved, a card charged, a letter sent."""
+"""An app with an external card provider: it reserves stock, charges a card and sends a letter."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""An app with everything at once: locks, scans, snapshots, flows, events and waits of weeks.
+"""An app that combines locks, scans, snapshots, flows, events and weeks-long waits.
 
     PYTHONPATH=tests raytx test simulation.exchange:app --only simulator --minutes 30
 
-Its transactions include those of the list-append workload on a few hot keys, so both the serial
-replay and the black-box check apply. The depot's audit compares each flow's committed holds with
-the ones that its function has used.
+Its transactions include the list-append workload on a few hot keys, so both the serial replay and
+the black-box check apply. The depot's audit compares each flow's committed holds with the holds
+that its function used.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Item(BaseModel):
 
 class Receipt(BaseModel):
     transaction: str
-    # None: the transaction has aborted
+    # None if the transaction aborted.
     used: list[str] | None
 
 
@@ -89,7 +89,7 @@ class Shelves(BaseModel):
 
 class Depot(Service):
     name = "depot"
-    # Its snapshots can be compared with a serial run
+    # This allows the depot's snapshots to be compared with a serial run.
     commutes = True
 
     def prepare_hold(self, state: State, request: Item) -> Nothing | Refused | NotYet:
@@ -141,7 +141,7 @@ class Carrier(Service):
 
 
 class Wait(BaseModel):
-    # None: a timer
+    # None if the wait is a timer.
     item: str | None
     ms: int
     # Whether its timeout aborts the flow
@@ -192,17 +192,17 @@ async def trade(tx: Tx, data: Trade) -> list[str]:
     await _lists_flow.run(tx, data)
     if "seat" in data.parts:
         seated = await _take_seats(tx, data, use)
-        # This request differs if the locking steps read something else after a crash
+        # This request changes if the locking steps read different values after a crash.
         await use(f"seat {seated.count}")
     if "carrier" in data.parts:
         try:
             parcel = Item(transaction=tx.transaction, name="parcel", mood=data.mood)
             await tx.step(carrier.prepare_book, parcel, timeout=timedelta(milliseconds=1_500))
         except StepFailed:
-            # Without a further stage, only the decision rolls the parcel back
+            # If no further stage follows, the parcel is rolled back only at the decision.
             if data.number % 2:
                 await use("own van")
-    # Only the decision rolls these back
+    # These steps are rolled back only at the decision.
     await _fails(tx, hold, data.number % 4 == 1, "yes")
     tx.after_commit(depot.perform_receipt, Receipt(transaction=tx.transaction, used=used))
     return used
@@ -226,7 +226,8 @@ async def _waits(tx: Tx, data: Trade, use: Any) -> None:
 
 async def _mark(tx: Tx, data: Trade) -> None:
     if "mark" in data.parts:
-        # This read is often upgraded to a write, and after a restart the next step is another one
+        # This read lock is often upgraded to a write lock, and after a restart the next step may
+        # differ.
         count = (await tx.step(left.transact_count, Guest(number=data.number))).count
         await tx.step(
             right.transact_mark, Mark(number=data.number, count=count), name=f"mark{count}"
@@ -236,7 +237,7 @@ async def _mark(tx: Tx, data: Trade) -> None:
 async def _take_seats(tx: Tx, data: Trade, use: Any) -> Count:
     side, guest = (left, right)[data.number % 2], Guest(number=data.number)
     if (await tx.step(right.transact_seat, guest)).count % 2:
-        # Another execution may not have this step
+        # Another execution might skip this step.
         await tx.step(left.transact_seat, Guest(number=-data.number), name="friend")
     steps = [tx.step(one.transact_seat, guest) for one in (side, left)]
     seated, *_ = await tx.gather(*steps, *([use("coat")] if "beside" in data.parts else []))
@@ -261,7 +262,7 @@ async def _wait(tx: Tx, wait: Wait) -> str:
 
 def example(number: int) -> dict[str, Any]:
     draw = random.Random(number)
-    # Few keys, and both rounds: transactions that run together often deadlock
+    # Use few keys in both rounds, so that concurrent transactions often deadlock.
     places = [(round_, list_append.key_at(draw.randrange(3))) for round_ in (0, 1, 1)]
     operations = [
         {
@@ -314,9 +315,10 @@ APOLOGY = Step(
     request=lambda context: Receipt(transaction=context.transaction, used=None),
     after_abort=True,
 )
-# Opposite lock orders, and nothing else
+# This saga only takes locks in opposite orders.
 swap = replace(_lists_saga, name="swap", input=Trade, example=example)
-# Compensating steps before, beside and after the locks, and parallel steps at one service
+# This saga has compensating steps before, alongside and after the locking steps, and parallel steps
+# at one service.
 settle = Saga(
     name="settle",
     input=Trade,

@@ -19,13 +19,13 @@ from raytx.testing import provider_books
 
 
 def strict_providers() -> Callable[[httpx2.Request], httpx2.Response]:
-    """Make a provider for each simulated run, which enters its payments in the run's books.
+    """Create a provider for each simulated run, which records its payments in the run's books.
 
-    They are not attributes of the transport, where the contract check would take them for state
-    that the service keeps.
+    The providers are not attributes of the transport, because the contract check would mistake them
+    for state kept by the service.
     """
     by_books: WeakKeyDictionary[object, PaymentProvider] = WeakKeyDictionary()
-    # The first run is that of the opening transactions, on which all others build
+    # The first run executes the opening transactions, on which all later runs build.
     first: PaymentProvider | None = None
 
     def answer_request(request: httpx2.Request) -> httpx2.Response:

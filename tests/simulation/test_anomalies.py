@@ -20,7 +20,7 @@ from raytx.actors.runtime.locks import LockTable
 from raytx.testing import check_service, given
 
 SERVICES = ("north", "south")
-# From the same moment to a few steps apart
+# The offsets range from simultaneous starts to starts a few steps apart.
 OFFSETS_MS = (0, 1, 2, 4, 7, 10, 14)
 
 
@@ -106,9 +106,9 @@ SERIALIZABLE, COMPENSATING = make_app(Locking), make_app(Compensating)
 
 
 class History(NamedTuple):
-    # By transaction, its reads in order; None if it has aborted
+    # Each transaction's reads in order, or None if it aborted.
     reads: list[list[list[int]] | None]
-    # By key, the values that remain, in the order of writing
+    # The surviving values of each key, in the order in which they were written.
     final: dict[str, list[int]]
 
 
@@ -118,7 +118,7 @@ class Anomaly(NamedTuple):
 
 
 def observed_writer_vanishes(history: History) -> bool:
-    """The reader has seen a writer's x, and then a y from before that writer's."""
+    """The reader saw a writer's x, and then a value of y older than that writer's."""
     ([x], [y]), order = history.reads[2], [0, *history.final["y"]]
     return order.index(y) < order.index(x)
 
@@ -134,7 +134,7 @@ ANOMALIES = {
         ["write north x 1, write south y 1, abort", "read north x, read south y"],
         lambda h: [1] in h.reads[1],
     ),
-    # Intermediate read: it has read a value that the writer itself replaced
+    # Intermediate read: a transaction has read a value that its writer later overwrote.
     "G1b": Anomaly(
         [
             "write north x 1, write south y 1, write north x 2, write south y 2",

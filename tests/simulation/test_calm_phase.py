@@ -1,4 +1,4 @@
-"""The checks of a phase without faults, on made-up histories, and what the default run reaches."""
+"""Tests the fault-free phase's checks on synthetic histories, and the default run's coverage."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ COMMIT, POLL, INQUIRY = command(1, Kind.COMMIT), ("poll", b""), ("owner", b"")
 
 
 def reported(history: list[Sent | Command | int | str]) -> str:
-    """Play messages, pauses in ms, queued commands, and calls of the phase's methods."""
+    """Replay messages, pauses in ms, queued commands, and calls to the phase's methods."""
     now_ms, texts = 0, []
     phase = CalmPhase(lambda: now_ms, texts.append)
     for event in history:

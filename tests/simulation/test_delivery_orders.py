@@ -17,7 +17,7 @@ from raytx.testing.simulation.schedule import BOOT_MS, at_rest, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
 
-# Long enough for a commit, and for deferred commands to leave
+# Long enough for a commit to finish and for deferred commands to be sent.
 HOP_MS = 12
 
 
@@ -68,12 +68,12 @@ APP = App(
 
 
 class HeldNetwork(SimulatedCluster):
-    """Once booted, it delivers a message only when the test says so."""
+    """After startup, this network delivers a message only when the test tells it to."""
 
     in_flight: list[NetworkMessage] | None = None
 
     def _deliver_after(self, delay_ms: int, message: NetworkMessage) -> None:
-        # Empty calls and answers carry nothing whose order could matter
+        # Empty calls and replies carry no data, so their order cannot matter.
         if self.in_flight is None or message.method in ("poll", "nothing"):
             super()._deliver_after(delay_ms, message)
         else:
@@ -98,7 +98,7 @@ def submit(cluster: SimulatedCluster, name: str) -> None:
 
 
 def outcomes_of_every_order(name: str, refusing: str) -> Iterator[str]:
-    # At each delivery, the index of the chosen message and how many there were
+    # For each delivery, the index of the chosen message and the number of candidates.
     path: list[tuple[int, int]] = []
     while True:
         cluster = booted(HeldNetwork, refusing)

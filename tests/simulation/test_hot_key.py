@@ -1,8 +1,8 @@
-"""Half of all orders want one SKU of which there is too little: fairness, latency, other orders.
+"""Half of all orders want one scarce SKU; checks fairness, latency and the other orders.
 
-The production core and the shop's own services run in turns of 20 ms of virtual time. A service
-handles a limited number of messages in a turn, so that a queue can form. `complaints` checks the
-run, and is itself checked with three wrong shops.
+The production core and the shop's own services run in ticks of 20 ms of virtual time. A service
+handles a limited number of messages per tick, so that a queue can form. `complaints` checks the
+run, and is itself tested against three faulty shops.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
 from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
 
 TURN_MS = 20
-# Orders at once, so that a queue forms
+# The number of orders that arrive at once, enough to form a queue.
 BURST = 80
-# Between bursts: 200 orders a second
+# The ticks between bursts, which gives 200 orders per second.
 PAUSE_TURNS = 20
 ORDERS = 800
-# Of the hot SKU; four times as many are wanted
+# The stock of the hot SKU. Demand is four times as high.
 STOCK = 100
-# So many orders one cannot be paid: what it holds becomes available again
+# One in this many orders cannot be paid, so its reserved stock becomes available again.
 POOR_EVERY = 7
-# Messages that a service works off in a turn; twice what it needs
+# The messages that a service handles per tick, which is twice the average load.
 CAPACITY = 24
 COLD = [f"2242{n}" for n in range(8)]
 HOT = "85123A"
 CLIENTS = 10
-# Six turns of the protocol, and room for a queue
+# This allows six ticks for the protocol, plus time in a queue.
 LATENCY_MS_MAX = 500
-# Units by which a client may be away from its share
+# The number of units by which a client may deviate from its fair share.
 UNFAIR_MAX = 4
 
 Order = Callable[[list[Work]], list[Work]]
@@ -56,7 +56,7 @@ Order = Callable[[list[Work]], list[Work]]
 
 @dataclass
 class PlacedOrder:
-    """One order: when it was placed and what became of it."""
+    """One order, with the time it was placed and its outcome."""
 
     number: int
     hot: bool
@@ -68,7 +68,7 @@ class PlacedOrder:
 
 
 class Shop:
-    """Services and core in turns."""
+    """Runs the services and the core tick by tick."""
 
     def __init__(self, inventory: Inventory, order: Order) -> None:
         services = [inventory, Payment(), Shipping(), Notification()]
@@ -132,7 +132,7 @@ class Shop:
         )
 
     def turn(self) -> None:
-        """20 ms: what was sent arrives, what was appended is durable, what is due is done."""
+        """Advance 20 ms: deliver sent messages, make appends durable, and run due work."""
         effects, self.pending = self.pending, Effects()
         self.now_ms += TURN_MS
         for service, commands in effects.commands.items():
@@ -176,7 +176,7 @@ class Shop:
 
 
 def trade(inventory: Inventory | None = None, order: Order = finish_first) -> Shop:
-    """Orders arrive in bursts, whatever becomes of them; then all must end."""
+    """Submit orders in bursts regardless of their outcomes, then require all to end."""
     shop = Shop(inventory or Inventory(), order)
     for first in range(0, ORDERS, BURST):
         for number in range(first, first + BURST):
@@ -191,7 +191,7 @@ def trade(inventory: Inventory | None = None, order: Order = finish_first) -> Sh
 
 
 def complaints(shop: Shop) -> list[str]:
-    """What is wrong with how the shop treated its customers; empty if nothing is."""
+    """Return the ways in which the shop mistreated its customers, if any."""
     told = list(shop.orders.values())
     hot, cold = [t for t in told if t.hot], [t for t in told if not t.hot]
     found = [f"order {t.number} was not answered" for t in told if not t.answered_ms]
@@ -215,7 +215,7 @@ def slowest(orders: Iterable[PlacedOrder]) -> int:
 def unfair(hot: list[PlacedOrder]) -> list[str]:
     """Check first come, first served.
 
-    After the first order that found nothing, only units that earlier orders gave back may be sold.
+    Once an order has found no stock, only units released by earlier orders may be sold.
     """
     found = []
     refused = min(
@@ -247,7 +247,7 @@ def test_many_orders_compete_for_one_sku(occurred) -> None:
 
 
 class Locking(Inventory):
-    """One reservation of a SKU at a time: the next order waits until the one before is decided."""
+    """Allows one reservation per SKU, so each order waits until the previous one is decided."""
 
     def prepare_reserve(self, state: State, request: ReserveRequest) -> Reserved | Refused | NotYet:
         stock = state.get(f"sku/{request.lines[0][0]}")
@@ -259,7 +259,7 @@ class Locking(Inventory):
 
 
 class Careless(Inventory):
-    """Takes stock without looking."""
+    """Takes stock without checking that any is available."""
 
     def prepare_reserve(self, state: State, request: ReserveRequest) -> Reserved | Refused | NotYet:
         key = f"sku/{request.lines[0][0]}"

@@ -46,13 +46,13 @@ def _without_call(self, work, row, batch):
 @pytest.mark.parametrize(
     ("owner", "name", "wrong"),
     [
-        # A request that arrives after its void holds the money for ever
+        # A request that arrives after its void holds the money forever.
         (AsyncCalls, "_undo_unknown", _undo_once),
-        # The prepare goes on beside its rollback
+        # The prepare keeps running alongside its rollback.
         (OutsideCalls, "is_superseded", lambda *_: False),
-        # All rollbacks have one idempotency key, so that a provider ignores the second
+        # All rollbacks share one idempotency key, so a provider ignores the second rollback.
         (Call, "of", lambda command, **_: _call_of(command)),
-        # The ledger says that a step is done which was never done outside
+        # The ledger records a step as done although its external call was never made.
         (BatchRunner, "_finish_outside", _without_call),
     ],
 )
@@ -72,7 +72,7 @@ def test_no_crash_or_lost_message_leaves_a_hold() -> None:
 
 
 def test_no_order_of_events_leaves_an_authorization() -> None:
-    """The request arrives before, between and after the cancel, both voids and a crash."""
+    """The request may arrive at any point relative to the cancel, both voids and a crash."""
     ends = Counter()
     for fault, after_ms, cancelled_ms, crash in itertools.product(
         ("late", "never", "lost", "twice"),

@@ -1,4 +1,4 @@
-"""Failures that random schedules meet seldom, made on purpose, and seen to have happened."""
+"""Injects failures that random schedules rarely produce, and verifies that they occurred."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Occurred = Callable[..., None]
 
 
 def running(*, shards: int = 1) -> SimulatedCluster:
-    """A cluster in which all serve."""
+    """A cluster in which every process is serving."""
     cluster = SimulatedCluster(
         run_opening(app), Options(shards=shards, in_doubt_after_ms=2_000), SeededRandom(1)
     )
@@ -58,7 +58,7 @@ def test_processes_that_resume_after_a_long_pause_cannot_harm_their_successors(
 ) -> None:
     cluster = running()
     submit(cluster, "k")
-    # Prepares are on their way, none is decided
+    # Prepares are in flight, and no transaction is decided yet.
     cluster.run_until(cluster.now_ms + 8)
     stopped = [process for process in cluster.processes.values() if process.role != "client"]
     for process in stopped:
@@ -70,12 +70,12 @@ def test_processes_that_resume_after_a_long_pause_cannot_harm_their_successors(
     for process in stopped:
         cluster.thaw(process)
     settle(cluster)
-    # The old shard was refused and ended, and so were log and services
+    # The old shard, log and services were all rejected and have exited.
     assert {"zombie_shard", "superseded_store"} <= marked(cluster)
     (told,) = cluster.answers
     assert told.outcome.status is OutcomeStatus.ABORTED
     occurred("long_pause")
-    # A zombie that has nothing to do ends with the next thing that it is asked for
+    # An idle zombie exits when it receives its next request.
     for number in range(5):
         submit(cluster, f"k{number}")
         settle(cluster)
@@ -99,7 +99,7 @@ def test_an_unsynced_decision_survives_a_power_loss_after_the_log_is_reopened(
 def test_the_wrong_shard_tells_its_caller_to_retry(occurred: Occurred) -> None:
     cluster = running(shards=2)
     key = next(f"k{n}" for n in range(9) if partition_of_key(f"k{n}") % 2)
-    # As a caller sees it that has not heard of the second shard
+    # Simulate a caller that does not know about the second shard yet.
     client = cluster.client
     client.loop.run(client.connection.move, 1, 100)
     submit(cluster, key)

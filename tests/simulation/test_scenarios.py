@@ -1,4 +1,4 @@
-"""The given/expect style, on the tests' own app: single mishaps, and what must come of them."""
+"""Given/expect scenarios on the tests' own app: single faults and their required results."""
 
 from __future__ import annotations
 

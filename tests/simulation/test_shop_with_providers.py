@@ -1,4 +1,4 @@
-"""The shop with providers in the simulator: what its handlers do, whatever dies or gets lost."""
+"""The shop with providers in the simulator: its handlers under crashes and lost messages."""
 
 from __future__ import annotations
 

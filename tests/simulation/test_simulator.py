@@ -1,6 +1,6 @@
-"""The simulator and the crash sweep in a short form, and bugs that they must find.
+"""Short runs of the simulator and the crash sweep, and bugs that they must find.
 
-`PYTHONPATH=tests raytx test simulation.trips:app --minutes 60` is the long form.
+For a long run, use `PYTHONPATH=tests raytx test simulation.trips:app --minutes 60`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def test_random_schedules_keep_every_guarantee_on_the_real_stores(
 )
 def test_the_sweep_passes_every_single_fault_and_some_pairs(app: App, saga: str) -> None:
     workload = Workload(app, saga)
-    # `raytx test` has every service refuse, one after the other
+    # `raytx test` makes each service refuse in turn.
     refusing = [workload.saga.prepares[-1].service]
     report = sweep(workload, Simulator(workload).books, pairs_max=16, refusing=refusing)
     assert report.violation is None, (
@@ -90,7 +90,7 @@ def test_the_sweep_passes_every_single_fault_and_some_pairs(app: App, saga: str)
 
 
 def test_the_deployment_settles_if_an_old_log_opens_its_file_after_its_successor() -> None:
-    """The log waited for room; its successor learns what it stored only when it writes."""
+    """The old log waited for disk space; its successor sees that data only when it next writes."""
     workload = Workload(shop, "place_order")
     cluster = SimulatedCluster(Simulator(workload).books, Options(), SeededRandom(0))
     cluster.start_all()
@@ -103,7 +103,7 @@ def test_the_deployment_settles_if_an_old_log_opens_its_file_after_its_successor
     cluster.start("log")
     cluster.stores.make_room("log")
     cluster.start("log")
-    # All messages reach the older one
+    # All messages go to the older process.
     with patch.object(SeededRandom, "hits", lambda _, kind, __: kind == "to zombie"):
         settle(cluster)
     assert ("append", "log/2") in {(what, who) for _, what, who in cluster.trace}
@@ -201,7 +201,7 @@ def test_the_command_prints_how_to_repeat_a_violation() -> None:
 
 
 def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
-    # The opening runs once, and must not meet the mistake
+    # The opening transactions run only once, and must run before the bug is injected.
     Simulator(Workload(trips, "book_trip"))
     with patch("raytx.actors.runtime.batch.decide", side_effect=LookupError("no row")):
         result = CliRunner().invoke(cli, ["test", "simulation.trips:app", "--only", "sweep"])

@@ -1,7 +1,7 @@
-"""An app for tests: a trip with three parallel bookings, paid for when all of them hold.
+"""A test app: a trip with three parallel bookings, which is paid once all three are held.
 
-One booking calls the outside. Small services with plain arithmetic keep a schedule cheap; every
-amount is conserved, and `audit` checks that.
+One booking makes an external call. The services are small and use plain arithmetic, which keeps a
+schedule cheap. Every amount is conserved, and `audit` checks that.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ class Trip(BaseModel):
 
 
 class Booking(BaseModel):
-    """What each of the services is asked for."""
+    """The request for each booking service."""
 
     trip: str
     people: int
 
 
 class Booked(BaseModel):
-    """What it answers."""
+    """The result of a booking."""
 
     price: int
 
@@ -48,7 +48,7 @@ class Bill(BaseModel):
 
 
 class Note(BaseModel):
-    """What the traveller is told."""
+    """The message to the traveller."""
 
     trip: str
     paid: int
@@ -59,7 +59,7 @@ class Nothing(BaseModel):
 
 
 class Places(Service):
-    """Books places of a fixed number: free, held and taken always add up."""
+    """Books from a fixed capacity; the free, held and taken counts always add up to it."""
 
     price = 1
 
@@ -73,19 +73,19 @@ class Places(Service):
         return Booked(price=self.price * request.people)
 
     def commit_book(self, state: State, request: Booking, result: Booked) -> None:
-        """Take them."""
+        """Take the held places."""
         state["held"] -= request.people
         state["taken"] = state.get("taken", 0) + request.people
 
     def rollback_book(self, state: State, request: Booking, result: Booked) -> None:
-        """Free them."""
+        """Release the held places."""
         state["held"] -= request.people
         state["free"] += request.people
 
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Nothing is lost, nothing is made, and what is held or taken is what the ledger says."""
+        """Check that the total is conserved, and that held and taken match the ledger."""
         free, held, taken = state.get("free", PLACES), state.get("held", 0), state.get("taken", 0)
         wrong = (
             []
@@ -104,29 +104,29 @@ class Places(Service):
 
 
 class Flights(Places):
-    """Places in the air."""
+    """Books seats on flights."""
 
     name = "flights"
 
 
 class Hotels(Places):
-    """Beds; somebody outside is asked for the price first."""
+    """Books beds, after asking an external system for the price."""
 
     name = "hotels"
 
     async def ask_book(self, request: Booking) -> int:
-        """The price, after a while."""
+        """Return the price after a delay."""
         await asyncio.sleep(0.2)
         return 3 * request.people
 
     def prepare_book(self, state: State, request: Booking, answer: int) -> Booked | Refused:  # type: ignore[override]
-        """Hold beds at the price that was asked for."""
+        """Hold beds at the quoted price."""
         held = super().prepare_book(state, request)
         return held if isinstance(held, Refused) else Booked(price=answer)
 
 
 class Cars(Places):
-    """Seats."""
+    """Books seats in cars."""
 
     name = "cars"
     price = 2
@@ -146,22 +146,22 @@ class Purse(Service):
         return Booked(price=due)
 
     def commit_pay(self, state: State, request: Bill, result: Booked) -> None:
-        """It is spent."""
+        """Spend the held money."""
         state["spent"] = state.get("spent", 0) + result.price
 
     def rollback_pay(self, state: State, request: Bill, result: Booked) -> None:
-        """It is back."""
+        """Release the held money."""
         state["money"] += result.price
 
     def perform_tell(self, state: State, request: Note) -> Nothing:
-        """Tell the traveller, once."""
+        """Notify the traveller once."""
         state["told"] = state.get("told", 0) + 1
         return Nothing()
 
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
-        """Money is where the ledger says."""
+        """Check that the balances match the ledger."""
         held = spent = told = 0
         for row in rows:
             if row.operation == "tell":

@@ -1,16 +1,17 @@
-"""How work grows with its input, in lines of Python, which do not depend on the machine's load."""
+"""Measures how work grows with input in executed lines, which do not depend on machine load."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
 
-# Ten times the input may take this many times the lines; a quadratic algorithm takes about 100
+# Ten times the input may execute this many times as many lines. A quadratic algorithm gives about
+# 100.
 LINEAR = 15
 
 
 def growth(prepare: Callable[[int], Callable[[], object]], size: int) -> float:
-    """Return how many times the lines ten times a size takes; `prepare` is not counted."""
+    """Return the factor by which executed lines grow for ten times the size, without `prepare`."""
     small, large = (_lines_of(prepare(one)) for one in (size, 10 * size))
     return large / small
 

@@ -1,4 +1,4 @@
-"""What may import what, what is pure, how long functions may be; each rule catches a bad sample."""
+"""Rules for imports, purity and function length; each rule is also tested on a bad sample."""
 
 from __future__ import annotations
 
@@ -110,13 +110,14 @@ LAYERS = (
     "raytx",
     "benchmarks",
 )
-# Their coroutines are those of a flow, which no event loop runs, and `Tx.now` is a datetime
+# These modules use coroutines only for flows, which no event loop runs, and datetimes only for
+# `Tx.now`.
 DRIVEN_BY_HAND = {
     PurePosixPath(f"orchestrator/{name}.py") for name in ("definitions/tx", "core/flows/run")
 }
 ENGINE = frozenset({"orchestrator", "actors.runtime"})
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
-# They compare raytx with actors without it
+# The benchmarks compare raytx with plain Ray actors.
 RIVALS = "benchmarks"
 
 Source = tuple[PurePosixPath, ast.Module, str]
@@ -137,7 +138,7 @@ def sample(path: str, text: str) -> Source:
 
 
 def imported(tree: ast.Module) -> Iterator[str]:
-    """Names of imported modules and of what is imported from them, without `raytx.`."""
+    """Names of imported modules and of the names imported from them, without `raytx.`."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name.removeprefix("raytx.") for alias in node.names)
@@ -165,14 +166,14 @@ def module_of(path: PurePosixPath) -> str:
 
 @cache
 def layer_of(name: str) -> int:
-    """Where a module stands in `LAYERS`."""
+    """Return a module's position in `LAYERS`."""
     return LAYERS.index(
         max((layer for layer in LAYERS if is_part_of(name, frozenset({layer}))), key=len)
     )
 
 
 def wrong_imports(source: Source) -> list[str]:
-    """Imports of what stands below the module in `LAYERS`."""
+    """Return the imports of modules that come later in `LAYERS`."""
     path, tree, _ = source
     own = layer_of(module_of(path))
     return [
@@ -183,7 +184,7 @@ def wrong_imports(source: Source) -> list[str]:
 
 
 def import_cycle(modules: Iterable[Source]) -> list[str]:
-    """Files that import each other in a circle, also within functions or only for types."""
+    """Files that form an import cycle, including imports in functions or only for types."""
     trees = {module_of(path): tree for path, tree, _ in modules}
     graph = {
         module: {
@@ -234,7 +235,7 @@ def impurities(source: Source) -> list[str]:
 
 
 def ray_edges(source: Source) -> list[str]:
-    """Where a class becomes an actor, or its options are set."""
+    """Return the places where a class is made a Ray actor, or its actor options are set."""
     path, tree, _ = source
     found = []
     for node in ast.walk(tree):
@@ -272,7 +273,7 @@ def function_sizes(source: Source) -> list[tuple[str, int]]:
 
 
 def nameless_modules(source: Source) -> list[str]:
-    """A module named after no concept."""
+    """Return the modules whose names describe no concept."""
     path, _, _ = source
     return (
         [str(path)] if {part.removesuffix(".py") for part in path.parts} & FORBIDDEN_NAMES else []
@@ -296,7 +297,7 @@ def ambiguous_classes(modules: Iterable[Source]) -> list[str]:
 
 @dataclass
 class Findings:
-    """What the rules find in the product, whose modules are parsed once for all of them."""
+    """The rules' findings in the product, whose modules are parsed once for all rules."""
 
     wrong_imports: list[str] = field(default_factory=list)
     stray_sqlite: list[str] = field(default_factory=list)

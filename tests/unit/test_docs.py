@@ -104,7 +104,7 @@ def test_missing_markers_are_an_error(generator: ModuleType) -> None:
 
 
 def links(path: Path) -> list[str]:
-    """Links of a page to files and headings of the repository that are not there."""
+    """Return a page's links to files or headings that do not exist in the repository."""
     wrong = []
     for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text()):
         if target.startswith("http"):

@@ -1,4 +1,4 @@
-"""An error that crosses processes is the same on the other side."""
+"""An error is unchanged after it has been sent to another process."""
 
 import copy
 import pickle

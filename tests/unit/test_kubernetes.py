@@ -15,7 +15,7 @@ from raytx.doctor.cluster import HEALTH_CHECKS
 
 TEXT = (Path(__file__).parents[2] / "docs/examples/kubernetes.yaml").read_text()
 KUBERNETES = "1.34"
-# No package has KubeRay's definition
+# KubeRay's CRD is not available from any package, so it has to be supplied.
 CRD = os.environ.get("KUBERAY_CRD")
 MISTAKES = [
     ("stringData:", "stringdata:"),

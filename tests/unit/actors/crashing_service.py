@@ -1,4 +1,4 @@
-"""A service whose handlers end or hang their process, and a program that runs it without Ray.
+"""A service whose handlers kill or hang their process, and a program that runs it without Ray.
 
 The program reads a `Life` from each line of its input, and runs it in a forked process, which is
 much quicker than a new interpreter. It prints the replies, or null if the process did not survive.
@@ -35,7 +35,7 @@ from raytx.orchestrator.wire.records import encode
 
 
 class Life(msgspec.Struct):
-    """What one process of the service is sent."""
+    """The messages sent to one process of the service."""
 
     data: str
     commands: list[Command] = []
@@ -43,7 +43,7 @@ class Life(msgspec.Struct):
     run: str = "first"
     is_fixed: bool = False
     settings: dict = {}
-    # Makes the queries a snapshot, at whose position these transactions are committing
+    # If set, the queries form a snapshot at whose position these transactions are committing.
     committing: list[str] | None = None
 
 
@@ -160,7 +160,7 @@ if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     for line in sys.stdin:
         if not os.fork():
-            # A life that neither ends nor answers must not outlast the test
+            # A process that hangs must not outlive the test.
             signal.alarm(60)
             asyncio.run(live(msgspec.json.decode(line, type=Life)))
         if os.wait()[1]:

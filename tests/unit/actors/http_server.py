@@ -11,7 +11,7 @@ from http.client import responses
 
 
 class Request:
-    """A request as it came."""
+    """A request as it was received."""
 
     def __init__(self, head: bytes, body: bytes) -> None:
         first, *lines = head.decode().splitlines()
@@ -26,7 +26,7 @@ class Request:
 
 
 class Server:
-    """Answers each request with the next of its answers, the last one again and again.
+    """Answers each request with the next configured answer, and keeps repeating the last one.
 
     An answer is the bytes to send, or a function of the request that returns them. b"" sends
     nothing and leaves the connection open.
@@ -73,19 +73,19 @@ async def served(
 
 
 def answer(status: int, content: object = b"", *headers: str) -> bytes:
-    """A whole answer; content that is no bytes becomes JSON."""
+    """Build a complete response; content that is not bytes is encoded as JSON."""
     body = content if isinstance(content, bytes) else json.dumps(content).encode()
     lines = [f"HTTP/1.1 {status} {responses[status]}", f"content-length: {len(body)}", *headers]
     return "\r\n".join([*lines, "", ""]).encode() + body
 
 
 def yes(result: object = None) -> Callable[[Request], bytes]:
-    """A yes for the step that the request is for."""
+    """A yes vote for the request's step."""
     return lambda request: answer(200, {"key": request.message["key"], "result": result})
 
 
 def no(code: object, message: str = "") -> Callable[[Request], bytes]:
-    """A no for the step that the request is for."""
+    """A no vote for the request's step."""
     return lambda request: answer(
         409, {"key": request.message["key"], "code": code, "message": message}
     )

@@ -103,7 +103,7 @@ def rollback(number: int, step: str = "s", execution: int = ALL_EXECUTIONS) -> C
 
 
 def brief(reply: Reply) -> tuple[Any, ...]:
-    """The transaction's number, then what was seen, awaited (key and holder), or went wrong."""
+    """Summarize a reply: the transaction's number, then its reads, wait (key, holder) or error."""
     number = int(reply.transaction[-10:], 16)
     if reply.lock is not None:
         return number, "waits", reply.lock.key, int(reply.lock.holder[-10:], 16)

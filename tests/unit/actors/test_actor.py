@@ -46,7 +46,7 @@ class Held(BaseModel):
 
 
 class Purse(Service):
-    """Holds amounts; the slow operation waits for a gate first."""
+    """Holds amounts; its slow operation first waits for a gate to open."""
 
     name = "purse"
 
@@ -101,7 +101,7 @@ app = App([purse], [])
 
 
 class Owner:
-    """Stands for log and shards: has decisions, and records registrations."""
+    """A fake for the log and the shards, which serves decisions and records registrations."""
 
     def __init__(self) -> None:
         self.registered: list[tuple[str, int]] = []
@@ -138,7 +138,7 @@ def stored_rows(rig, transaction: str) -> list[LedgerRow]:
 
 
 class OneLoop(ServiceProcess):
-    """The calls to the outside run on the test's loop, which opens their gate."""
+    """Runs external calls on the test's event loop, which also opens their gate."""
 
     def make_call_thread(self, service: str) -> CallThread:
         return CallsOnSameLoop()
@@ -158,7 +158,7 @@ class Rig:
         self.host = ServiceActor(spec, self.owner, process())
 
     async def exchange(self, *commands, sender="shard-0", incarnation="a", **more):
-        """Collect replies, as a shard does, until every message has a final one."""
+        """Collect replies, as a shard does, until every message has a final reply."""
         payload = encode(CommandBatch(1, sender, incarnation, list(commands), **more))
         while True:
             replies = msgspec.msgpack.decode(
@@ -203,7 +203,7 @@ def message(kind, number=1, *, amount=10, operation="hold", epoch=1, attempt=1):
 async def until(condition):
     """Wait until other tasks of this event loop have made a condition true."""
     async with asyncio.timeout(10):
-        # What is waited for has no event, and no hook is put in for a test
+        # Poll, because the condition has no event and the product gets no hooks just for tests.
         while not condition():
             await asyncio.sleep(0.005)
 
@@ -401,12 +401,12 @@ async def test_a_failed_external_call_is_a_transient_error(rig_of, amount):
     assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
     assert len(rig.host._async_calls) == 0
     (row,) = stored_rows(rig, txn(1))
-    # What became of the call nobody knows
+    # The outcome of the call is unknown.
     assert row.state == "ASKED"
 
 
 async def test_a_retry_that_races_with_the_answer_makes_no_second_call(rig_of, monkeypatch):
-    """Otherwise that call may do something outside, while the row says that it was refused."""
+    """A second call could have an external effect while the row records a refusal."""
     rig, ran, release = rig_of(), threading.Event(), threading.Event()
 
     def slow(runner, store, works, *more):
@@ -513,7 +513,7 @@ async def test_small_batches_run_on_the_event_loop_if_writes_are_fast(rig_of, mo
         return run(*args)
 
     monkeypatch.setattr(host_module, "run_batch", located)
-    # A call without its answer is held for longer
+    # A call that had no answer would be held for longer than this timeout.
     async with asyncio.timeout(HOLD_S_MAX / 2):
         for number in range(writer_module.QUICK_JOBS + 5):
             assert (await rig.one(message(P, number, amount=1))).status is Status.YES

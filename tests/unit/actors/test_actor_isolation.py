@@ -46,7 +46,7 @@ from unit.actors.scripted_services import (
 
 
 class Rig(ServiceProcess):
-    """A service's process in memory; it also stands for the log and the shards."""
+    """An in-memory service process, which also fakes the log and the shards."""
 
     def __init__(self, service) -> None:
         super().__init__()
@@ -112,7 +112,7 @@ class Rig(ServiceProcess):
         return list(map(brief, msgspec.msgpack.decode(answer, type=ReplyBatch).replies))
 
     async def read(self, sequence, *lines, committing=(), history=""):
-        """What a snapshot sees, or the code of its error."""
+        """Return the values that a snapshot sees, or its error code."""
         reply = await self.reply(Position(sequence, history, list(committing)), *lines)
         return reply.code or decode_plain(reply.answer)["values"]
 
@@ -249,7 +249,7 @@ async def test_a_service_ahead_of_the_snapshot_undoes_its_later_commits(start) -
     await rig.read(0)
     await rig.send(hold(1, "a"), hold(2, "b"), stamp=1)
     await rig.send(commit(1, execution=0), hold(3, "c"), stamp=2)
-    # A lower stamp of another shard, then the answer to an inquiry
+    # Commit with a lower stamp from another shard, and then through the reply to an inquiry.
     await rig.send(hold(4, "d"), stamp=1)
     rig.stamp, rig.decisions = 3, {txn(2): commit(2, execution=0, attempt=0)}
     await until(lambda: txn(2) not in {key[0] for key in rig.actor._store.open_keys()})
@@ -372,7 +372,7 @@ async def test_open_steps_are_read_in_pages_and_none_is_missed(start, monkeypatc
     await rig.send(*(hold(number, str(number)) for number in range(30)))
     await rig.start(in_doubt_after_ms=100)
     assert len(rig.actor._in_doubt) == 2
-    # The shards know nothing during the first pass, and then all but one flow sleeps
+    # The shards give no answers during the first pass. After that, all flows but one are asleep.
     await until(lambda: txn(29) in {inquiry.transaction for inquiry in rig.routine})
     assert len(rig.actor._in_doubt) == 5
     rig.sleeping = {txn(number) for number in range(30) if number != 20}

@@ -1,4 +1,4 @@
-"""An app's code finds what its module has set up: the decimal context, and asyncio clients."""
+"""App code sees the decimal context and the asyncio clients that its module set up."""
 
 import asyncio
 import decimal
@@ -120,7 +120,7 @@ app = App([Purse()], [])
 def write_app(tmp_path, monkeypatch):
     """Returns a function that writes a module, and returns the import path of its app."""
     monkeypatch.syspath_prepend(tmp_path)
-    # Restored after the test
+    # This makes monkeypatch restore the value after the test.
     monkeypatch.setattr(user_code, "_app_decimal", None)
     monkeypatch.setattr(user_code, "_is_customised", False)
 

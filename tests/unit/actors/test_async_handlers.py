@@ -1,4 +1,4 @@
-"""`async def` handlers, which work at a provider: rows, keys, unknown effects, refusals."""
+"""`async def` handlers that call a provider: rows, keys, unknown effects and refusals."""
 
 from __future__ import annotations
 
@@ -57,14 +57,15 @@ class Cards(Service):
         self.captured: set[str] = set()
         self.calls: list[tuple[str, str, int]] = []
         self.keys: set[str] = set()
-        # What the next calls do besides their work: an exception or an answer
+        # The exception to raise or the answer to return after each of the next calls has done its
+        # work.
         self.next: list[object] = []
         self.gate: asyncio.Event | None = None
 
     async def _called(self, part: str, call: Call) -> object:
         key = call.request_key.removeprefix(call.key)
         if part == "rollback unknown":
-            # A provider would do nothing for a key that it has seen
+            # A real provider would ignore a key that it has already seen.
             assert call.request_key not in self.keys
             self.keys.add(call.request_key)
             key = key[: len("-rollback")]
@@ -102,7 +103,7 @@ class Cards(Service):
 
 
 class OwnCards(Service):
-    """The same operation after a new deployment: it works on the state."""
+    """The same operation after a redeployment, now implemented on the service's own state."""
 
     name = "cards"
 
@@ -140,7 +141,7 @@ class Office:
         )
 
     async def restart(self) -> None:
-        """End the process, so that the effect of its calls is unknown."""
+        """Stop the process, so that the effect of its calls is unknown."""
         await self.calls.close()
         self.start()
 
@@ -219,7 +220,7 @@ async def test_a_prepared_step_is_rolled_back_with_its_result(office: Office) ->
 
 @pytest.mark.parametrize("ended", ["process died", "still running", "raised"])
 async def test_an_unknown_effect_is_undone_twice(office: Office, ended: str) -> None:
-    """The second time a request that was under way has arrived, and nothing can overtake."""
+    """By the second rollback, any request in flight has arrived and cannot overtake it."""
     if ended == "raised":
         office.cards.next = [ConnectionResetError("lost")]
         assert (await office.ask(Kind.PREPARE)).status is Status.ERROR
@@ -253,7 +254,7 @@ async def test_a_repeated_prepare_during_the_rollback_makes_no_call(office: Offi
 
 
 async def test_a_prepare_after_a_failed_rollback_is_also_undone_twice(office: Office) -> None:
-    """A delayed copy of it calls again, however long ago the first rollback was."""
+    """A delayed copy of the prepare calls again, however long ago the first rollback was."""
     office.cards.next = [ConnectionResetError("lost"), ConnectionResetError("down")]
     await office.ask(Kind.PREPARE)
     assert (await office.ask(Kind.ROLLBACK)).status is Status.ERROR
@@ -291,7 +292,7 @@ async def test_a_refusal_is_final_only_if_no_other_call_can_have_had_an_effect(
     assert office.row() is RowState.REFUSED
     office.cards.next = [TimeoutError(), Refused("DECLINED")]
     assert (await office.ask(Kind.PREPARE, number=2)).status is Status.ERROR
-    # A shard that starts again counts from 1
+    # A restarted shard counts attempts from 1 again.
     assert (await office.ask(Kind.PREPARE, number=2)).code == "DECLINED"
     assert office.row(2) is RowState.ASKED
     assert (await office.ask(Kind.ROLLBACK, number=2)).status is Status.ACK
@@ -386,10 +387,15 @@ async def test_while_the_probes_fail_new_transactions_are_refused(office: Office
     assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
     reply = await office.ask(Kind.PREPARE, 2, number=9)
     assert (reply.status, reply.code) == (Status.NO, "E_UNAVAILABLE")
+<<<<<<< Updated upstream
     # What the error says is about another transaction
     assert reply.message == "the provider of cards is not responding: ConnectionRefusedError"
+=======
+    # The error's own text is omitted, because it concerns another transaction.
+    assert reply.message == "the provider of cards does not answer: ConnectionRefusedError"
+>>>>>>> Stashed changes
     assert office.row(9) is None
-    # New transactions find out that it answers again
+    # New transactions act as probes, and detect that the provider has recovered.
     office.now_s += 10
     for number in range(10, 13):
         assert (await office.ask(Kind.PREPARE, number=number)).status is Status.YES
@@ -446,7 +452,7 @@ class OddError(Exception):
         (URLError(ConnectionRefusedError()), True),
         (HTTPError("", 503, "", Message(), BytesIO()), True),
         (HTTPError("", 402, "", Message(), BytesIO()), False),
-        # A number of its own, such as that of a closed web socket
+        # A number that is not an HTTP status, such as a WebSocket close code.
         (HttpError(1006), False),
         (OddError(), False),
         (HttpError(402), False),
@@ -509,7 +515,7 @@ async def test_a_task_of_a_call_that_exits_leaves_the_thread_running() -> None:
 
 
 async def test_a_call_abandoned_while_the_thread_was_blocked_never_starts() -> None:
-    """Its transaction may have been rolled back since."""
+    """The call's transaction may have been rolled back in the meantime."""
     thread, started = CallThread("calls-test"), []
     blocking, free = threading.Event(), threading.Event()
 
@@ -582,7 +588,7 @@ HALF_AN_EMOJI = json.loads('"Ada \\ud83d"')
     ],
 )
 def test_text_that_is_not_utf_8_fails_its_step_only(office: Office, answer) -> None:
-    """A provider may cut a text in the middle of a character."""
+    """A provider may truncate a string in the middle of a character."""
 
     class Odd(OwnCards):
         def prepare_charge(self, state: State, request: Charge) -> Authorization | Refused | NotYet:

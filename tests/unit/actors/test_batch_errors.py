@@ -210,7 +210,7 @@ def test_the_external_call_runs_before_the_handler(
     )
     reply = rig.one(kind, operation=operation, answer="!")
     assert (reply.status, rig.done) == (status, ["pen!"])
-    # The row answers: nobody is asked again
+    # The reply comes from the ledger row, without a second external call.
     assert rig.one(kind, operation=operation).status is status
 
 
@@ -293,7 +293,7 @@ def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.epochs() == {7: 4}
     sequence = rig.store.tables.database.sequence
-    # Nothing to write: no commit, no sync
+    # A batch with nothing to write causes no commit and no sync.
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.tables.database.sequence == sequence
 
@@ -371,7 +371,7 @@ def test_a_request_that_is_not_msgpack_is_refused_durably(rig: Rig, request_: by
 
 
 def test_a_cached_request_is_used_only_for_its_own_row(rig: Rig) -> None:
-    """The row was written again since: its own request is decoded."""
+    """If the row has been rewritten, its own request is decoded instead of the cached one."""
     rig.one(P)
     row = rig.row()
     other = msgspec.structs.replace(row, request=encode_plain({"what": "ink"}))

@@ -1,4 +1,4 @@
-"""More calls than turns: a backlog drains without a call that is wasted."""
+"""With more calls than the concurrency limit, the backlog drains without wasted calls."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Slow(Service):
 
 
 def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
-    """Start all steps at once, of which none may fail; returns when the calls of each began."""
+    """Start all steps at once, require that none fails, and return their calls' start times."""
     service, answered, failed = Slow(), [], []
 
     async def run() -> None:
@@ -78,6 +78,6 @@ def test_time_in_the_queue_does_not_count_towards_the_call_timeout(kind: Kind) -
 
 def test_an_unknown_effect_is_undone_twice_only_if_the_first_call_began_too_early() -> None:
     began_s = drain(Kind.ROLLBACK, None)
-    # Those that began after 0, 1 and 2 s
+    # Only the calls that began after 0, 1 and 2 s are undone twice.
     assert sum(map(len, began_s)) == STEPS + 3 * TURNS
     assert min(times[-1] for times in began_s) >= began_s[0][0] + Slow.call_ms_max / 1_000

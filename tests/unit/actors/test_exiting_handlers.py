@@ -1,4 +1,4 @@
-"""App code that tries to end its process fails one message; the service goes on."""
+"""App code that tries to exit its process fails one message, and the service keeps running."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 
-# as the libraries that are written in Rust raise it
+# Libraries written in Rust raise this exception.
 PanicException = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})
 
 
@@ -52,7 +52,7 @@ class Done(BaseModel):
 
 
 class Tools(Service):
-    """Runs code that was written as a command."""
+    """Runs code that was written as a command-line program."""
 
     name = "tools"
 

@@ -1,4 +1,4 @@
-"""Simulated failures: reproducible, from outside, and off by default."""
+"""Injected faults are reproducible, configured from outside the service, and off by default."""
 
 from typing import Any
 

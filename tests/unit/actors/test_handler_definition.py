@@ -151,7 +151,7 @@ def test_a_member_that_cannot_be_called_is_refused_with_its_class(members, membe
 
 
 class Part(Service):
-    """What a subclass inherits."""
+    """A base class whose handlers a subclass inherits."""
 
     name = "part"
 

@@ -23,12 +23,12 @@ from raytx.orchestrator.rpc.http_connections import (
 from unit.actors.http_server import answer, served
 
 BURST = 20
-# They outlive the event loops of their tests, whose end closes them
+# These objects outlive their tests' event loops, which close them on shutdown.
 KEPT: list[Connections] = []
 
 
 async def calls_after_a_burst(method: str) -> tuple[int, int]:
-    """How often one more request calls this method of a connection, and how many were opened."""
+    """Count one more request's calls to a connection method, and the connections opened."""
     async with served(answer(200)) as server:
         KEPT.append(connections := Connections(server.url, 60, None))
         await asyncio.gather(*(connections.send({}, b"x") for _ in range(BURST)))

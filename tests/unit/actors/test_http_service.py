@@ -1,4 +1,4 @@
-"""`HttpService`: what it sends, what its answers mean, and what it says about wrong ones."""
+"""`HttpService`: its requests, its reading of responses, and its errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SECRET = "whsec_" + base64.b64encode(b"0123456789abcdefghijklmn").decode()
 CERTIFICATE = Path(__file__).with_name("self_signed.pem")
 URL = "http://127.0.0.1:1/"
 NOTHING = JsonObject({})
-# They outlive the event loops of their tests, whose end closes their connections
+# These services outlive their tests' event loops, which close their connections on shutdown.
 SERVICES: list[Service] = []
 LATER = answer(202, b"", "retry-after: 30")
 
@@ -100,7 +100,7 @@ async def test_messages_are_json_and_the_same_at_every_attempt() -> None:
     headers = [one.headers for one in server.requests]
     *keys, new = [one["idempotency-key"] for one in headers]
     assert keys == ["t1-step-prepare", "t1-step-commit", "t1-step-rollback"]
-    # A rollback without a result has to be done, whatever was done before
+    # A rollback without a result must always be executed, regardless of earlier rollbacks.
     assert new.startswith("t1-step-rollback-")
     assert [one["raytx-attempt"] for one in headers] == ["1", "1", "1", "2"]
     assert {one["content-type"] for one in headers} == {"application/json"}
@@ -217,7 +217,7 @@ async def test_a_silent_or_missing_server_gives_an_error() -> None:
         with pytest.raises(IndefiniteError, match="no answer in time") as raised:
             await ask(award(server.url, call_ms_max=50), Kind.PREPARE)
         assert is_unreachable(raised.value)
-    # Bound and not listening: nobody else can have the port
+    # The socket is bound but not listening, so no other process can take the port.
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(IndefiniteError, match="no connection") as raised:
@@ -338,7 +338,7 @@ def test_a_simulation_names_the_stand_in_that_is_missing() -> None:
 
 
 class Mixed(HttpService):
-    """Has an operation of its own beside the declared one."""
+    """Has its own operation in addition to the declared one."""
 
     call_ms_max = 5_000
 

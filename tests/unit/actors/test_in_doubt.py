@@ -1,4 +1,4 @@
-"""When a service asks for the decisions of its prepared steps."""
+"""Tests when a service inquires about the decisions for its prepared steps."""
 
 from itertools import pairwise
 

@@ -1,4 +1,4 @@
-"""A locking step locks everything that its result reads, and a state ends with its handler."""
+"""A locking step locks every key that its result reads, and a `State` expires with its handler."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Streamed(BaseModel):
         return list(values)
 
 
-# What the next serializer or validator does
+# The actions that the next serializer or validator runs.
 _pending: list[Callable[[], Any]] = []
 
 

@@ -1,4 +1,4 @@
-"""The lock table against a naive one, and its cost beside many waiters and holders."""
+"""Compares the lock table with a naive one, and checks its cost with many waiters and holders."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def check(table: LockTable, wounded: set[str]) -> None:
         claims, blocked_on = table._claims[waiter.key], waiter.blocked_on
         assert claims in (waiter.modes, {blocked_on: waiter.modes[blocked_on]})
         holders, older = in_the_way(table, transaction, claims)
-        # A step may wait a little longer where its transaction has another step here
+        # A step may wait slightly longer if its transaction has another step at this service.
         assert (
             holders or older or len(table.waiters_of(transaction)) > 1 or table.rows_of(transaction)
         )
@@ -107,7 +107,7 @@ def test_the_lock_table_agrees_with_a_naive_one_and_always_makes_progress(
             wake(table)
             wounded.update(table.take_wounds())
             check(table, wounded)
-        # A waiter that nobody holds up would be stuck for ever
+        # A waiter that has no blocker would be stuck forever.
         while table.waiting:
             assert table.rows(), seed
             holder = table.rows()[0].row.transaction
@@ -143,7 +143,7 @@ def test_the_oldest_waiter_goes_first_whichever_key_was_freed_first() -> None:
 def test_endless_younger_steps_do_not_starve_a_writer(mode, keys, rounds_max) -> None:
     """Each key is taken again before it is released, so that the keys are never free together."""
     table, names = LockTable(), (f"young {number:04}" for number in count())
-    # An older waiter that is stuck elsewhere makes no difference
+    # An older waiter that is blocked on another key makes no difference.
     ask(table, "0 parked", {"other": EXCLUSIVE})
     ask(table, "1 stuck", {"other": EXCLUSIVE})
     for key in keys:

@@ -1,4 +1,4 @@
-"""A snapshot with many queries is answered in parts, at one state, while batches go on."""
+"""A snapshot with many queries is answered in parts from one state, while batches continue."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def ask(rig: Rig, count: int, sequence: int = 1) -> list:
 
 
 async def write(rig: Rig, number: int, *lines: str) -> None:
-    """Commit at the position `number`, and let the undo log forget all earlier ones."""
+    """Commit at position `number`, and let the undo log forget all earlier positions."""
     await rig.send(prepare(number, *lines), stamp=number)
     rig.now_ms += views.UNDO_MS + 1
     await rig.send(commit(number), stamp=number)

@@ -1,4 +1,4 @@
-"""The count of open rows is right although batches run between its pages."""
+"""The count of open rows is correct even if batches run between its pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How calls of `ask_x` end, through the real runner, store and event loop."""
+"""The ways in which an `ask_x` call can end, with the real runner, store and event loop."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Booked(BaseModel):
 
 
 class Taxis(Service):
-    """Books rides outside; the test decides when the answer comes."""
+    """Books rides at an external provider; the test decides when the answer arrives."""
 
     name = "taxis"
 
@@ -87,7 +87,7 @@ class Office:
         )
 
     async def restart(self) -> None:
-        """End the process, so that the outcome of its calls is unknown."""
+        """Stop the process, so that the outcome of its calls is unknown."""
         await self.asking.close()
         self.start()
 
@@ -127,7 +127,7 @@ def office(tmp_path: Path) -> Iterator[Office]:
 
 
 def soon() -> tuple[bytes, Callable[[], None]]:
-    """A request for a ride in the near future, and a function that waits until that is past."""
+    """A request for a ride in the near future, and a function that waits until it expires."""
     at = datetime.now(UTC) + timedelta(seconds=0.3)
 
     def passes() -> None:
@@ -163,7 +163,7 @@ async def test_an_answer_that_arrives_after_the_requests_expiry_still_counts(
 
 
 async def test_a_rollback_stays_open_as_long_as_the_call_raises(office: Office) -> None:
-    """Nobody knows what was done outside; the shard parks the step after a number of attempts."""
+    """The external effect is unknown; the shard parks the step after several attempts."""
     request, _ = soon()
     office.taxis.gate.set()
     office.taxis.error = ConnectionError("the line is dead")

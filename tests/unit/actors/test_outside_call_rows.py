@@ -1,4 +1,4 @@
-"""The ledger rows of steps with an `ask_x`, and how their rollback undoes what was done outside."""
+"""The ledger rows of steps with an `ask_x`, and how their rollback undoes the external effect."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_answer
     assert waits.work.call.request == encode_plain({"label": "a"})
     (undone,) = desk.run(replace(waits.work, answer=answer))
     assert undone.reply.status is status
-    # A step is parked by its code
+    # An error reply needs a code, because the shard uses the code to park the step.
     assert undone.reply.code or status is Status.ACK
     assert (desk.row().state, desk.state()) == (row, state)
     desk.reopen()
@@ -152,7 +152,7 @@ def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_answer
 
 
 def test_a_resolved_rollback_calls_nothing_even_if_its_operation_is_gone(desk: Desk) -> None:
-    """The call may fail for ever, and nothing is held here before it has returned."""
+    """The call might fail forever, and the service holds nothing until the call has returned."""
     desk.run(work(Kind.PREPARE))
     desk.runner = BatchRunner("carrier", {}, desk.store)
     rollback = work(Kind.ROLLBACK, operation="")
@@ -204,7 +204,7 @@ def test_a_result_that_is_too_long_is_undone_with_its_refusal(desk: Desk) -> Non
 def test_the_row_of_a_call_survives_retention_and_a_full_disk(desk: Desk) -> None:
     desk.run(work(Kind.PREPARE))
     assert desk.run(work(Kind.PREPARE, number=2), admitting=False)[0].reply.code == "E_DISK_FULL"
-    # Nothing left: no call may
+    # With no space left at all, no external call may start.
     assert desk.row(2) is None
     assert (
         desk.run(work(Kind.PREPARE, answer="yes"), admitting=False)[0].reply.code == "E_DISK_FULL"

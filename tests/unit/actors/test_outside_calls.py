@@ -47,7 +47,7 @@ def test_a_retry_joins_a_running_call_and_duplicates_only_a_hanging_one(
     second = calls.join(again, CALL_AGAIN_MS)
     assert second is not None
     assert (second.kind, second.request) == (Kind.PREPARE, TEN)
-    # Two are enough
+    # At most two calls run at once.
     assert calls.join(again, 10 * CALL_AGAIN_MS) is None
     works = calls.answered(KEY, "yes")
     assert [work.answer for work in works] == ["yes"] * 4
@@ -60,7 +60,7 @@ def test_a_failure_counts_when_no_other_call_is_under_way() -> None:
     calls.join(prepare(), 0)
     calls.join(prepare(2), CALL_AGAIN_MS)
     assert calls.failed(KEY) == []
-    # In the place of the one that failed
+    # A new call replaces the failed call.
     assert calls.join(prepare(3), 2 * CALL_AGAIN_MS) is not None
     assert calls.failed(KEY) == []
     assert [work.command.attempt for work in calls.failed(KEY)] == [1, 2, 3]
@@ -89,7 +89,7 @@ def test_a_different_request_does_not_share_the_answer() -> None:
 def test_each_waiting_sender_is_notified_once_that_the_call_is_running() -> None:
     calls = OutsideCalls()
     calls.join(prepare(), 0)
-    # Nobody to tell
+    # This message has no sender to notify.
     calls.join(rollback(peer=""), 0)
     assert calls.reports(REPORT_AFTER_MS - 1) == []
     (report,) = calls.reports(REPORT_AFTER_MS)
@@ -114,7 +114,7 @@ class Amount(BaseModel):
 
 
 class Bank(Service):
-    """Its calls take so many seconds, one after the other; it notes when each has ended."""
+    """Its successive calls take the given numbers of seconds; it records when each one ends."""
 
     name = "bank"
 
@@ -148,7 +148,7 @@ class ImpatientBank(Bank):
 
 
 async def results_of(bank: Bank, messages: dict[int, Work]) -> list[str]:
-    """Let messages arrive at their seconds; return the answer or error that each one gets."""
+    """Deliver messages at the given times, and return the answer or error that each one gets."""
     results: list[str] = []
 
     def answered(works: list[Work]) -> None:
@@ -173,7 +173,8 @@ async def results_of(bank: Bank, messages: dict[int, Work]) -> list[str]:
 
 
 GIVEN_UP = "ask_hold had not returned after 60 s"
-# The service, messages by the second of their arrival, when the calls end, what each message gets
+# Each case has the service, the messages by arrival time in seconds, the calls' end times, and each
+# message's result.
 ENDS = {
     "hangs": (Bank(HOUR_S), {0: prepare()}, [60], GIVEN_UP),
     "answers in time": (Bank(59), {0: prepare()}, [59], "yes"),

@@ -18,13 +18,13 @@ class Traffic:
         self.provider = Provider("cards", BreakerPolicy(), lambda: self.now_s)
 
     def fail(self, transactions, error):
-        """A second in which each transaction is retried once."""
+        """Simulate one second in which each transaction is retried once."""
         self.now_s += 1
         for transaction in transactions:
             self.provider.failed(transaction, error, "failed")
 
     def admitted(self, count):
-        """How many of so many new transactions may call; those that do get an answer."""
+        """Count how many new transactions may call the provider; those calls succeed."""
         admitted = sum(self.provider.may_begin() for _ in range(count))
         for _ in range(admitted):
             self.provider.answered()
@@ -65,7 +65,7 @@ def test_a_second_outage_reopens_the_breaker(error):
 
 
 def outage(seconds):
-    """Traffic in which the breaker has opened, and all probes have failed for so many seconds."""
+    """Simulate an outage in which the breaker opens and all probes fail for a given time."""
     traffic = Traffic()
     for _ in range(4):
         traffic.fail(STUCK, ServerError())

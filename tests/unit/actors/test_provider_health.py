@@ -1,4 +1,4 @@
-"""Which errors of a call say something about the provider's health."""
+"""Tests which errors of an external call count against the provider's health."""
 
 from __future__ import annotations
 

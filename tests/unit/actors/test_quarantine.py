@@ -1,4 +1,4 @@
-"""A step or query that ends or hangs its service is found and refused; all others go on."""
+"""A step or query that kills or hangs its service is found and refused; others continue."""
 
 import json
 import subprocess
@@ -32,20 +32,20 @@ def program():
 
 
 class Lives:
-    """Runs one process of the service after the other, on the same data."""
+    """Runs successive processes of the service on the same data."""
 
     def __init__(self, program, data):
         self._program, self._data = program, str(data)
 
     def one(self, *commands, **options):
-        """The replies; None if the process ended before it gave them."""
+        """Run one process and return its replies, or None if it died before replying."""
         life = {"data": self._data, "commands": commands, **options}
         self._program.stdin.write(msgspec.json.encode(life) + b"\n")
         self._program.stdin.flush()
         return json.loads(self._program.stdout.readline())
 
     def until_answered(self, *commands, **options):
-        """Repeat the messages as a shard does; returns the number of crashes and the replies."""
+        """Retry the messages as a shard does; return the number of crashes and the replies."""
         for crashes in range(2 * CRASHES_MAX):
             if (replies := self.one(*commands, **options)) is not None:
                 return crashes, replies
@@ -96,7 +96,7 @@ def test_a_handler_that_hangs_is_refused(lives):
 
 
 def test_a_crashing_prepare_is_refused_and_can_be_rolled_back(lives):
-    # The first process marks nothing
+    # The first process marks no suspects, so there is one extra crash.
     assert lives.until_answered(message(P, 1, at="prepare"), message(P, 2)) == (
         CRASHES_MAX + 1,
         [REFUSED, "YES"],
@@ -186,7 +186,7 @@ def test_quarantine_works_on_postgres(program, postgres_url):
 
 
 class Successors:
-    """Opens the quarantine of one store again and again, in this process."""
+    """Reopens the quarantine of one store repeatedly, in this process."""
 
     MARK = Mark(make_id(1_000, 3, 1, 1), "label", Kind.COMMIT)
 

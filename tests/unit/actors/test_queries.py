@@ -53,7 +53,7 @@ class Text(BaseModel):
 
 
 class Purses(Service):
-    """What is paid is held until the commit."""
+    """Payments are held until the commit."""
 
     name = "purse"
 
@@ -89,7 +89,7 @@ class Purses(Service):
 
     def query_endless(self, state: State, request: Owned) -> Text:
         while True:
-            # As careless code does
+            # Swallow every exception, as careless code does.
             with contextlib.suppress(Exception):
                 state.get(request.owner)
 
@@ -201,7 +201,7 @@ async def test_a_failed_query_names_its_problem_and_does_not_affect_others(
 async def test_all_waiting_queries_are_answered_in_one_job(
     actor: ServiceActor, monkeypatch
 ) -> None:
-    # A job also ends when its time is over, which depends on the machine
+    # A job also ends when its time slice expires, which would make this test depend on the machine.
     monkeypatch.setattr(query_server, "TURN_S", 3_600)
     await pay(actor, Kind.PREPARE)
     jobs: list[Any] = []
@@ -215,7 +215,7 @@ async def test_all_waiting_queries_are_answered_in_one_job(
     callers = [ask(actor, *[("purse", ANN)] * 5) for _ in range(20)]
     answers = await asyncio.gather(*callers)
     assert [len(replies) for replies in answers] == [5] * 20
-    # The first call leaves alone, the others gather behind it
+    # The first call runs alone, and the others queue up behind it for one more job.
     assert len(jobs) == 2
 
 
@@ -338,7 +338,7 @@ def no_answer(self: Any, state: State, request: Owned) -> None: ...
     ],
 )
 def test_an_invalid_query_is_refused_when_it_is_called(name: str, method: Any, says: str) -> None:
-    """Not before: services of the first release may have helpers with such names."""
+    """Not refusing it earlier lets first-release services keep helpers with such names."""
     wrong = type("Wrong", (Service,), {"name": "wrong", name: method})()
     assert wrong.bound_queries == {}
     with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION") as caught:

@@ -1,4 +1,4 @@
-"""Values in result fields of several types keep their type in commit and rollback."""
+"""Values in union-typed result fields keep their type in commit and rollback."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Quote(BaseModel):
 
 
 EAST = timezone(timedelta(hours=2))
-# With the results that callers and request builders get
+# Each quote is paired with the result that callers and request builders receive.
 QUOTES: dict[str, tuple[Quote, Any]] = {
     "decimal": (
         Quote(details={"price": Decimal("9.90")}),
@@ -79,7 +79,7 @@ QUOTES: dict[str, tuple[Quote, Any]] = {
 
 
 class Quotes(Service):
-    """Fails if commit or rollback gets another result than prepare returned."""
+    """Fails if commit or rollback receives a result other than the one that prepare returned."""
 
     name = "quotes"
 
@@ -110,7 +110,7 @@ def test_a_result_keeps_its_types_and_is_reported_as_plain_data(
     store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "run"))
     runner = BatchRunner("quotes", Quotes().bound, store)
     told = QUOTES[which][1]
-    # The second time it is the stored vote
+    # The second prepare returns the stored vote.
     for _ in range(2):
         vote = run(Kind.PREPARE)
         assert (vote.status, decode_plain(vote.result)) == (Status.YES, told)

@@ -1,4 +1,4 @@
-"""The rules of locking steps at one service, with the real store; without an actor."""
+"""The rules for locking steps at one service, with the real store but without an actor."""
 
 from __future__ import annotations
 

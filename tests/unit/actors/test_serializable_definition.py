@@ -1,4 +1,4 @@
-"""A serializable service has only `transact_x` operations; mistakes say what to write."""
+"""A serializable service has only `transact_x` operations; errors say how to fix the class."""
 
 from __future__ import annotations
 

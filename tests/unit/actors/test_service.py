@@ -120,7 +120,7 @@ def message(kind, number=1, amount=10, *, operation="hold", epoch=1, attempt=1, 
     return Command(txn(number), step, kind, attempt, epoch, operation, request)
 
 
-# definition
+# Definition of a service
 
 
 def test_operations_are_found_by_their_methods():
@@ -210,7 +210,7 @@ def test_a_wrong_definition_names_class_and_method(methods, told):
     assert told in caught.value.message
 
 
-# state
+# State
 
 
 def test_reading_a_value_returns_a_copy():
@@ -260,7 +260,7 @@ def test_missing_and_invalid_keys_raise_errors():
         state[1] = 1  # type: ignore[index]
 
 
-# batches
+# Batches
 
 
 def test_a_prepared_step_can_be_committed(rig):
@@ -379,7 +379,7 @@ def test_the_external_call_runs_first_and_only_if_needed(rig):
 def test_a_rollback_during_the_external_call_is_noticed(rig):
     command, undo = message(P, operation="slow"), message(R, operation="slow")
     assert rig.run(command) == [None]
-    # It waits for the same answer
+    # The rollback waits for the same external call as the prepare.
     assert rig.run(undo) == [None]
     assert [
         reply.status for reply in rig.run(Work(undo, "peer", 20), Work(command, "peer", 20))

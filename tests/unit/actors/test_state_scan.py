@@ -1,4 +1,4 @@
-"""`scan` and iteration go in key order in every kind of state, and read only what they return."""
+"""`scan` and iteration follow key order in every kind of state, and read no extra keys."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def batch_on(store: Store) -> BatchState:
 
 
 def buffered() -> OperationState:
-    """A third of the data each is stored, written by the batch, and written by the handler."""
+    """Split the data in thirds: stored, written by the batch, and written by the handler."""
     wrong = dict.fromkeys([*KEYS[1::3], "a/000-", "a/001-"], "wrong")
     batch = batch_on(filled(MemoryServiceTables(Journal("stock")), DATA | wrong))
     earlier, state = OperationState(batch), OperationState(batch)

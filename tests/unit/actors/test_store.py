@@ -83,7 +83,7 @@ def break_page(path, table):
 )
 def test_a_damaged_named_value_is_refused_and_the_lock_is_free_again(path, damage):
     tamper(path, damage)
-    # The second opening would meet a lock held by this very process
+    # The second open would fail if the first had left the lock held.
     for _ in range(2):
         with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*it is damaged: its meta value"):
             Store(SqliteServiceTables(path, "vault", "run"))
@@ -289,9 +289,9 @@ def test_step_states_are_read_without_requests_and_results(path, store):
 @pytest.mark.parametrize(
     ("sql", "told"),
     [
-        # The judgement knows no such state, so that it finds it
+        # The audit does not know this state, so it reports the rows.
         ("UPDATE ledger SET state = 77", ["77", "77"]),
-        # Left out: the audit names it
+        # The damaged row is skipped, and the audit reports it.
         (f"UPDATE ledger SET txn = x'00' WHERE txn = '{txn(1)}'", ["PREPARED"]),
         (f"UPDATE ledger SET request = x'C1' WHERE txn = '{txn(1)}'", ["PREPARED", "PREPARED"]),
     ],
@@ -327,7 +327,7 @@ def test_purge_keeps_open_exempt_and_recent_rows(store):
 
 
 def test_exemptions_at_the_same_watermark_accumulate(path):
-    """One shard's retention is older and lacks the other shard's new transaction."""
+    """One shard's retention data is older, and lacks the other shard's new transaction."""
     store = Store(SqliteServiceTables(path, "vault", "run"))
     for number, told in enumerate(({txn(3)}, {txn(4)}, set()), 20):
         put(store, [held(number)], retention=Retention(9, frozenset(told)))
@@ -365,7 +365,7 @@ def test_the_store_remembers_that_rows_were_purged(path):
         return seen
 
     put(store, [tombstone(command(3), 1)])
-    # Nothing is as old as that
+    # No row is old enough to be purged by this watermark.
     put(store, [tombstone(command(4), 1)], retention=Retention(2))
     assert told() == [False]
     put(store, [tombstone(command(9), 1)], retention=Retention(4))
@@ -438,7 +438,7 @@ def test_skipped_rows_are_purged_however_many_are_still_open(store):
     count = 3 * PURGE_ROWS_MAX
     put(store, [held(n) for n in range(1, count + 1)])
     assert len(purging(store, Retention(10**6), 5)) == count
-    # The younger one first: the older one takes the purge back once more
+    # Settle the younger row first, so that the older one makes the purge go back again.
     for number in (count, 1):
         put(store, [finished(held(number), command(number, Kind.COMMIT), 9)])
     assert purging(store, Retention(10**6), 4) == {txn(n) for n in range(2, count)}
@@ -480,7 +480,7 @@ def test_new_ids_never_reports_a_stored_id_as_absent():
     stored = {txn(n) for n in range(5)}
     new = RecentIds(max(stored), 20)
     for number in range(5, 400):
-        # Ids do not come quite in order
+        # Ids arrive slightly out of order.
         late = number - 7 if number % 3 else number
         assert not new.absent(txn(late)) or txn(late) not in stored
         new.stored({txn(late)})

@@ -1,4 +1,4 @@
-"""Pydantic models come back from ledger and log as they were, or are refused before a yes."""
+"""Pydantic models round-trip through the ledger and log, or are refused before a yes vote."""
 
 from __future__ import annotations
 
@@ -266,7 +266,7 @@ def test_a_result_reaches_commit_and_rollback_unchanged(tmp_path, value, last, r
     store.close()
     assert done.reply.status is Status.ACK, done.reply
     assert service.given == value
-    # == compares instants
+    # `==` compares only instants and ignores the offset.
     if isinstance(value, Zoned):
         assert service.given.at.isoformat() == value.at.isoformat()
 
@@ -429,7 +429,7 @@ def test_a_strict_model_stays_strict():
         steps=[Step(name="make", service="desk", request=dict, compensation="stop")],
     )
     given = _plain(WHOLE[3])
-    # As JSON has it
+    # The input is given in its JSON form.
     assert saga.validate_input(given) == WHOLE[3]
     for wrong in ({"sizes": ["a"]}, {"at": "soon"}, {"colours": "red"}, {"colours": ["blue"]}):
         with pytest.raises(DefiniteError, match=next(iter(wrong))):
@@ -438,7 +438,7 @@ def test_a_strict_model_stays_strict():
 
 def test_a_datetime_keeps_its_offset_and_its_key_still_matches():
     given = {"at": datetime(2027, 7, 1, 0, 15, tzinfo=timezone(timedelta(hours=2)))}
-    # As it was once stored
+    # This is the form in which earlier releases stored it.
     before = {"at": datetime(2027, 6, 30, 22, 15, tzinfo=UTC)}
     assert _plain(given)["at"].isoformat() == "2027-07-01T00:15:00+02:00"
     assert encode_plain(given) != encode_plain(before)
@@ -476,7 +476,7 @@ print([encode_plain(one).hex() for one in sent])
 
 @pytest.mark.slow
 def test_a_set_is_stored_identically_by_every_process():
-    """Otherwise a repeated submit, or a prepare after a restart, would look like another one."""
+    """Otherwise a resubmit, or a prepare after a restart, would look like a different request."""
     told = {
         subprocess.run(
             [sys.executable, "-c", SETS],
@@ -493,7 +493,7 @@ def test_a_set_is_stored_identically_by_every_process():
     }
     assert len(told) == 1
     assert encode_plain(Tagged(tags=set(), numbers={64, 1, 8})) == encode_plain(
-        # As it always was
+        # These sets are stored as earlier releases stored them.
         {"tags": [], "days": {}, "numbers": list({64, 1, 8})}
     )
 
@@ -541,7 +541,7 @@ class Delivery(BaseModel):
 
 
 def test_a_future_date_can_still_be_committed_after_it_has_passed(tmp_path):
-    """The service was down for a day, or the message waited for so long."""
+    """The service may have been down for a day, or the message delayed for that long."""
 
     class Vans(Service):
         name = "vans"

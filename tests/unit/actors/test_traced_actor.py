@@ -14,7 +14,7 @@ from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.trace_context import span_id_of
 from unit.actors.test_actor import message, purse, rig_of, txn
 
-# The fixture
+# Re-export the fixture.
 __all__ = ["rig_of"]
 
 PLACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-{}-01"
@@ -49,7 +49,7 @@ async def test_every_message_has_its_span(rig_of, tmp_path) -> None:
     rig = rig_of(tracing=f"{__name__}:provider")
     assert (await rig.one(traced())).status is Status.YES
     assert (await rig.one(traced(Kind.COMMIT))).status is Status.ACK
-    # Of a transaction that nobody traces
+    # This message belongs to an untraced transaction.
     assert (await rig.one(message(Kind.PREPARE, 2))).status is Status.YES
     assert asked == [("service-purse", tmp_path)]
     assert [

@@ -146,7 +146,7 @@ def test_the_span_of_a_waiting_message_stays_open_and_a_retry_joins_it(spans, ex
 
 
 class Raising(SpanProcessor):
-    """The provider's only processor: of one among others, newer SDKs keep quiet what it raises."""
+    """Must be the only processor, because newer SDKs swallow errors if there are several."""
 
     def on_end(self, span) -> None:
         raise RuntimeError("no room")

@@ -1,4 +1,4 @@
-"""A value of the state is read as it was assigned, whatever its type, or is refused."""
+"""A state value of any type either reads back as it was assigned, or is refused."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ EXACT = [
 
 
 def members(value):
-    """Text of a value, the same for equal sets."""
+    """Return a text form of a value that is identical for equal sets."""
     return sorted(map(repr, value)) if isinstance(value, set | frozenset) else repr(value)
 
 
@@ -115,7 +115,7 @@ def test_a_value_reads_back_as_it_was_assigned(state, value):
     assert read == value
     assert type(read) is type(value)
     assert members(read) == members(value)
-    # As the audit reads it
+    # Decode the value as the audit does.
     assert decode_plain(encode_value("it", value)) == value
 
 

@@ -46,7 +46,7 @@ def opened(stores: BaselineStores, workload: ShopWorkload) -> None:
 
 
 def left(store: Store) -> tuple[list[Row], dict[str, bytes]]:
-    """Rows and values of a service."""
+    """Return the rows and values that remain in a service."""
     connection = store.tables.database.connection
     rows = [
         row_of(columns)
@@ -60,7 +60,7 @@ def left(store: Store) -> tuple[list[Row], dict[str, bytes]]:
 
 
 def by_the_services(stores: BaselineStores, workload: ShopWorkload) -> None:
-    """One order, by the handlers of the services."""
+    """Place one order through the services' handlers."""
     saga = stores.app.saga("place_order")
     model = saga.validate_input(workload.work(0).input)
     results: dict[str, Any] = {}
@@ -134,7 +134,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(name="history")
 def copied(original: Path, tmp_path: Path) -> Path:
-    """A copy without its ballast, which takes long to make."""
+    """Copy without the ballast file, which is slow to create."""
     return Path(
         shutil.copytree(original, tmp_path / "data", ignore=shutil.ignore_patterns("*.ballast"))
     )

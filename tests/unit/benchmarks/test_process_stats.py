@@ -1,4 +1,4 @@
-"""Values that the benchmarks read from outside: differences, time of a restart, failed runs."""
+"""The benchmarks' external measurements: differences, restart times and failed runs."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_a_direct_transport_run_must_not_have_used_ray_calls(
     line = {"time": f"2026-01-01T{at}.000Z", "level": "WARNING", "event": event}
     (tmp_path / "logs" / "client-7.jsonl").write_text(json.dumps(line) + "\n")
     measured = one()
-    # 00:00:03: what was before is another run's
+    # This is 00:00:03. Earlier entries belong to another run.
     inspection.check_transport(measured, tmp_path, 1_767_225_603_000)
     assert measured.ok is ok
     assert bool(measured.notes) is not ok
@@ -163,7 +163,7 @@ def test_a_run_counts_only_if_every_requested_order_has_committed(
 
 
 class Full:
-    """A port that takes every third order, and refuses or loses the others."""
+    """A port that accepts every third order, and refuses or loses the others."""
 
     def __init__(self) -> None:
         self._asked = itertools.count()
@@ -231,7 +231,7 @@ def test_a_run_that_fails_says_why() -> None:
 
 
 def answers(key: str, data: dict[str, object]) -> str:
-    """A system that refuses every other order, and breaks at one."""
+    """A system that refuses every other order, and fails on one order."""
     number = int(key.rpartition("-")[0].rpartition("-")[2]) if key.count("-") > 1 else 0
     if number == 500_004:
         raise ValueError("broken")

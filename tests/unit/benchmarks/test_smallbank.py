@@ -1,4 +1,4 @@
-"""SmallBank does the same on both systems, and its checks notice money that is lost."""
+"""SmallBank behaves the same on both systems, and its checks detect lost money."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import OutcomeStatus
 from unit.actors.shop.shop_in_process import Shop
 
-# Each call, and whether it commits; the first empties customer 0
+# Each call, and whether it commits. The first call empties the accounts of customer 0.
 CALLS = [
     (BankRequest("amalgamate", 0, 1, 0), True),
     (BankRequest("balance", 0, 1, 0), True),

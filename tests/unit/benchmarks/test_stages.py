@@ -1,4 +1,4 @@
-"""The stages are measured over orders that really commit, and every one of them is seen."""
+"""The stage benchmark measures orders that really commit, and observes every stage."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def test_an_anomaly_is_found_and_named(transactions, anomaly):
         ],
         [txn("a", writes="x1 y1"), txn("b", reads="x1 y1"), txn("c", reads="x0 y0")],
         [txn("a", writes="x1 x2"), txn("b", reads="x2")],
-        # concurrent: any order explains it
+        # The transactions are concurrent, so any order is allowed.
         [txn("a", writes="x1"), txn("b", writes="y1"), txn("r", reads="x1 y0")],
     ],
 )

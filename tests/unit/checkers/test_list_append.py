@@ -64,9 +64,9 @@ def test_an_anomaly_is_found_and_named(anomaly, history):
         [txn("a", "x+1", committed=None), txn("b", "x=", began=9)],
         [txn("a", "x+1", committed=None), txn("b", "x=1")],
         [txn("a", "x+1", committed=False, ended=1), txn("b", "x=", began=2)],
-        # They overlap, so either order fits
+        # The transactions overlap, so either order is allowed.
         [txn("a", "x+1", ended=2), txn("b", "x=", began=2), txn("c", "x=1")],
-        # Nobody has read the order of these appends
+        # No read reveals the order of these appends.
         [txn("a", "x+1 y+1"), txn("b", "x+2 y+2")],
     ],
 )

@@ -99,7 +99,7 @@ class Log:
         return self.append(Begun(name, name, b"", saga, 1, data, 0, 0, 0, is_flow=saga == "double"))
 
     def commit(self, name, value=None, **steps):
-        """Each step has its request and result."""
+        """A committed transaction, given the request and result of each step."""
         for label, (request, result) in steps.items():
             row = (name, label, "", "COMMITTED", {"n": request}, {"n": result}, "", "", 1, 1, 1)
             self.rows.append(LedgerRow(*row))

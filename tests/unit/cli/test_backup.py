@@ -1,4 +1,4 @@
-"""`raytx backup` as a user sees it: its summary, its errors, and what a killed one leaves."""
+"""`raytx backup` as a user sees it: its summary, its errors, and the files left after a kill."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raytx.actors.shop import app as shop
 from raytx.cli.commands import build_cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
-# Sends itself a signal as soon as something is copied.
+# This program signals itself as soon as it has copied something.
 KILLED = """
 import os, sys
 from raytx.orchestrator.admin import backup

@@ -81,7 +81,7 @@ def test_login_on_loopback_is_optional(run):
 
 
 def test_with_a_certificate_cookies_are_for_tls_only(run, tmp_path, monkeypatch):
-    # The files do not exist
+    # Skip the check, because the certificate files do not exist.
     monkeypatch.setattr(web, "check_certificate", lambda *_: None)
     result = run(
         "--host",

@@ -1,4 +1,4 @@
-"""`raytx down` as far as it needs no Ray."""
+"""The parts of `raytx down` that need no Ray."""
 
 from __future__ import annotations
 
@@ -25,6 +25,6 @@ def test_down_refuses_an_embedded_deployment_and_names_its_users(
         assert result.stderr.startswith("error E_DATA_DIR_IN_USE: ")
         assert f"pid {os.getpid()}" in result.stderr
         assert process.poll() is None
-        # This one ends when its standard input is closed, not with its last user.
+        # This deployment stops when its standard input is closed, not when its last user leaves.
         client.deployment.wait_for_end = lambda: None  # type: ignore[method-assign]
         client.close()

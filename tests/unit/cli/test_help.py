@@ -1,4 +1,4 @@
-"""Every command's help says what it does, with a valid example; shells complete what is typed."""
+"""Every command's help explains it and has a valid example, and shell completion works."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def about(command) -> str:
 
 
 def wrong_example(name: str, text: str, known: set[str]) -> str:
-    """What is wrong with the example in a help text; empty if nothing."""
+    """Return the problem with the example in a help text, or "" if there is none."""
     found = re.search(rf"Example: raytx {name}\b(.*)", text)
     if found is None:
         return "no example"

@@ -52,7 +52,7 @@ def data(tmp_path):
 
 @pytest.fixture
 def with_transactions(data):
-    """The log knows an aborted and a committed transaction, of which no ledger has a row."""
+    """Log one aborted and one committed transaction, without any ledger rows."""
     store = LogStore(
         SqliteLogTables(DataDirectory(data).log_path, "run"), "run", 7 * 24 * 3_600_000
     )

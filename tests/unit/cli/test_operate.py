@@ -43,7 +43,7 @@ UNDECIDED, PARKED = make_id(NOW_MS, 7, 1, 1), make_id(NOW_MS + 1, 7, 1, 2)
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """An undecided transaction, one with a parked step and an action on it, a paused service."""
+    """An undecided transaction, another with a parked step and an action, and a paused service."""
     directory = DataDirectory(tmp_path / "data")
     directory.prepare()
     directory.create_stores(())
@@ -71,7 +71,7 @@ def run(*arguments: object) -> Any:
 
 
 class Client:
-    """Answers acts as it is told; only what an operator asks of a client."""
+    """A fake client with only the methods that `Operator` uses, and scripted answers."""
 
     def __init__(self, data: Path, *answers: Outcome | Exception) -> None:
         record = SimpleNamespace(services=list(shop.by_service), input_shapes={})
@@ -196,7 +196,7 @@ def test_each_answer_to_resolve_gives_its_result(
     client = Client(data, answer)
     acted = Operator(client).resolve(PARKED, "pay", who="ann", reason="by hand")
     assert (acted.done, acted.code) == (done, code)
-    # It must not be done tomorrow, when nobody wants it any more
+    # The action is abandoned, so that it cannot take effect later when nobody wants it any more.
     assert len(client.abandoned) == (done is ActionStatus.UNKNOWN)
 
 

@@ -1,4 +1,4 @@
-"""`raytx query` with a client that is no deployment's."""
+"""`raytx query` with a fake client."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ANSWER = {"balance_minor": 30, "card_token": "tok_1", "owner": "zoë"}
 
 
 class Client:
-    """Answers each query with what was asked, and fails for services with these names."""
+    """Echoes each query, and fails for the given service names."""
 
     deployment = SimpleNamespace(app=APP)
 

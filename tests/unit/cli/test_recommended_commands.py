@@ -1,4 +1,4 @@
-"""Commands that messages recommend can be copied: they name the data directory that was typed."""
+"""Commands suggested in messages can be pasted, because they include the given data directory."""
 
 from __future__ import annotations
 

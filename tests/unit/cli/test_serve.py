@@ -1,4 +1,4 @@
-"""What `raytx serve` makes of its options; the server itself does not start."""
+"""How `raytx serve` interprets its options; the server itself is not started."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Client:
 
 @pytest.fixture
 def run(data, monkeypatch):  # noqa: F811
-    """Runs the command; returns its result, and what would be served."""
+    """Runs the command, and returns its result and the app that it would serve."""
 
     def command(*arguments, **environment):
         served = {}

@@ -38,7 +38,7 @@ from unit.serve import till
 
 
 class Shard:
-    """A client of a shard that answers only when somebody waits, and counts what is open."""
+    """A client whose fake shard answers only when a caller waits, and counts open submits."""
 
     deployment = SimpleNamespace(app=till.APP)
 
@@ -68,7 +68,7 @@ class Shard:
 
 
 class _Waited(Handle):
-    """Has the shard answer as soon as somebody waits for it."""
+    """Makes the shard answer as soon as a caller waits."""
 
     __slots__ = ("_answer",)
 
@@ -122,7 +122,7 @@ def submit_file(deployment: SmallDeployment, keys: list[str]) -> Any:
     return CliRunner().invoke(COMMANDS, arguments, input="\n".join(lines))
 
 
-# Lines of the file, settings, and when the first shard is full
+# Each case has the file's lines, the settings, and the point at which the first shard is full.
 FULL = {
     "it has room for one at a time": (
         20,

@@ -1,4 +1,4 @@
-"""The forms of a submission, hints for misspelt members, and keys that look alike."""
+"""The formats of a submission, hints for misspelt fields, and keys that look alike."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Room(BaseModel):
     sea_view: bool = False
 
 
-# Ignores what it does not know, as pydantic does unless told otherwise
+# This model ignores unknown fields, as pydantic does by default.
 class Stay(BaseModel):
     guest: str
     rooms: list[Room] = []
@@ -35,7 +35,7 @@ class Visit(BaseModel):
     arrival_day: str = ""
 
 
-# Has members of its own that are called as those of a submission
+# This model's fields have the same names as a submission's fields.
 class Letter(BaseModel):
     key: str
     input: dict[str, Any] = {}

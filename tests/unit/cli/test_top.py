@@ -106,7 +106,7 @@ def test_rates_are_sums_over_the_shards() -> None:
 
 def test_quantiles_cover_the_interval_between_two_readings() -> None:
     before, after = readings()
-    # The ten fast ones were counted before
+    # The ten fast decisions were counted before this interval.
     assert frame(before, after)["totals"]["decide_p50_ms"] > 20
     assert frame([], after)["shards"][0]["decide_p50_ms"] > 1
     assert frame(before, before)["totals"]["decide_p50_ms"] is None
@@ -123,7 +123,7 @@ def test_a_restarted_shard_counts_from_its_start() -> None:
 def test_the_row_of_a_service_combines_its_metrics_with_those_of_the_shards() -> None:
     (found,) = frame(*readings())["services"]
     assert (found["answers_per_s"], found["waiting"], found["in_doubt"]) == (100, 3, 4)
-    # The worst of all shards
+    # The row shows the worst state among all shards.
     assert found["breaker"]["state"] == "open"
 
 

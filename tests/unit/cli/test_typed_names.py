@@ -39,7 +39,7 @@ from unit.orchestrator.deploy.small_deployment import APP, SmallDeployment
 NOW = 1_741_435_200_000
 # A key that looks like an id
 UUID = "0af7651916cd43dd8448eb211c80319c"
-# The first two in the same ms
+# The first two ids are from the same millisecond.
 IDS = [make_id(NOW + max(number - 1, 0), 7, 1, number) for number in range(6)]
 KEYS = ["first", UUID, "Jörg-1", "01956abc", "again-1", "again-2"]
 BUSINESS = ["order-1", "order-2", "Cafe\u0301", "order-4", "order-5", "order-5"]
@@ -244,7 +244,7 @@ def test_simulated_failures_of_an_unknown_service_are_refused_before_the_start(
     tmp_path: Path, services: list[str], told: str
 ) -> None:
     faults = {name: {"decline": 0.5} for name in services}
-    # Not a directory, so that nothing can start
+    # The path is a file instead of a directory, so no deployment can start.
     (tmp_path / "file").touch()
     with pytest.raises(DefiniteError, match="E_CONFIG: faults: service: no ") as caught:
         start_deployment(tmp_path / "file", APP, parse_settings([], {}, faults=faults))

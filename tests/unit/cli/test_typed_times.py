@@ -1,4 +1,4 @@
-"""Times, days and ages in the spellings in which people have them."""
+"""Times, dates and ages in the formats that people commonly type."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ NOTE = f"raytx: this is the example shop, {DEFAULT_APP}; to deploy your own app,
 
 @pytest.fixture
 def up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    """Run the command in an empty folder; what it starts leaves a record and ends at once."""
+    """Run the command in an empty folder; the fake deployment leaves a record and exits at once."""
 
     def bring_up(place: Place, app_path: str, *_settings: Any, **_options: Any) -> Any:
         deployment = SmallDeployment(place.path, app=app_path)

@@ -1,4 +1,4 @@
-"""`raytx watch`: new records as lines, those of one transaction to its end, those that fit."""
+"""`raytx watch` prints new records, follows one transaction to its end, and applies filters."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_one_transaction_is_followed_to_its_end(log: Log) -> None:
         log.append(Decided(txn, Decision.COMMIT, NOW))
         assert told(changes, 1) == ["Decided"]
         log.append(Ended(txn, NOW))
-        # And that is all
+        # No further change follows.
         assert told(changes) == ["Ended"]
 
 

@@ -62,7 +62,7 @@ def test_connections_beyond_the_limit_get_a_503_and_then_are_closed():
             connection.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
             return connection.recv(1_000).split()[1]
 
-        # Of 100 files, 50 are for connections, and 40 of those are served
+        # Of 100 file descriptors, 50 are for connections, and 40 of those connections are served.
         assert status(connect(30)) == b"204"
         assert status(connect(15)) == b"503"
         assert connect(15).recv(1) == b""

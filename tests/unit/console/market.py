@@ -71,7 +71,7 @@ class Quote(BaseModel):
     currency: Literal["EUR", "GBP", "USD", "CHF", "SEK"] = "GBP"
     weight: float | None = 1.5
     pin: SecretStr
-    # Also the name of one of the form's own inputs
+    # The alias collides with the name of one of the form's own inputs.
     item: str = Field("box", alias="stage")
 
 

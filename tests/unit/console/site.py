@@ -86,7 +86,7 @@ def status_of(name: str, role: str = "", state: str = "serving", **more: Any) ->
 
 
 def shard_status(at_ms: int, committed: int, saga: str = "s") -> dict[str, Any]:
-    """A shard whose metrics have so many commits, and two aborts."""
+    """The status of a shard with a given number of commits, and two aborts."""
     metrics = MetricsSnapshot(0)
     metrics.value("transactions", committed, saga=saga, outcome="committed", code="")
     metrics.value("transactions", 2, saga=saga, outcome="aborted", code="OUT_OF_STOCK")
@@ -132,7 +132,7 @@ def write_log(
 
 
 def usual_records() -> list[Record]:
-    """0 aborted (hostile message), 1 committed, 2 aborting and parked, 3 undecided (hostile)."""
+    """Ids: 0 aborted, 1 committed, 2 aborting and parked, 3 open; 0 and 3 have hostile text."""
     return [
         *(begun(number) for number in range(3)),
         begun(3, business_key=HOSTILE),

@@ -348,7 +348,7 @@ def test_an_untouched_field_keeps_its_default_and_stays_unset():
         copies: int | None = 2
 
     inputs = {one.name: one for one in fields_of(Letter.model_json_schema())}
-    # A browser would remove it
+    # A browser would strip the newline.
     assert "\n" not in inputs["text"].default
     assert [one.read(one.default) for one in inputs.values()] == [{}] * len(inputs)
     assert inputs["urgent"].choices["null"] == "None"

@@ -324,7 +324,7 @@ def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
     text = browser.get(f"/transactions/{transaction_id(3)}").text
     assert "<strong>ValueError: &lt;b&gt;</strong> <small>attempt 2, " in text
     assert re.findall(r"stock.py&#34;, line (\d+)", text) == ["23"]
-    # It has committed
+    # This transaction has committed, so its page shows no traceback.
     assert "stock.py" not in browser.get(f"/transactions/{transaction_id(1)}").text
 
 
@@ -412,7 +412,7 @@ def test_an_action_on_all_matches_applies_only_to_those_that_were_shown(site):
             },
         )
     ]
-    # Reloading it does not repeat the action
+    # Reloading the page does not repeat the action.
     for _ in range(2):
         result = browser.get(answer.headers["location"])
         assert result.status_code == 200

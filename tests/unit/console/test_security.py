@@ -1,4 +1,4 @@
-"""Host names, sessions, login and forms: what a request needs to reach a page."""
+"""The host name, session, login and form checks that a request must pass to reach a page."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_another_host_name_is_refused(site, host):
     answer = site.browser().get("/", headers={"host": host})
     assert answer.status_code == 421
     assert transaction_id(0) not in answer.text
-    # A page of another site may be able to read this
+    # Another site's page may be able to read this response, so it must not reveal the path.
     assert str(site.directory.path) not in answer.text
     assert "set-cookie" not in answer.headers
 

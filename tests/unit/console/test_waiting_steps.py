@@ -1,4 +1,4 @@
-"""`show`, `status` and the console say that a step waits, since when and why."""
+"""`show`, `status` and the console report that a step is waiting, since when, and why."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def wait(number, reason, at_ms, step="receive"):
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory):
-    """0 and 1 wait, 2 has stopped waiting, and 3 waits after its commit."""
+    """Transactions 0 and 1 are waiting, 2 has stopped waiting, and 3 waits after its commit."""
     found = DataDirectory(tmp_path_factory.mktemp("waiting") / "data")
     records = [
         *(begun(number) for number in range(4)),

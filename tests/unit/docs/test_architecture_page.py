@@ -1,4 +1,4 @@
-"""The architecture page names files, and things in them, that exist."""
+"""Every file and symbol that the architecture page mentions exists."""
 
 from __future__ import annotations
 

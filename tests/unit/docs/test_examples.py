@@ -60,7 +60,7 @@ def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def wrong_imports(source: str) -> list[str]:
-    """The imports of a program that do not exist, apart from those of other examples."""
+    """Return a program's imports that do not resolve, except imports of other examples."""
     found = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):

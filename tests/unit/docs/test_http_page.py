@@ -1,4 +1,4 @@
-"""docs/how-to/http-service.md: the example keeps the contract, and the request is what is sent."""
+"""docs/how-to/http-service.md: the example meets the contract, and shows the real request."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def test_points_are_held_spent_and_returned(tmp_path: Path) -> None:
         assert send(url, Kind.ROLLBACK, "three") is None
     with ledger.open("ab") as file:
         file.write('["t-four-prepare",{"customer":"é'.encode()[:-1])
-    # Killed in the middle of a line, it knows what it has answered
+    # Even if it is killed while writing a line, the participant remembers its answers.
     for _ in range(2):
         with loyalty(ledger) as url:
             assert send(url, Kind.COMMIT, "one") is None

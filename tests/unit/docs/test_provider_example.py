@@ -1,4 +1,4 @@
-"""cards.py of the manual passes `raytx test`, and fails it with each usual mistake of a handler."""
+"""The manual's cards.py passes `raytx test`, and fails it with each common handler mistake."""
 
 import asyncio
 import sys

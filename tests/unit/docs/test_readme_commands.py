@@ -1,4 +1,4 @@
-"""README and docs name commands, options, settings and events that exist, and all of them."""
+"""README and docs mention every command, option, setting and event, and none that do not exist."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def benchmark_options() -> set[str]:
 
 
 def code_of(page: str) -> list[str]:
-    """What is set as code: the lines of fenced blocks, and spans."""
+    """Return the text formatted as code: the lines of fenced blocks, and inline spans."""
     return [line for block in FENCED.findall(page) for line in block.splitlines()] + SPAN.findall(
         FENCED.sub("", page)
     )
@@ -81,8 +81,9 @@ def wrong_calls(page: str) -> list[str]:
 
 
 def wrong_options(page: str) -> list[str]:
-    """Options that stand alone in a span and that no command has."""
-    # Of docs/generate.py, tests/chaos/canaries.py, tests/seeded/hunt.py and CPython's configure
+    """Return the options that appear alone in a code span but belong to no command."""
+    # These options belong to docs/generate.py, tests/chaos/canaries.py, tests/seeded/hunt.py and
+    # CPython's configure.
     scripts = {"--check", "--leak", "--refresh", "--enable-optimizations"}
     known = set().union(*commands().values(), benchmark_options()) | {"--version"} | scripts
     alone = [span for span in SPAN.findall(FENCED.sub("", page)) if span.startswith("--")]

@@ -18,7 +18,7 @@ def test_the_manual_lists_every_route() -> None:
         for method, path in re.findall(r"`(GET|POST) (/v1/[^`]+)`", PAGE)
     }
     paths = openapi_document(newest(shop.sagas), shop)["paths"]
-    # The document has a path for each saga, event, service and query
+    # The OpenAPI document has a separate path for each saga, event, service and query.
     variable = re.compile(
         r"(?:(?<=/sagas/)|(?<=/events/)|(?<=/services/)|(?<=/queries/))\w+|\{\w+\}"
     )

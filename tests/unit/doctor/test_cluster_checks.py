@@ -50,6 +50,6 @@ def test_an_app_that_raises_on_a_node_is_not_reported_as_missing(tmp_path, monke
 
 def test_a_supervisor_that_cannot_listen_at_its_nodes_address_is_refused() -> None:
     check_own_address("127.0.0.1")
-    # Reserved for documentation, so no machine has it; binding sends nothing
+    # This address is reserved for documentation, so no machine has it. Binding sends no packets.
     with pytest.raises(DefiniteError, match=r"--address: .* 192\.0\.2\.7"):
         check_own_address("192.0.2.7")

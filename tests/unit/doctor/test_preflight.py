@@ -1,4 +1,4 @@
-"""`raytx doctor`: every check passes on a good machine, and fails on one with its problem."""
+"""Every check of `raytx doctor` passes on a healthy machine, and detects its own problem."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ GOOD: dict[str, Any] = {
 
 
 class Told:
-    """A machine with given readings; an exception is raised."""
+    """A fake machine with given readings; a reading that is an exception is raised."""
 
     def __init__(self, **changed: Any) -> None:
         self.data = Path("/srv/orders")

@@ -1,4 +1,4 @@
-"""Recorded arrivals in many formats: the same times, or a message that names the option."""
+"""Arrival files in many formats give the same times, or an error that names the option to set."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_a_workbook_has_the_same_arrivals(tmp_path):
         "time_ms\n1250\n2500\n2500\n10125\n",
         "ts (us)\n1250000\n2500000\n2500000\n10125000\n",
         ",seconds\n0,1.25\n1,2.5\n2,2.5\n3,10.125\n",
-        # An index with gaps, of a table that was filtered or sorted
+        # An index with gaps, as a filtered or sorted table has.
         ",seconds\n3,1.25\n6,2.5\n7,2.5\n11,10.125\n",
         "Unnamed: 0,t\n9,1.25\n2,2.5\n7,2.5\n1,10.125\n",
         "id,time_ms\n101,1250\n102,2500\n103,2500\n104,10125\n",
@@ -263,7 +263,7 @@ def test_the_order_of_day_and_month_is_not_required_if_it_makes_no_difference(tm
         0.0,
         300.0,
     ]
-    # The 13th settles the rows before.
+    # The 13th cannot be a month, which resolves the order for the earlier rows.
     assert (
         read_arrivals(
             save(tmp_path, "t\n11/04/2011\n12/04/2011\n13/04/2011\n"), duration_s=9.0
@@ -292,7 +292,7 @@ def test_the_first_column_is_the_default_time_column_and_the_choice_is_reported(
     assert seconds(found) == [0.0, 1.0]
     assert "--column time=begun" in found.notes[0]
     assert seconds(read_arrivals(save(tmp_path, "time,events\n0,login\n1,order\n"))) == [0.0, 1.0]
-    # Times never fall: sizes are none.
+    # Times never decrease, so the column of sizes is not taken for times.
     assert seconds(read_arrivals(save(tmp_path, "size,begun\n9,10:00:01\n5,10:00:03\n"))) == [
         0.0,
         2.0,

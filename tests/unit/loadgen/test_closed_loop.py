@@ -120,7 +120,7 @@ def test_an_unknown_outcome_is_retried_with_the_same_key():
 
 
 def test_refusals_do_not_cause_more_than_two_reports_a_second():
-    """Each refusal wakes the thread that repeats; what it shows and samples keeps to the clock."""
+    """Each refusal wakes the retry thread, but its reports and samples follow the clock."""
 
     class Refusing(ThreadClient):
         def answer(self, key):

@@ -57,13 +57,13 @@ def work(process, cpu_s=0.1):
 def test_cpu_since_the_start_is_counted_by_role(start):
     first, second = start(), start()
     work(first)
-    # It has started
+    # Wait until the second process has started.
     work(second, 0.0)
     meter = Meter(lambda: [status("shard-0", first.pid), status("shard-1", second.pid)])
     work(first)
     work(second)
     usage = meter.stop()
-    # Twice 0.1, and not what was before
+    # Expect twice 0.1 s, excluding the CPU time used before the measurement began.
     assert 0.15 < usage.cpu_s["orchestrator"] < 0.28
     assert set(usage.cpu_s) == {"orchestrator", "client"}
     assert (usage.restarts, usage.notes) == (0, [])
@@ -119,7 +119,7 @@ def test_sampling_does_not_block_while_an_actor_is_down(start):
     assert meter.recovered == 1
     usage = meter.stop()
     assert (len(usage.deaths), usage.restarts) == (1, 1)
-    # At the begin, once for the successor, at the end
+    # It asks at the start, once for the successor, and at the end.
     assert len(asked) == 3
     assert not asked[1].is_alive()
 
@@ -136,7 +136,7 @@ def test_a_failed_status_request_is_reported_to_the_sampler(start):
 
 
 def test_the_clients_cpu_measurement_can_end_before_the_others(start):
-    """After the last outcome the actors' CPU counts, but not that of this process, which waits."""
+    """After the last outcome, the actors' CPU time counts, but this waiting process's does not."""
     process = start()
     meter = Meter(lambda: [status("shard-0", process.pid)])
     meter.end_clients()

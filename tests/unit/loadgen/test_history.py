@@ -104,12 +104,12 @@ def test_a_torn_last_line_is_unknown_and_the_next_process_appends(path, cut):
         number = writer.invoke("a")
         writer.ok(number, "0" * 32)
     lines = path.read_bytes().splitlines(keepends=True)
-    # Without the line that says that the process closed
+    # Drop the last line, which records that the process closed the history.
     path.write_bytes(b"".join(lines[:-1])[:-cut])
     with HistoryWriter(path, "second") as writer:
         writer.ok(writer.invoke("b"), "t2")
     a, b = read_history([path]).operations
-    # The last byte is the line's end
+    # The last byte is only the newline.
     assert (a.key, a.outcome) == ("a", Answer.COMMITTED if cut == 1 else Answer.UNKNOWN)
     assert (b.process, b.outcome) == ("second", Answer.COMMITTED)
 

@@ -1,4 +1,4 @@
-"""Arrival traces: what a file may look like, how it is played, and how processes share it."""
+"""Arrival traces: the accepted file formats, their playback, and their split across processes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_column_of_counts_spreads_arrivals_over_their_interval(tmp_path):
         len([t for t in times if 120 <= t < 180]),
         len(times),
     ) == (3, 5, 8)
-    # The last interval is as long as the one before
+    # The last interval is as long as the previous one.
     assert found.duration_s == 180.0
     assert (
         times
@@ -72,7 +72,7 @@ def test_a_trace_keeps_its_shape_at_another_duration_or_rate(tmp_path):
     assert 3_900 < len(times) < 4_100
     assert len(times) <= found.expected
     assert 0.0 <= times[0] < times[-1] < 10.0
-    # The first second had ten times as many
+    # The trace's first second has ten times as many arrivals as the next.
     assert sum(t < 0.1 for t in times) > 5 * sum(0.1 <= t < 0.2 for t in times)
 
 
@@ -157,7 +157,7 @@ def test_a_missing_file_is_refused(tmp_path):
 def test_options_make_a_schedule(tmp_path):
     path = trace(tmp_path, "time\n0\n1\n2\n")
     assert parse_arrivals(None, None, 1) is None
-    # A closed loop for so long
+    # A duration without a rate means a closed loop.
     assert parse_arrivals(None, 5.0, 1) is None
     assert parse_arrivals(50.0, None, 3, warm_up_s=2.0) == Arrivals(50.0, 12.0, 3)
     found = parse_arrivals(None, 5.0, 1, warm_up_s=1.0, trace=path)

@@ -18,7 +18,7 @@ from raytx.orchestrator.errors import DefiniteError
 
 
 class Deployment:
-    """Answers in 10 ms up to its capacity, else in 1 s; slows down by `slower` after some runs."""
+    """Answers in 10 ms up to its capacity and in 1 s above it; degrades after some runs."""
 
     def __init__(
         self, knee, *, closed=None, refuses=False, keeps_up=True, worse_after=1_000, stalls=False
@@ -103,7 +103,7 @@ def test_a_search_that_finds_no_limit_is_refused():
 def test_a_rate_that_fails_its_confirmation_is_lowered():
     known = Deployment(1_000)
     steps = len(search(known).steps)
-    # The second run of the rate that was found
+    # The deployment degrades at the run that confirms the rate.
     found = search(Deployment(1_000, worse_after=steps))
     assert found.steps[-2].holds is False
     assert found.rate_per_s <= 900

@@ -93,7 +93,7 @@ def test_a_trace_is_cut_or_repeated_to_the_requested_number_of_orders(tmp_path):
 def test_a_rate_makes_an_open_loop():
     assert parse_arrivals(None, None, 1) is None
     assert parse_arrivals(50.0, None, 3) == Arrivals(50.0, 10.0, 3)
-    # A closed loop for so long
+    # A duration without a rate means a closed loop.
     assert parse_arrivals(None, 5.0, 1) is None
 
 

@@ -1,4 +1,4 @@
-"""A result as JSON by its schema, as one page with plots, and beside another one."""
+"""A result as JSON that matches its schema, as a page with plots, and in a comparison."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_a_result_fits_the_schema_and_includes_every_second():
     assert [(mark.at_s, mark.what) for mark in found.marks] == [(1.5, "shard-0 gone")]
     assert found.orders_per_s == 2.0
     for part in (found, *found.seconds, *found.marks, found.capacity, *found.capacity.steps):
-        # A field that is in no schema is not documented
+        # A field that is missing from the schema would be undocumented.
         assert part.model_extra == {}
 
 
@@ -167,7 +167,7 @@ def test_a_second_without_a_cpu_reading_is_unknown_and_not_zero():
         (3.0, 1.2, 0.5),
         (3.5, 1.7, 1.0),
     ]
-    # Of the last one what there was of it
+    # The last second is measured over the part of it that elapsed.
     assert seconds(*gap) == [(1.0, 1.0), (None, None), (None, None), (1.0, 1.0)]
     assert seconds((0.0, 0.0, 0.0), (0.5, 0.5, 1.0), (1.0, 1.0, 1.0), (1.04, 1.0, 0.0), last=1) == [
         (1.0, 1.0),
@@ -283,7 +283,7 @@ def test_another_schema_is_refused(tmp_path):
     path.write_text(json.dumps({**summary().to_json(), "schema_version": RESULT_SCHEMA + 1}))
     with pytest.raises(DefiniteError, match="this version supports"):
         LoadResult.read(path)
-    # Whatever became of its fields
+    # The version is rejected regardless of the other fields.
     path.write_text(json.dumps({"schema_version": RESULT_SCHEMA + 1}))
     with pytest.raises(DefiniteError, match=f"has schema {RESULT_SCHEMA + 1}"):
         LoadResult.read(path)
@@ -424,7 +424,7 @@ def test_a_file_that_cannot_be_written_is_refused_before_anything_is_placed(
 
 def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path, monkeypatch):
     class PlacedError(Exception):
-        """It came so far."""
+        """Signals that the run got as far as placing orders."""
 
     def run(*_: object) -> None:
         raise PlacedError

@@ -27,7 +27,7 @@ from unit.actors.shop.shop_in_process import Shop
 
 
 class Client:
-    """Client of a shop in this process; `seen` has the keys, and `at` acts at a given call."""
+    """A client of an in-process shop; `seen` lists the keys, and `at` hooks into a given call."""
 
     def __init__(self, shop: Shop, at: dict) -> None:
         self._shop, self._at, self.seen, self.order_ids = shop, at, [], []
@@ -54,7 +54,7 @@ class Client:
 
 
 class Run:
-    """What a run did: what it said on the console, and which keys it placed."""
+    """The console output of a run, and the keys that it submitted."""
 
     def __init__(self, path, monkeypatch, **at) -> None:
         self.path, self.console, self.at = path, Console(file=io.StringIO(), width=200), {}

@@ -1,4 +1,4 @@
-"""The workloads bank, uniform, hot and custom sagas, and the part of each process."""
+"""The bank, uniform, hot and custom workloads, and each process's share of them."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_shortage_of_money_is_a_share_of_the_payments():
         Transfers(orders=1_000, run="run", seed=1, share=share) for share in (None, Decimal("0.5"))
     )
     assert money(half).total() == pytest.approx(money(whole).total() / 2, rel=0.01)
-    # So that a repetition keeps its direction
+    # An even count ensures that a repeated sample keeps its direction.
     assert DISTINCT % 2 == 0
 
 
@@ -82,9 +82,9 @@ def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
     feed = found.opening()
     assert isinstance(feed, AppOpeningFeed)
     opening = feed.take()
-    # One after the other
+    # Opening transactions run one at a time.
     assert feed.take() is None
-    # The same in every run
+    # The key is the same in every run.
     assert opening.key == found.opening().take().key
     feed.settle(opening.number, Answer.COMMITTED, "")
     assert feed.take() is None
@@ -282,7 +282,7 @@ def test_processes_place_no_sample_twice_regardless_of_the_logs_contents(tmp_pat
     )
     whole = replace(whole, first_sample=take_samples(tmp_path, whole.samples_max))
     ids = []
-    # Each begins when others have placed something
+    # Each process starts after others have already placed orders.
     for index in range(4):
         ids += [
             work.input["transfer_id"]

@@ -1,4 +1,4 @@
-"""Long tables: no more is read than is needed, and a row costs the same however many there are."""
+"""Long tables are read only as far as needed, and the cost per row is constant."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_processes_share_one_reading_of_the_first_orders(tmp_path):
 
 @pytest.mark.parametrize("by", ["StockCode", "Description", "Quantity", "UnitPrice", "nothing"])
 def test_a_file_sorted_by_another_field_gives_whole_orders(tmp_path, by):
-    # Within one value the invoices still rise, as a spreadsheet leaves them
+    # Invoice numbers still ascend within each value, as after a stable sort in a spreadsheet.
     rows = sorted(ROWS, key=lambda row: row[HEADER.index(by)]) if by in HEADER else shuffled(ROWS)
     trace = read_trace(save(tmp_path, text(rows)), orders_max=WANTED)
     assert {len(lines) for _, lines in first_orders(trace)} == {LINES}
@@ -150,7 +150,7 @@ def arrivals_text(rows):
 
 
 def cost(read, path):
-    """Return the calls that reading a file takes, and the most bytes that it holds."""
+    """Return the number of calls and the peak memory in bytes needed to read a file."""
     with cProfile.Profile() as profile:
         read(path)
     tracemalloc.start()
@@ -184,5 +184,5 @@ def test_ten_times_the_rows_take_ten_times_the_work_and_little_memory(
         cost(read, save(tmp_path, write(rows[: 30 + more]))) for more in (0, 290, 2_900)
     )
     assert calls - calls_fixed <= 11 * (calls_few - calls_fixed)
-    # Ten years of a shop are 5.4 million rows, and have to fit into 1 GB
+    # Ten years of a shop's orders are 5.4 million rows, which must fit into 1 GB.
     assert (bytes_held - bytes_few) / (2_900 - 290) < 1e9 / 5.4e6

@@ -83,7 +83,7 @@ def test_latencies_keep_three_significant_digits():
 
 @pytest.mark.parametrize("power", [7, 10, 16, 20])
 def test_the_percentiles_of_each_second_are_within_one_percent(power):
-    """The worst of a power of two is just below the second step that is kept."""
+    """The worst case within a power of two is just below its second bucket boundary."""
     for bits in (6, 7):
         worst_us = 2**power + 2 ** (power - bits) - 1
         made = Tally()

@@ -17,12 +17,12 @@ from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
 
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)
-# Of what a histogram keeps
+# The relative precision of a histogram.
 PRECISION = 1.01
 
 
 class Client:
-    """Answers a submit by `answer(its number)`: outcome, error, or None; keeps the times."""
+    """Answers submit n with `answer(n)`, an outcome, error or None, and records the times."""
 
     def __init__(self, answer=lambda number: COMMITTED):
         self.answer, self.times, self.handles = answer, [], []
@@ -66,14 +66,14 @@ def test_arrivals_depend_only_on_the_seed():
 def test_unanswered_orders_do_not_slow_down_arrivals():
     client = Client(lambda number: None)
     _, tally, work = run(client, patience_s=0.5)
-    # 200 are expected, their standard deviation is 14
+    # The expected count is 200, with a standard deviation of 14.
     assert 120 < len(client.times) < 290
     assert tally.orders.outcomes == {Answer.UNKNOWN: len(client.times)}
     assert work.outcomes.count(Answer.UNKNOWN) == len(client.times)
 
 
 def test_the_latency_of_an_unanswered_order_is_the_time_waited():
-    """A fifth hangs: without it p99 would be that of the others, who are answered at once."""
+    """A fifth of the orders hang; if they were omitted, p99 would show only instant answers."""
     client = Client(lambda number: None if number % 5 == 0 else COMMITTED)
     answered: list[tuple[int, int]] = []
     loop, tally, _ = run(
@@ -108,7 +108,7 @@ def test_the_measured_time_ends_at_the_last_outcome_and_not_the_timeout():
 
 
 def test_latency_counts_from_the_intended_arrival():
-    """A submit that blocks for 0.2 s delays the arrivals in that time: they are late."""
+    """A submit that blocks for 0.2 s delays the arrivals that are due during that time."""
 
     def answer(number):
         if number == 10:
@@ -118,7 +118,7 @@ def test_latency_counts_from_the_intended_arrival():
     _, tally, _ = run(Client(answer))
     late = tally.latencies
     assert late.get_max_value() >= 200_000
-    # 100 of 200 arrived meanwhile
+    # 100 of the 200 orders were due while the submit was blocked.
     assert late.get_value_at_percentile(80) >= 20_000
 
 
@@ -135,7 +135,7 @@ def test_the_lateness_of_submits_is_measured():
     measured = sum(tally.lateness_us.values())
     assert len(client.times) * 0.6 < measured < len(client.times)
     assert tally.lateness_ms()["max"] >= 180
-    # 100 of 200 arrived meanwhile
+    # 100 of the 200 orders were due while the submit was blocked.
     assert sorted(tally.lateness_us.elements())[tally.lateness_us.total() * 4 // 5] >= 20_000
     slow = Client(lambda number: None)
     threading.Timer(
@@ -174,7 +174,7 @@ def test_a_refusal_raised_by_submit_is_counted_as_well():
 
 
 def test_an_outcome_counts_in_its_own_second_however_late_it_is_noticed():
-    """The thread is blocked from 0.5 s to 1.2 s: outcomes count in the second they came in."""
+    """The thread is blocked from 0.5 s to 1.2 s; outcomes count in the second they arrived."""
     client = Client(lambda number: None)
     submit, timers = client.submit, []
 

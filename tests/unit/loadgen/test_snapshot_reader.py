@@ -34,7 +34,7 @@ class Snapshot:
 
 
 class Inventory:
-    """Opens one scripted snapshot after the other, then says that all were seen."""
+    """Opens the scripted snapshots in turn, then signals that all were read."""
 
     def __init__(self, *snapshots):
         self.snapshots, self.all_seen = list(snapshots), threading.Event()
@@ -94,6 +94,6 @@ def test_an_error_of_the_run_itself_is_not_hidden(tmp_path):
     with HistoryWriter(tmp_path / "h", "reader") as history:
         watcher = stumbling(tmp_path, history).__enter__()
         watcher._thread.join(10)
-        # Which goes on by itself
+        # The run's own error propagates, because `__exit__` does not suppress it.
         watcher.__exit__(KeyError, KeyError("the run's own"), None)
     assert isinstance(watcher._failure, ValueError)

@@ -149,7 +149,7 @@ def test_a_run_that_ended_within_its_warm_up_has_measured_nothing_and_says_so():
         "nothing was measured: every order began within the warm-up of 60 s: lower --warm-u"
     ]
     refused = summary(tally=tally)
-    # Some arrived after it and were refused
+    # Some orders arrived after the warm-up and were refused.
     tally.record_lateness(array("q", [10]))
     assert refused.ok
     assert refused.all_notes() == []
@@ -219,11 +219,11 @@ def test_a_generator_that_falls_behind_gets_a_warning_if_it_affects_the_latency(
         "1 % of the orders were submitted 40.0 ms or more after their arrival"
     )
     assert "(at most 80.0 ms)" in note
-    # Within the bound
+    # This lateness is within the limit.
     assert late(9.9).to_json()["notes"] == []
     made = late(40.0)
     made.tally.latencies.record_value(5_000_000, 100)
-    # Less than a tenth of p99
+    # The lateness is less than a tenth of p99.
     assert made.to_json()["notes"] == []
 
 

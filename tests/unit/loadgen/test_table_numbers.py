@@ -1,4 +1,4 @@
-"""Numbers as tables write them, and how other numbers of a table decide ambiguous ones."""
+"""Number formats in tables, and how a table's other numbers resolve ambiguous ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A shop's orders in many formats: the same orders, or a message that names the option."""
+"""Order files in many formats give the same orders, or an error that names the option to set."""
 
 from __future__ import annotations
 
@@ -236,7 +236,8 @@ def test_columns_that_are_not_needed_are_not_checked(tmp_path, expected, form):
     assert found(save(tmp_path, NOT_NEEDED[form])) == expected
 
 
-# Python, pandas (two), Excel, MySQL and PostgreSQL, SQL Developer, pgAdmin, DataGrip, people
+# Missing values as written by Python, pandas (two), Excel, MySQL and PostgreSQL, SQL Developer,
+# pgAdmin, DataGrip, and people.
 MISSING = ["None", "<NA>", "NaT", "#N/A", r"\N", "(null)", "[null]", "<null>", " n/a "]
 
 

@@ -43,7 +43,7 @@ def write_workbook(path, **sheets):
         )
         links = [("worksheet", f"worksheets/sheet{n}.xml") for n, _ in enumerate(names, 1)]
         book.writestr("xl/_rels/workbook.xml.rels", _links([*links, ("styles", "styles.xml")]))
-        # Style 1 shows a number as a date and a time.
+        # Style 1 displays a number as a date and time.
         book.writestr(
             "xl/styles.xml",
             (

@@ -1,4 +1,4 @@
-"""The HTTP API over a client that answers as a test says, and a log that the test writes."""
+"""The HTTP API over a client with scripted answers, and a log that the test writes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ COMMITTED = Outcome(ID, "order-1", OutcomeKind.COMMITTED)
 
 
 class FakeClient:
-    """Records what is asked of it; every handle gets `answer`, or stays open without one."""
+    """Records its calls; every handle gets `answer`, or stays open if no answer is set."""
 
     def __init__(self, directory: DataDirectory) -> None:
         self.deployment = SimpleNamespace(app=shop, place=directory, settings=Settings())
@@ -42,7 +42,7 @@ class FakeClient:
         self.abandoned: list[Handle] = []
 
     def submit(self, saga: str, data: Any, **more: Any) -> Handle:
-        # As the real one refuses what is wrong
+        # Reject invalid input, as the real client does.
         shop.saga(saga).encode_input(data)
         return self._handle("submit", saga=saga, data=data, **more)
 

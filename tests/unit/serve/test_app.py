@@ -1,4 +1,4 @@
-"""Requests that are carried out, and what a caller reads from the answers."""
+"""Requests that succeed, and the contents of their responses."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_another_input_is_not_accepted_for_a_key_that_is_open(client):
     answer = asyncio.create_task(
         caller(client).post(f"{ORDERS}?wait=0", json=order("open-2"), headers=headers)
     )
-    # Long enough for the log to be read
+    # Wait long enough for the log to be read.
     await asyncio.sleep(0.2)
     assert not answer.done()
     client.handles[0].settle(None, DefiniteError(ErrorCode.KEY_CONFLICT, "another input"))

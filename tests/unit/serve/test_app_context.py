@@ -17,7 +17,7 @@ from unit.serve import till
 from unit.serve.api import caller
 
 LEAKED = ContextVar("leaked", default=False)
-# The first is validated for its exact digits, the second to find the field that is wrong
+# The first body is validated to keep its exact digits, and the second to find the invalid field.
 BODIES = ['{"amount": 1.234567890123456789, "count": "x"}', '{"amount": 1, "count": "x"}']
 
 

@@ -1,4 +1,4 @@
-"""`error_response` gives the client's errors their HTTP status in an app of the user's."""
+"""`error_response` maps the client's errors to HTTP statuses in a user's own app."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document describes every address, and the page shows it."""
+"""The OpenAPI document describes every route, and the documentation page displays it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Odd:
 
 
 class Transaction(BaseModel):
-    """It has the name of one of our own documents."""
+    """A model with the same name as one of raytx's own schemas."""
 
     model_config = {"arbitrary_types_allowed": True}
     pin: SecretStr

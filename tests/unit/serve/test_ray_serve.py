@@ -12,7 +12,7 @@ from raytx.serve import ray_serve_app
 
 
 def test_without_ray_serve_the_error_says_what_to_install(monkeypatch):
-    # Another test may have imported it: then it is an attribute of `ray` too
+    # If another test has imported `ray.serve`, it is also an attribute of `ray`.
     monkeypatch.delattr("ray.serve", raising=False)
     monkeypatch.setitem(sys.modules, "ray.serve", None)
     with pytest.raises(DefiniteError, match=r"E_CONFIG: Ray Serve .* pip install 'ray\[serve\]'"):

@@ -1,4 +1,4 @@
-"""Requests that are refused: what is wrong, in which field, and what to do."""
+"""Refused requests get an error that names the problem, the field and the remedy."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ TOKEN = "t" * 32
 
 
 async def refused(client, method="POST", path=ORDERS, **request):
-    """The status and the problem document; nothing may have been asked of the deployment."""
+    """Return the status and problem document, and check that the deployment was not called."""
     answer = await caller(client).request(method, path, **request)
     assert client.asked == []
     assert answer.headers["content-type"] == "application/problem+json"
     assert answer.json()["status"] == answer.status_code
-    # What is empty is left out
+    # The response omits empty fields.
     return answer.status_code, {"field": "", "code": ""} | answer.json()
 
 

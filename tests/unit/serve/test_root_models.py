@@ -1,4 +1,4 @@
-"""The routes take and give the bodies that the OpenAPI document describes."""
+"""The routes accept and return the bodies that the OpenAPI document describes."""
 
 import asyncio
 from typing import Annotated

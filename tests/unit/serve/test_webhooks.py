@@ -1,4 +1,4 @@
-"""Outcomes reach the configured URL, also across failures of the receiver and restarts."""
+"""Outcomes reach the configured URL, even across receiver failures and restarts."""
 
 from __future__ import annotations
 
@@ -74,12 +74,12 @@ class Log:
 
 
 class Receiver:
-    """A program that gets webhooks; the next answers have these statuses, then 204."""
+    """A webhook receiver that responds with the given statuses, and then with 204."""
 
     def __init__(self):
         self.got, self.statuses, self.transports = [], [], set()
         self.headers = {"Location": "/elsewhere"}
-        # Requests to /outcomes/slow wait for it
+        # Requests to /outcomes/slow wait for this event.
         self.released = asyncio.Event()
 
     async def answer(self, request):
@@ -123,7 +123,7 @@ async def receiver():
 
 
 class Client(FakeClient):
-    """Every transaction has committed, unless `outcomes` has another outcome, or None for none."""
+    """Reports every transaction as committed, unless `outcomes` has another outcome or None."""
 
     def __init__(self, directory):
         super().__init__(directory)
@@ -285,7 +285,7 @@ def note(log):
 
 
 def waiting_after(log, decisions):
-    """The undelivered outcomes in the note, once so many decisions have been read."""
+    """The outcomes recorded as undelivered after a given number of decisions have been read."""
     found = note(log)
     return found["waiting"] if found["sequence"] == 2 * decisions else None
 

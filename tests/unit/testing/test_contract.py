@@ -218,7 +218,7 @@ def test_random_cases_find_bugs_that_one_pair_misses_and_each_can_be_replayed():
     number = int(finding.replay.rpartition("=")[2])
     (again,) = check(wrong.NeedsThree(), requests=SMALL, case=number).findings
     assert (again.sent, again.difference) == (finding.sent, finding.difference)
-    # Shown with as few transactions as break it
+    # The finding uses the fewest transactions that reproduce the bug.
     assert len({line.partition(":")[0] for line in finding.sent}) == 3
 
 
@@ -316,12 +316,12 @@ def test_an_aborted_opening_is_an_error():
         check_app(twice)
 
 
-# what the ledger promises on behalf of every service is checked as well: a participant whose ledger
-# is broken is found
+# The check also covers the guarantees that the ledger gives for every service, so it detects a
+# participant with a broken ledger.
 
 
 class Forgetful(Store):
-    """Never finds a row again."""
+    """A broken store that never finds a row again."""
 
     def load(self, keys):
         return {
@@ -362,7 +362,7 @@ class KeepsRefused(LocalService):
 
 class AppliesLateAnswers(LocalService):
     def answer(self, key):
-        # A rollback has joined
+        # A rollback has joined the waiting call.
         if len(self._calls.waiting(key)) > 1:
             put(self, "late", b"\x01")
         super().answer(key)
@@ -390,7 +390,7 @@ class AnswersRepeatsOtherwise(LocalService):
 
 
 def over(store, make_participant=LocalService):
-    """The right service over a wrong store or in a wrong shell."""
+    """Run the correct service on a faulty store or in a faulty runtime."""
 
     class Broken(wrong.Courier):
         def local(self, journal, watch=None):

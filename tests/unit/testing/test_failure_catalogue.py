@@ -19,7 +19,7 @@ TESTS = Path(__file__).resolve().parents[2]
 
 
 def rows_of_tests() -> set[str]:
-    """Every row that some test says it makes."""
+    """Every catalogue row that some test claims to cause."""
     found = set()
     for path in TESTS.rglob("test_*.py"):
         for node in ast.walk(ast.parse(path.read_text())):

@@ -277,7 +277,7 @@ def test_the_sweep_refuses_each_step_and_varies_each_event() -> None:
         "approval comes never": "ABORTED E_WAIT_TIMEOUT",
         "approval comes on time with {'approved': False}": "ABORTED REJECTED",
     }
-    # Two stages and a wake
+    # The flow has two stages and a wake.
     results = [sweeps[0].run(trial) for trial in sweeps[0].restarts()]
     assert [(one.outcome, one.violation) for one in results] == [("COMMITTED", None)] * 6
     assert all(any(what == "crashed" for _, what, _ in one.trace) for one in results)

@@ -45,7 +45,7 @@ def test_synced_data_survives_and_unsynced_data_may_be_lost() -> None:
         disk.files.open(FILE).write(b"new", 0)
         disk.power_loss()
         found.add(read(disk))
-    # And some that are torn
+    # The results also include some torn writes.
     assert {b"old", b"new"} < found
 
 
@@ -123,7 +123,7 @@ def test_a_failed_sync_marks_the_pages_clean() -> None:
     disk.fail("sync", errno.EIO, applied=False)
     with pytest.raises(OSError, match="Input/output error"):
         file.sync()
-    # Succeeds, and does nothing
+    # The second sync succeeds, but writes nothing.
     file.sync()
     disk.power_loss()
     assert read(disk) == b"old"
@@ -147,7 +147,7 @@ def test_a_full_disk_accepts_writes_that_fit_and_removing_files_makes_room() -> 
     other = disk.files.open(PATH, create=True)
     with pytest.raises(OSError, match="No space left"):
         other.write(bytes(600), 0)
-    # In place
+    # Overwriting in place needs no extra space.
     file.write(b"x" * 600, 0)
     with pytest.raises(OSError, match="No space left"):
         other.allocate(401)
@@ -206,7 +206,7 @@ def test_after_a_loss_of_power_every_call_of_the_owner_raises_crashed() -> None:
     for call in (owned.begin, owned.rollback, lambda: owned.meta("uuid")):
         with pytest.raises(Crashed):
             call()
-    # Writes nothing
+    # Closing the connection writes nothing.
     owned.connection.close()
     OwnedDatabase(PATH, "shop", "run", files=disk.files).close()
 
@@ -229,7 +229,7 @@ def test_a_crash_during_a_call_ends_the_call() -> None:
     assert {operation for _, operation in seen[:-1]} == {"write"}
     disk.on_point = None
     OwnedDatabase(PATH, "shop", "run", files=disk.files).close()
-    # Written, and the page cache lives on
+    # The data was written, and the page cache survives the crash.
     assert items(disk) == ["pen"]
 
 

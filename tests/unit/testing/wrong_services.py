@@ -32,7 +32,7 @@ class Taken(BaseModel):
 
 
 class Shelf(Service):
-    """Written right: a share is held at prepare, and each end takes its own share only."""
+    """A correct service: prepare holds a share, and commit and rollback touch only that share."""
 
     name = "shelf"
 
@@ -65,7 +65,7 @@ class Shelf(Service):
 
 
 class RestoresASnapshot(Shelf):
-    """Its rollback writes back the state before its prepare, and loses later changes by others."""
+    """Its rollback restores the state from before its prepare, losing others' later changes."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         found = state.get("held", 0)
@@ -85,7 +85,7 @@ class RestoresASnapshot(Shelf):
 
 
 class NeedsThree(Shelf):
-    """Its rollback is wrong only while two others hold something."""
+    """Its rollback is wrong only while two other transactions have holds."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         voted = super().prepare_take(state, request)
@@ -111,7 +111,7 @@ class NeedsThree(Shelf):
 
 
 class CommitsAnAbsoluteValue(Shelf):
-    """Its commit sets what was left when it was prepared."""
+    """Its commit writes the amount that was left at the time of its prepare."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         if request.quantity > state.get("free", STOCK):
@@ -131,14 +131,14 @@ class CommitsAnAbsoluteValue(Shelf):
 
 
 class ForgetsToRelease(Shelf):
-    """Its rollback leaves the hold."""
+    """Its rollback does not release the hold."""
 
     def rollback_take(self, state: State, request: Take, result: Taken) -> None:
         state["rollbacks"] = state.get("rollbacks", 0) + 1
 
 
 class LeaksOnRefusal(Shelf):
-    """Notes the hold on itself before it knows whether it can be held."""
+    """Records the hold on the instance before it knows whether the hold is possible."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -150,7 +150,7 @@ class LeaksOnRefusal(Shelf):
 
 
 class CountsOnTheClass(Shelf):
-    """Numbers what it does by a counter of the class: a restart begins anew."""
+    """Numbers its operations with a class-level counter, which a restart resets."""
 
     numbers = itertools.count(1)
 
@@ -160,7 +160,7 @@ class CountsOnTheClass(Shelf):
 
 
 class AsksTheClock(Shelf):
-    """Its result depends on when it runs, by the second: two runs in a row agree."""
+    """Its result depends on the current second, so two consecutive runs agree."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         voted = super().prepare_take(state, request)
@@ -168,7 +168,7 @@ class AsksTheClock(Shelf):
 
 
 class AsksTheCalendar(Shelf):
-    """The same by another door."""
+    """Its commit writes the current date into the state."""
 
     def commit_take(self, state: State, request: Take, result: Taken) -> None:
         super().commit_take(state, request, result)
@@ -184,7 +184,7 @@ class DrawsLots(Shelf):
 
 
 class MakesUpIds(Shelf):
-    """Writes an id that a replay would make anew."""
+    """Writes an id that would be different in a replay."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         voted = super().prepare_take(state, request)
@@ -192,7 +192,7 @@ class MakesUpIds(Shelf):
 
 
 class WritesAnAddress(Shelf):
-    """Writes where its request lies in memory."""
+    """Writes the memory address of its request."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         state[f"at/{request.quantity}"] = [id(request), next(self.numbers)]
@@ -206,7 +206,7 @@ class WritesAnAddress(Shelf):
 
 
 class LoosensAnAccount(Service):
-    """Its rollback is wrong only for two requests about one account, which later samples have."""
+    """Its rollback is wrong only for two requests on one account, which only later samples have."""
 
     name = "bank"
 
@@ -221,7 +221,7 @@ class LoosensAnAccount(Service):
 
 
 class CommitMayFail(Shelf):
-    """Its commit looks once more whether there is enough, and by then others have taken it."""
+    """Its commit checks the stock again, which others may have taken by then."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         return Taken() if request.quantity <= STOCK - state.get("sold", 0) else Refused("SHORT")
@@ -235,7 +235,7 @@ class CommitMayFail(Shelf):
 
 
 class ChangesItsRequest(Shelf):
-    """Writes into the request that it was handed."""
+    """Modifies the request that it receives."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         request.notes.append("seen")
@@ -243,7 +243,7 @@ class ChangesItsRequest(Shelf):
 
 
 class Raises(Shelf):
-    """Says no by an exception, so that it is asked until the deadline."""
+    """Refuses by raising an exception, so it is retried until the deadline."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         if request.quantity > self._free(state):
@@ -252,7 +252,7 @@ class Raises(Shelf):
 
 
 class RefusesAll(Shelf):
-    """Nothing of it can be checked."""
+    """Refuses every request, so that nothing can be checked."""
 
     def prepare_take(self, state: State, request: Take) -> Taken | Refused | NotYet:
         return Refused("NEVER")
@@ -264,7 +264,7 @@ class Loose(BaseModel):
 
 
 class KeepsAValue(Service):
-    """Written right: its result holds a value whose type plain data would not keep."""
+    """A correct service whose result holds a type that plain data would not preserve."""
 
     name = "loose"
 
@@ -312,7 +312,7 @@ class CannotReadItsVote(Service):
 
 
 class Courier(Shelf):
-    """Written right, with an asynchronous part and a step after the commit."""
+    """A correct service with an asynchronous handler and a step after the commit."""
 
     name = "courier"
 
@@ -331,7 +331,7 @@ class Courier(Shelf):
 
 
 class WrongQueries(Shelf):
-    """Each of its queries has another mistake."""
+    """Each of its queries has a different mistake."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -359,7 +359,7 @@ class AsksForMore(Shelf):
 
 
 class RemembersWhoAsked(Courier):
-    """Its asynchronous part keeps something on the service."""
+    """Its asynchronous handler stores data on the service instance."""
 
     def __init__(self) -> None:
         super().__init__()

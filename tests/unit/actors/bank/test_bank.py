@@ -91,7 +91,7 @@ def test_holds_add_up_and_cannot_be_spent_twice(bench):
 def test_unknown_and_blocked_accounts_neither_pay_nor_are_paid(bench, operation):
     assert bench.prepare("t1", operation, move(1, "eve")).code == RefusalCode.UNKNOWN_ACCOUNT
     bench.prepare("t2", "open", opening(("new", 5)))
-    # Its opening is undecided
+    # The transaction that opens this account is still undecided.
     assert bench.prepare("t3", operation, move(1, "new")).code == RefusalCode.UNKNOWN_ACCOUNT
     bench.done("t4", "open", opening(("bob", 5), blocked=True))
     assert bench.prepare("t5", operation, move(1, "bob")).code == RefusalCode.ACCOUNT_BLOCKED
@@ -177,7 +177,7 @@ def books():
     books.decided(
         begun("v", "transfer", {"payer": "n", "payee": "s", "amount_minor": 9}), Decision.ABORT
     )
-    # Of another run
+    # This transaction belongs to another run.
     books.decided(
         begun("w", "transfer", {"payer": "n", "payee": "s", "amount_minor": 9}), Decision.ABORT
     )

@@ -35,7 +35,7 @@ class Shop:
     Args:
         path: the data directory, or a URL.
         app: the app to run.
-        incarnation: of the shard; pass another one after a restart.
+        incarnation: the shard's incarnation; pass a different one after a restart.
     """
 
     def __init__(self, path: Path, app: App = shop, incarnation: str = "shard-a") -> None:
@@ -73,7 +73,7 @@ class Shop:
     def submit(
         self, key: str, saga: str, data: dict[str, Any], *, until: str = ""
     ) -> OutcomeMessage | None:
-        """Run a transaction to its end, or up to the first command for `until`, which is lost."""
+        """Run a transaction to its end, or stop and drop its first command for `until`."""
         number = len(self._numbers)
         self._numbers[number] = key
         request = SubmitRequest(number, key, saga, self.app.saga(saga).encode_input(data), 0)

@@ -1,4 +1,4 @@
-"""Card payments at a provider that behaves as it documents, and as networks do."""
+"""Card payments at a provider that follows its documentation, over an unreliable network."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def request_of(amount: int = PENCE, card: str = "tok_visa") -> CardRequest:
 async def test_money_is_held_then_captured_then_refunded(shop: Shop) -> None:
     held = await shop.prepare(call())
     assert (shop.provider.held_minor, shop.provider.captured_minor) == (PENCE, 0)
-    # A refund now would release all that is held
+    # A refund at this point would release the whole hold.
     assert isinstance(await shop.pay_back(call(2), held.authorization, 30), NotYet)
     assert await shop.commit(call(), held) is None
     assert await shop.commit(call(), held) is None
@@ -87,7 +87,7 @@ async def test_money_is_held_then_captured_then_refunded(shop: Shop) -> None:
 @pytest.mark.parametrize("fault", [NO_FAULT, "late"])
 async def test_simultaneous_calls_with_one_key_move_money_once(shop: Shop, fault: str) -> None:
     async def twice(handler: Callable[[], Awaitable[object]]) -> object:
-        """Return the one answer of two calls; a call that finds its key in use has to raise."""
+        """Make two calls and return their one answer; a call whose key is in use must raise."""
         answers = await asyncio.gather(handler(), handler(), return_exceptions=True)
         known = [answer for answer in answers if not isinstance(answer, UnknownEffectError)]
         answer = await handler()
@@ -153,7 +153,7 @@ async def test_an_unanswered_prepare_is_retried_or_undone(
         assert len(shop.provider.payments) == 1
         assert held.authorization in shop.provider.payments
     await shop.rollback(call())
-    # No request learns the id of a payment whose creation has a stored 500
+    # If a payment's creation has a stored 500 response, no request can learn its id.
     left = "requires_payment_method" if (fault, request_number) == ("500", 1) else "canceled"
     assert {p["status"] for p in shop.provider.payments.values()} == {left}
 

@@ -1,4 +1,4 @@
-"""Confirmations by e-mail, and the outbox for what is not sent."""
+"""E-mail confirmations, and the outbox for unsent messages."""
 
 from __future__ import annotations
 

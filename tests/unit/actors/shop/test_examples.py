@@ -1,4 +1,4 @@
-"""Examples of sagas are checked when they are first used, and those of the shop are valid."""
+"""A saga's examples are validated on first use, and the shop's examples are valid."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class Take(BaseModel):
 
 
 class Taken(BaseModel):
-    """What is left."""
+    """The remaining stock."""
 
     left: int
 
@@ -58,7 +58,7 @@ def test_the_synchronous_handler_decides_on_the_current_state(
         for n in (1, 2)
     ]
     waiting = runner.run([Work(command, "peer") for command in both], Retention(), 10)
-    # Both wait, and both saw the seat
+    # Both prepares are waiting, and both saw the seat as free.
     assert [outcome.reply for outcome in waiting] == [None, None]
     outcomes = [
         runner.run([Work(command, "peer", True)], Retention(), 20)[0].reply for command in both

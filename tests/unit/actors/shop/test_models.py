@@ -1,4 +1,4 @@
-"""Which inputs the sagas refuse, and that each request builder makes what its service accepts."""
+"""The inputs that the sagas refuse, and the validity of the requests that they build."""
 
 import msgspec
 import pytest

@@ -38,7 +38,7 @@ def test_a_line_costs_whole_minor_units(quantity, price, minor):
     ("given_", "amount", "fees", "minor", "fees_paid"),
     [
         ([("A", 2, 100), ("B", 1, 50)], 250, 0, [200, 50], 0),
-        # A tenth off the whole
+        # A 10 % discount on the whole order.
         ([("A", 2, 100), ("B", 1, 50)], 225, 0, [180, 45], 0),
         ([("A", 3, 999), ("SPRING", 1, -300)], 2697, 0, [2697], 0),
         ([("A", 1, 1000), ("POSTAGE", 1, 495)], 1495, 0, [1000], 495),

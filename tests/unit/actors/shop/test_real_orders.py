@@ -1,4 +1,4 @@
-"""Orders and returns as real shops have them, through all four services and their audits."""
+"""Realistic orders and returns, run through all four services and their audits."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ DONE, TOO_MUCH = "COMMITTED", "REFUND_EXCEEDS"
 @pytest.mark.parametrize(
     ("given", "amount", "returns"),
     [
-        # A pen at the price of the bed; then the bed itself
+        # Return a pen at the price of the bed, and then the bed itself.
         (
             [("BED", 1, 90_000), ("PEN", 3, 100)],
             90_300,
@@ -175,7 +175,7 @@ DONE, TOO_MUCH = "COMMITTED", "REFUND_EXCEEDS"
                 (("PEN", 1, 101), None, TOO_MUCH),
             ],
         ),
-        # Several returns of one line together
+        # Several returns of the same line add up.
         (
             [("BED", 1, 90_000), ("PEN", 3, 100)],
             90_300,
@@ -185,7 +185,7 @@ DONE, TOO_MUCH = "COMMITTED", "REFUND_EXCEEDS"
                 (("PEN", 2, 100), None, DONE),
             ],
         ),
-        # A tenth was off
+        # The order had a 10 % discount.
         (
             [("PEN", 3, 100)],
             270,
@@ -204,7 +204,7 @@ DONE, TOO_MUCH = "COMMITTED", "REFUND_EXCEEDS"
                 (("PEN", 1, 750), None, DONE),
             ],
         ),
-        # Two prices of one SKU
+        # One SKU was sold at two prices.
         (
             [("PEN", 1, 300), ("PEN", 1, 100)],
             400,
@@ -242,6 +242,6 @@ def test_a_refund_needs_no_goods_and_broken_goods_are_not_restocked(shop):
         placed(shop, "return_items", back("r2", "o", ("PEN", 2, 100), restock=False)) == "COMMITTED"
     )
     assert placed(shop, "return_items", back("r3", "o", ("PEN", 2, 10))) == "RETURN_EXCEEDS"
-    # 50 are left of it all
+    # Only 50 remain refundable.
     assert placed(shop, "return_items", back("r4", "o", ("PEN", 1, 100))) == "REFUND_EXCEEDS"
     assert placed(shop, "return_items", back("r5", "o", ("PEN", 1, 50))) == "COMMITTED"

@@ -11,7 +11,7 @@ from raytx.testing import given
 
 VARIANTS = [serializable.app, flow.app, flow.serializable_app]
 NAMES = ["serializable", "flow", "serializable flow"]
-# Among them one is not covered, and one cannot be delivered
+# One of these orders lacks funds, and one cannot be delivered.
 ORDERS = {f"order-{number}": sample_order(number) for number in range(12)}
 # Goods on two lines, a fee and a voucher
 ORDERS["order-0"] |= {

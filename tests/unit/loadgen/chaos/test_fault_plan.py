@@ -1,4 +1,4 @@
-"""The plan of a chaos run: drawn from the seed alone, with every actor and every kind in it."""
+"""A chaos run's plan depends only on the seed, and covers every actor and kind of fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Find processes and inject faults, with processes, disks and namespaces of the tests' own."""
+"""Finding processes and injecting faults, using the tests' own processes, disks and namespaces."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def actor(data, name):
 
 
 class Load:
-    """Everybody is served at once, but for those who are not."""
+    """A fake load that sees every actor serving at once, except the specified ones."""
 
     def __init__(self, silent=()):
         self.marked, self.lives, self._silent = [], 1, silent
@@ -89,7 +89,7 @@ def injector_on(data, load):
 def test_an_actor_is_the_youngest_process_that_has_its_log_open(tmp_path):
     targets = Targets(tmp_path)
     (tmp_path / "logs").mkdir()
-    # A pid that is somebody else's now
+    # This pid now belongs to an unrelated process.
     (tmp_path / "logs" / f"log-{os.getpid()}.jsonl").touch()
     assert targets.actor("log") is None
     with actor(tmp_path, "shard-1") as first:
@@ -182,7 +182,7 @@ def test_a_process_dies_at_the_chosen_sync(tmp_path):
     with child(SYNC, tmp_path / "file") as process:
         victim = identify(process.pid)
         with injected(victim, ("fsync", "fdatasync"), "signal=SIGKILL:when=5"):
-            # Strace has no event for having attached
+            # strace does not signal when it has attached.
             time.sleep(0.5)
             process.stdin.write("\n")
             process.stdin.flush()

@@ -1,4 +1,4 @@
-"""What a chaos run places, records and repeats; and which of its options go together."""
+"""The orders that a chaos run places, records and retries, and its valid option combinations."""
 
 from __future__ import annotations
 

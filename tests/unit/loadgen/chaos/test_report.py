@@ -1,4 +1,4 @@
-"""When a chaos run counts as good, and whose outcome proves that somebody serves again."""
+"""When a chaos run passes, and which outcomes prove that an actor is serving again."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_only_outcomes_that_need_the_actor_prove_its_recovery(actor, key, commit
     recoveries = RecoveryTimer(2, lambda mark, took_ms: resolved.append((mark.number, took_ms)))
     recoveries.add(Kill(1, actor, 1_000_000))
     recoveries.see(key, 900_000, 5_000_000, committed=committed)
-    # It was submitted before the kill
+    # This order was submitted before the kill.
     assert resolved == []
     recoveries.see(key, 1_100_000, 5_000_000, committed=committed)
     recoveries.see(key, 1_200_000, 9_000_000, committed=committed)

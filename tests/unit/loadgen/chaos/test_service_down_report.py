@@ -1,4 +1,4 @@
-"""The check of the experiment with a stopped service accepts good runs and names what is bad."""
+"""The stopped-service experiment's check accepts good runs and names the faults of bad ones."""
 
 from __future__ import annotations
 

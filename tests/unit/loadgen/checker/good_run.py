@@ -1,4 +1,4 @@
-"""One good run of the shop, history and stores, for tests to spoil copies of it."""
+"""One correct run of the shop, with history and stores, which tests copy and corrupt."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TOLD = {OutcomeStatus.COMMITTED: Answer.COMMITTED, OutcomeStatus.ABORTED: Answer
 
 @dataclass
 class Run:
-    """A history with the stores that it left; `id_of` knows the transaction of each key."""
+    """A history and the resulting stores; `id_of` maps each key to its transaction."""
 
     history: History
     stores: Stores
@@ -69,7 +69,7 @@ class Run:
         )
 
     def lie(self, key: str, outcome: Answer) -> None:
-        """The client received another outcome."""
+        """Change the outcome that the client received."""
         self.operation(key).outcome = outcome
 
     def spoil_row(self, service: str, key: str, step: str, **changes: Any) -> None:
@@ -93,11 +93,11 @@ class Run:
             account[f"{name}_minor"] += more
 
     def values(self, service: str) -> dict[str, Any]:
-        """The state of a service, to be changed."""
+        """Return a service's state, for a test to modify."""
         return self.ledger(service).values
 
     def record_ms(self, kind: type, key: str) -> int:
-        """When the log stored that record of a key's transaction."""
+        """Return when the log stored a given record of a key's transaction."""
         return self.log.stored[self.log.of(kind, self.id_of[key])].at_ms
 
     def begin_again(self, key: str, epoch: int, *, rename: bool = True) -> None:
@@ -113,7 +113,7 @@ class Run:
         )
 
     def begin_long_ago(self, key: str) -> None:
-        """Set the clock of the transaction's shard back an hour: its id sorts below all others."""
+        """Set the shard's clock back an hour, so the transaction's id sorts below all others."""
         known = self.id_of[key]
         began_ms = began_ms_of(known) - 3_600_000
         self.id_of[key] = self.operation(key).transaction = make_id(
@@ -174,7 +174,7 @@ def give_back(number: int, order_number: int) -> dict[str, Any]:
 
 
 def good_run(path: Path) -> Run:
-    """Seed data; orders: 3 committed, 1 out of stock, 1 without money, 1 unknown; and a return."""
+    """Seed data, a return, and orders: 3 committed, 1 out of stock, 1 unpaid and 1 unknown."""
     shop = Shop(path)
     shop.submit(
         "books",

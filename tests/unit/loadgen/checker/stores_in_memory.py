@@ -1,4 +1,4 @@
-"""Stores to be broken: copies of real ones in memory that implement the checker's ports."""
+"""In-memory copies of real stores, which implement the checker's ports and can be corrupted."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class MemoryLog:
         return self.given
 
     def of(self, kind: type, transaction: str) -> int:
-        """Where the record of that kind stands."""
+        """Return the position of the record of the given kind."""
         records = [(type(one.record), one.record.transaction) for one in self.stored]
         return records.index((kind, transaction))
 
@@ -53,7 +53,7 @@ class MemoryLog:
         del self.stored[self.of(kind, transaction)]
 
     def forget(self, transaction: str) -> None:
-        """The transaction without its end: the log's tail was lost."""
+        """Drop the transaction's end, as if the tail of the log had been lost."""
         for kind in (Ended, Decided):
             self.drop(kind, transaction)
 
@@ -87,7 +87,7 @@ class MemoryLedger:
         pass
 
     def replace(self, which: Callable[[LedgerRow], bool], **changes: Any) -> LedgerRow:
-        """Change fields of the first row that fits; returns it as it was."""
+        """Change fields of the first matching row, and return the original row."""
         at = next(at for at, row in enumerate(self.all_rows) if which(row))
         row = self.all_rows[at]
         self.all_rows[at] = msgspec.structs.replace(row, **changes)

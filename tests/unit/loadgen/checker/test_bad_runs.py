@@ -1,7 +1,7 @@
-"""Every invariant against runs that are known to be bad: a checker that cannot fail proves nothing.
+"""Tests every invariant against known bad runs, since a checker that cannot fail proves nothing.
 
-The good run is the shop's real code over real databases; what is bad is done to a copy of its
-stores, or to its history.
+The good run uses the shop's real code and real databases. Each bad run corrupts a copy of its
+stores or its history.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def rival_decision(run):
 
 
 def resolved(run, key, step, decision):
-    """An operator's word on a step, before the transaction's end."""
+    """Add an operator's resolution of a step, before the transaction's end."""
     record = Resolved(run.id_of[key], step, decision, "ann", "by hand", 0)
     run.log.stored.insert(run.log.of(Ended, run.id_of[key]), StoredRecord(99, 0, record))
 
@@ -558,7 +558,8 @@ def test_a_resolved_step_may_be_acknowledged_after_the_end(run):
 
 
 def test_each_invariant_has_a_bad_run():
-    # In test_check, test_thresholds, test_isolation and test_serializability
+    # These invariants are covered in test_check, test_thresholds, test_isolation and
+    # test_serializability.
     elsewhere = {
         Invariant.LIVE,
         Invariant.ENOUGH,

@@ -131,7 +131,7 @@ def test_a_changed_business_rule_does_not_invalidate_earlier_runs(tmp_path, rule
 def test_an_effect_of_this_run_that_no_rule_explains_is_found(tmp_path, rules):
     visits(tmp_path, app_of(Pool), ("ann", 90), ("bob", 20))
     earlier = read_state_before(tmp_path, app_of(Pool), 1_000)
-    # Something else than the app did this
+    # Simulate an effect that the app's rules did not produce.
     visits(tmp_path, app_of(rules), ("ann", 30), ("cleo", 40))
     assert not judged(tmp_path, app_of(Pool), earlier).ok
 

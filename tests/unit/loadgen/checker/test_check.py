@@ -1,4 +1,4 @@
-"""The checker accepts good runs with unknown outcomes, but not those that are slow or empty."""
+"""The checker accepts good runs with unknown outcomes, but rejects slow or empty runs."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_good_run_is_accepted(made):
     assert report.counts["told_aborted"] == 2
     assert report.counts["refusals_compared"] == 2
     assert report.counts["transitions_replayed"] > 0
-    # And so is its copy
+    # The in-memory copy is accepted too.
     assert run.check().findings == {}
 
 
@@ -60,7 +60,7 @@ def test_any_result_that_unknown_outcomes_allow_is_accepted(run):
     run.ask("never-arrived", Answer.UNKNOWN)
     run.ask("k-0", Answer.COMMITTED, run.id_of["k-0"])
     run.ask("refused-at-first", Answer.REJECTED, code="E_OVERLOADED")
-    # The first request may have begun it
+    # The first request may have begun the transaction.
     run.ask("k-1", Answer.REJECTED, code="E_OVERLOADED")
     run.ask("k-2", Answer.REJECTED, code="E_KEY_CONFLICT")
     report = run.check()
@@ -78,7 +78,7 @@ def test_a_transaction_that_ends_late_violates_liveness(run):
     took_ms = run.check().counts["longest_to_end_ms"]
     assert run.check(settle_ms=took_ms).findings == {}
     assert broken(run.check(settle_ms=took_ms - 1)) == {Invariant.LIVE}
-    # The last one counts
+    # Only the last "healed" note counts.
     run.history.notes.append(Note(0, run.log.stored[-1].at_ms, what="healed"))
     assert run.check(settle_ms=0).findings == {}
 
@@ -86,7 +86,7 @@ def test_a_transaction_that_ends_late_violates_liveness(run):
 def test_a_transaction_that_never_ends_violates_liveness(run):
     run.log.drop(Ended, run.id_of["k-0"])
     assert broken(run.check(settle_ms=1_000_000)) == {Invariant.LIVE}
-    # Nothing was asked
+    # No liveness limit was requested, so there is no finding.
     assert run.check().findings == {}
     assert run.check().counts["open"] == 1
 
@@ -102,7 +102,7 @@ def test_open_transactions_are_given_the_benefit_of_the_doubt(tmp_path):
         },
     )
     shop.submit("k-1", "place_order", order(1))
-    # Held for ever, as far as anyone knows
+    # This order stays open, so its holds may never be released.
     assert shop.submit("k-2", "place_order", order(2), until="shipping") is None
     history = History([operation_of(shop, "k-1", 300), operation_of(shop, "k-2", 300)])
     shop.close()
@@ -127,7 +127,7 @@ def test_transactions_that_advanced_while_the_stores_were_opened_are_skipped(run
 
 
 class EarlierOrders(MemoryLog):
-    """Committed orders, each record decoded when it is asked for, as a reader's are."""
+    """Committed orders whose records are decoded on demand, as a real reader does."""
 
     def __init__(self, orders):
         super().__init__([], dict.fromkeys(range(256), 1))
@@ -154,7 +154,7 @@ def test_earlier_orders_in_a_directory_take_little_memory():
     tracemalloc.start(10)
     books = Expected(SERVICES, {"run-7-0"})
     found = read_log(Stores(log, {}), report, books.decided)
-    # Other threads allocate too: this process may be a driver of Ray
+    # Count only this file's allocations. This process may be a Ray driver with other threads.
     ours = tracemalloc.Filter(inclusive=True, filename_pattern=__file__, all_frames=True)
     snapshot = tracemalloc.take_snapshot()
     tracemalloc.stop()

@@ -1,4 +1,4 @@
-"""Isolation and cycles: what a reader sees between two messages of a run, and what it must not."""
+"""Isolation and cycles: what a reader may and may not see between two messages of a run."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ def test_a_read_of_a_forbidden_state_is_found(reads, judged, spoil, message):
 
 
 def back_in_time(reads):
-    """A later read shows older books."""
+    """Make a later read show an older state."""
     of_inventory = [
         at for at, read in enumerate(reads) if read.service == "inventory" and read.books
     ]
@@ -222,7 +222,7 @@ def back_in_time(reads):
 
 
 def torn_snapshot(reads):
-    """One order as it is now, beside one that committed later as if it were there already."""
+    """Make a read show one order's current state together with an order that commits later."""
     read = first(reads, "inventory", shows("o-0", HELD))
     read.phases["o-1"] = SETTLED
 

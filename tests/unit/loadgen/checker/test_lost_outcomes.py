@@ -1,4 +1,4 @@
-"""A report of lost decisions is compared with what callers got."""
+"""A report of lost decisions is compared with the outcomes that callers received."""
 
 from __future__ import annotations
 

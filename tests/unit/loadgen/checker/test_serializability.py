@@ -1,4 +1,4 @@
-"""From a history file and stores to the verdicts of the two checkers."""
+"""Runs both checkers end to end, from a history file and stores to their verdicts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Caps and quantities: what was measured, and whether enough happened to prove anything."""
+"""Upper limits on measurements, and the minimum activity that a run needs to prove anything."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class Anything(BaseModel):
 
 
 class FakeService:
-    """A participant that is only ever asked what it is."""
+    """A participant that only describes itself."""
 
     is_serializable = False
 
@@ -156,7 +156,7 @@ class FakeLedger:
 
 
 class History:
-    """A log and ledgers to write to; `earlier` is the log before the ledgers were opened."""
+    """A writable log and ledgers; `earlier` is the log as it was before the ledgers were opened."""
 
     def __init__(self) -> None:
         self.log = FakeLog()
@@ -221,7 +221,7 @@ def id_of(number: int) -> str:
 
 @pytest.fixture
 def history() -> History:
-    """One transaction of every kind, all of them right."""
+    """A correct history with one transaction of every kind."""
     good = History()
     good.begin(1, "committed")
     good.rows(1, hold="COMMITTED", charge="COMMITTED", tell="DONE")
@@ -354,7 +354,7 @@ def test_the_logs_own_problems_are_violations(history: History) -> None:
     assert found(history.audit()) == {"transaction_log": 2}
 
 
-# Before, between and after what the log knows
+# The ids fall before, between and after those in the log.
 @pytest.mark.parametrize("number", [0, 8, 99])
 def test_a_row_of_an_unknown_transaction_is_found(history: History, number: int) -> None:
     history.begin(50, "aborted")
@@ -384,7 +384,7 @@ def test_rows_below_the_watermark_may_be_gone_but_not_those_of_open_transactions
     history.begin(10, "committing")
     history.log.watermark_ms = BEGAN_MS + 100
     report = history.audit()
-    # Both votes of the open one
+    # Both rows of the open transaction are reported missing.
     assert found(report) == {"atomicity": 2}
     assert {one.transaction for one in report.examples} == {id_of(10)}
 
@@ -412,11 +412,11 @@ def test_keys_are_unique(history: History) -> None:
 @pytest.mark.parametrize(
     ("name", "service", "operation"),
     [
-        # No such step
+        # The saga has no such step.
         ("wrap", "stock", "wrap"),
-        # Another service's
+        # The step belongs to another service.
         ("hold", "bank", "hold"),
-        # Another operation
+        # The step has a different operation.
         ("hold", "stock", "charge"),
     ],
 )
@@ -504,9 +504,9 @@ def test_a_log_ahead_of_the_ledgers_is_not_a_violation(
 @pytest.mark.parametrize(
     ("before", "after", "states", "check"),
     [
-        # Never right
+        # This combination is never valid.
         ("preparing", "committed", {"hold": "ROLLED_BACK", "charge": "PREPARED"}, "atomicity"),
-        # The vote was in before the ledger was read
+        # The vote had arrived before the ledger was read.
         ("committing", "committed", {"hold": "COMMITTED"}, "atomicity"),
         (
             "committed",
@@ -521,7 +521,7 @@ def test_a_log_ahead_of_the_ledgers_is_not_a_violation(
             {"hold": "ROLLED_BACK", "charge": "COMMITTED", "tell": "DONE"},
             "atomicity",
         ),
-        # A ledger ahead of the log is always one
+        # A ledger that is ahead of the log is always a violation.
         (None, "preparing", {"hold": "COMMITTED"}, "durability"),
     ],
 )
@@ -549,7 +549,7 @@ def test_the_intermediate_states_between_two_readings_are_listed() -> None:
     assert states_between(TransactionState.ABORTED, TransactionState.ABORTED) == (
         TransactionState.ABORTED,
     )
-    # Two decisions explain nothing
+    # No valid path leads from one decision to the other.
     assert states_between(TransactionState.ABORTING, TransactionState.COMMITTED) == (
         TransactionState.COMMITTED,
     )

@@ -1,4 +1,4 @@
-"""The audit reports calls to the outside whose effect no rollback will undo."""
+"""The audit reports external calls whose effect no rollback will undo."""
 
 from __future__ import annotations
 

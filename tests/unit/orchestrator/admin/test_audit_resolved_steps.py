@@ -52,7 +52,7 @@ def test_a_row_that_was_lost_is_found_after_the_retention_period_too() -> None:
     history.begin(90, "committed", saga="give")
     assert_resolved(history, 90, "charge", Decision.COMMIT)
     history.log.watermark_ms = BEGAN_MS + 1_000
-    # What no ledger agrees with is not purged
+    # A resolution that no ledger has confirmed is not purged.
     assert history.audit().by_check["atomicity"] == 1
 
 
@@ -82,7 +82,7 @@ def test_a_ledger_that_caught_up_during_the_audit_is_not_a_violation() -> None:
     history.row(90, "charge", "PREPARED")
     assert_resolved(history, 90, "charge", Decision.ABORT)
     history.earlier = FakeLog(history.log.summaries, assertions=history.log.assertions)
-    # By the second reading the ledger has agreed
+    # By the second reading, the ledger has confirmed the resolution.
     history.log.assertions = {}
     report = history.audit()
     assert report.ok

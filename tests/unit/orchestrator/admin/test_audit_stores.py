@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Iterator[Shop]:
-    """Books opened, three orders committed, one refused, one returned."""
+    """A seeded shop with three committed orders, one refused order and one return."""
     made = Shop(tmp_path / "data")
     made.submit(
         "books",
@@ -56,7 +56,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
 def purge(shop: Shop) -> None:
     """Let the retention period pass: first the log purges, as in production, then every service."""
     shop.now_ms += RETENTION_MS + 60_000
-    # Raises the watermark; it counts once it is durable
+    # This raises the watermark, which takes effect once it is durable.
     assert shop.log.purge(shop.now_ms, 1_000) == 0
     assert shop.log.purge(shop.now_ms, 1_000) == 6
     for runner in shop.runners.values():
@@ -129,14 +129,14 @@ def test_an_open_transaction_is_skipped_and_is_not_a_violation(shop: Shop) -> No
     ("service", "sql", "check"),
     [
         ("payment", "DELETE FROM ledger WHERE step = 'authorize' AND state = 2", "atomicity"),
-        # Not even readable
+        # The value cannot even be decoded.
         (
             "inventory",
             "UPDATE state SET value = x'93010203' WHERE key LIKE 'sku/%'",
             "conservation",
         ),
         ("inventory", "DELETE FROM state WHERE key LIKE 'sku/%'", "conservation"),
-        # Its checksum no longer fits
+        # The row's checksum no longer matches.
         ("shipping", "UPDATE ledger SET state = 0 WHERE state = 2", "conservation"),
     ],
 )

@@ -1,4 +1,4 @@
-"""What `raytx audit` prints: its counts are of every saga, not of the app's first."""
+"""The counts that `raytx audit` prints cover every saga, not only the app's first."""
 
 import io
 
@@ -10,7 +10,7 @@ from raytx.orchestrator.admin.audit import AuditReport, SagaCounts
 
 
 def printed(sagas: dict[str, tuple[int, int, int]], first: str) -> list[str]:
-    """The lines for an app whose first saga is `first`; by saga: committed, aborted, open."""
+    """The output for an app whose first saga is `first`, given each saga's three counts."""
     counts = {name: SagaCounts(*numbers) for name, numbers in sagas.items()}
     of_first = counts.get(first, SagaCounts())
     report = AuditReport(

@@ -1,7 +1,7 @@
-"""A backup shows one moment of a shop that goes on selling, and a deployment can continue from it.
+"""A backup of a busy shop is a consistent snapshot, from which a deployment can continue.
 
-Log and services are the real ones, in one process. Between any two statements with which the backup
-reads, the shop sells something.
+The real log and services run in one process. The shop sells something between any two of the
+backup's read statements.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ BOOKS = {
     "stock": [{"sku": "85123A", "quantity": 1_000}],
     "accounts": [{"account": "c-1", "amount_minor": 1_000_000}],
 }
-# The services that an order meets, and one that it does not: there it runs to its end.
+# The services at which an order can be stopped. With "", the order runs to its end.
 PLACES = ("inventory", "payment", "shipping", "notification", "")
 
 
 class Sales:
-    """Sells something at every call; some orders are left open on their way."""
+    """Sells something on every call, and leaves some orders open."""
 
     def __init__(self, data: Path) -> None:
         self.shop = Shop(data)
@@ -59,7 +59,7 @@ def sales(tmp_path: Path) -> Iterator[Sales]:
 
 @pytest.fixture
 def sell_between(sales: Sales, monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
-    """Sell so many times, before each of the first statements of the next backup."""
+    """Make a sale before each of the first few statements of the next backup."""
     left = [0]
 
     def traced(_statement: str) -> None:
@@ -211,6 +211,6 @@ def test_a_backup_that_fails_leaves_nothing(
         back_up(DataDirectory(sales.shop.path), tmp_path / "copy", interrupted)
     assert unfinished_backups(tmp_path) == []
     assert [path.name for path in tmp_path.iterdir()] == ["data"]
-    # The shop has not noticed anything.
+    # The shop is unaffected by the failed backup.
     sales.sell()
     assert copied(sales, tmp_path / "copy").ok

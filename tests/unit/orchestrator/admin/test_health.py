@@ -1,4 +1,4 @@
-"""`raytx status` reports each problem with what to do, and nothing where there is no problem."""
+"""`raytx status` reports each problem with its remedy, and nothing if all is well."""
 
 from __future__ import annotations
 

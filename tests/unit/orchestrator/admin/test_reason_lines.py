@@ -1,4 +1,4 @@
-"""What a handler's failure says is readable in a timeline of 80 columns."""
+"""A handler's error message is readable in a timeline of 80 columns."""
 
 from __future__ import annotations
 

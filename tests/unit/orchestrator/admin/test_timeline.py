@@ -1,4 +1,4 @@
-"""One transaction's timeline from fakes of the real ports: order, redaction, what is missing."""
+"""One transaction's timeline, built from fake ports: order, redaction and missing data."""
 
 from __future__ import annotations
 
@@ -262,7 +262,7 @@ def test_an_abort_shows_its_step_its_reason_and_its_tombstone() -> None:
         "charge: ROLLED_BACK (before any prepare)",
     ]
     assert (view.code, view.service, view.step) == ("OUT_OF_STOCK", "stock", "hold")
-    # Never performed
+    # This step was never performed.
     assert view.steps[2].state == ""
     assert "OUT_OF_STOCK at stock, step hold" in " ".join(rendered(view).split())
 

@@ -161,7 +161,7 @@ class Market:
 
     def run(self, duration_ms: int) -> None:
         process = self.cluster.client
-        # What the test has asked of the client since
+        # Run the calls that the test has made on the client since the last run.
         self.cluster.run_as(process, process.loop.run, lambda: None)
         self.cluster.run_until(self.cluster.now_ms + duration_ms)
 

@@ -26,7 +26,7 @@ class Shard:
         self.full_ms: dict[str, int] = {}
         self.submits: list[SubmitRequest] = []
         self.gone = asyncio.Event()
-        # Whether the calls that wait fail because the connection broke
+        # Whether pending calls fail with a broken connection.
         self.breaks = False
 
     async def call(self, payload: bytes) -> bytes:

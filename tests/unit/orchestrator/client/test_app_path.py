@@ -1,4 +1,4 @@
-"""The import path of the app that a program names, or what to write instead."""
+"""Finds the import path of a program's app, or explains what to pass instead."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `Client.submit` refuses, how long it waits for room, and which key it sends."""
+"""What `Client.submit` refuses, how long it waits for capacity, and which key it sends."""
 
 from __future__ import annotations
 

@@ -150,7 +150,7 @@ def test_an_abandoned_submit_is_not_sent_again(talk) -> None:
     connection = talk(shard)
     handles = [submit(connection, key) for key in ("given up", "kept")]
     while len(shard.submits) < len(handles):
-        # What is sent tells nobody
+        # Poll, because no event signals that a request was sent.
         time.sleep(0.001)
     connection.abandon(handles[0].number)
     assert connection.waiting == 1
@@ -174,7 +174,7 @@ def test_an_unreadable_answer_leaves_no_caller_waiting(talk) -> None:
 
 
 class SmallShard(Shard):
-    """Has room for some submits, refuses more, and commits one at every call."""
+    """Accepts a limited number of submits, refuses the rest, and commits one per call."""
 
     def __init__(self, room: int, retry_after_ms: int = 5) -> None:
         super().__init__(full(retry_after_ms))
@@ -221,7 +221,7 @@ def test_a_submit_whose_wait_times_out_fails_without_beginning(talk) -> None:
         with pytest.raises(OverloadedError) as told:
             handle.outcome(10)
         assert told.value.retry_after_ms > 0
-    # The shard has said when to try again, and no request is sent before
+    # The shard has said when to retry, and the client sends no request before then.
     assert len(shard.submits) <= 3
 
 
@@ -239,7 +239,7 @@ def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
     connection = talk(shard)
     given_up, kept = (patient(connection, "given up", 60_000), patient(connection, "kept", 60_000))
     while len(shard.submits) < 2:
-        # What is sent tells nobody
+        # Poll, because no event signals that a request was sent.
         time.sleep(0.001)
     shard.answer = committed
     connection.abandon(given_up.number)
@@ -310,7 +310,7 @@ def refused(code: str, retry_after_ms: int = 0) -> Callable[[SubmitRequest], Out
 def after_a_first_copy(
     talk: Callable[..., Connection], fate: str, then: Callable[[SubmitRequest], OutcomeMessage]
 ) -> Connection:
-    """A connection whose shard does not answer the first copy of a submit, but later ones."""
+    """A connection whose shard ignores the first copy of a submit, but answers later copies."""
 
     def answer(request: SubmitRequest) -> OutcomeMessage | None:
         if len(shard.submits) > 1:
@@ -372,7 +372,7 @@ def test_a_refusal_is_definite_if_the_shard_returned_the_first_copy(talk) -> Non
 
 
 class ForgetfulShard:
-    """Answers each call with the results of the call before; a test changes its session."""
+    """Answers each call with the previous call's results; a test can change its session."""
 
     def __init__(self) -> None:
         self.session, self.keys = "first", list[str]()

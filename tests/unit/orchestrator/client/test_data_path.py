@@ -1,4 +1,4 @@
-"""The data directory that a path names in a Ray task or actor: the driver's, or none.
+"""In a Ray task or actor, a path resolves to the driver's data directory or is rejected.
 
 Only the worker is replaced here; tests/integration/test_programs_with_ray.py has real ones.
 """
@@ -23,7 +23,7 @@ UPLOADED = {"working_dir": "gcs://_ray_pkg_0123456789abcdef.zip"}
 
 @pytest.fixture
 def in_a_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Make this process a worker in `node/worker`, of a job with these folders of the driver."""
+    """Make this process a worker in `node/worker`, in a job with the given driver folders."""
     for folder in ("node/worker", "driver", "scripts"):
         (tmp_path / folder).mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "node/worker")
@@ -61,7 +61,7 @@ def test_a_relative_path_is_resolved_against_the_drivers_directory(
     ("folders", "runtime_env"),
     [
         ([], UPLOADED),
-        # Some versions of Ray name the script's folder all the same
+        # Some versions of Ray report the script's folder even in this case.
         (["scripts"], UPLOADED),
         ([], None),
         (["scripts", "elsewhere"], None),

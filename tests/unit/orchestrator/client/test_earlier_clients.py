@@ -1,4 +1,4 @@
-"""Clients of earlier releases can attach: they refuse a setting that they do not know."""
+"""Clients of earlier releases can attach, although they reject settings that they do not know."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.storage.place import split_settings
 from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
-# Those of commit bc56c65
+# The settings that commit bc56c65 knows.
 KNOWN = {
     "shards",
     "open_transactions_max",

@@ -1,4 +1,4 @@
-"""A saga's input that was edited on one side only: a field that would be lost is named."""
+"""If a saga's input model differs between client and deployment, errors name the lost field."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ EDITS: dict[str, tuple[str, dict[str, Any], str]] = {
 
 def module_of(source: str) -> Any:
     module = ModuleType("stays")
-    # Where pydantic looks up names in quotes
+    # pydantic resolves quoted annotations through `sys.modules`.
     with pytest.MonkeyPatch.context() as changed:
         changed.setitem(sys.modules, "stays", module)
         exec(compile(source, "stays.py", "exec", dont_inherit=True), module.__dict__)
@@ -118,7 +118,7 @@ def deployed_shapes(source: str) -> dict[str, Shape]:
 def edited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., tuple[Client, SmallDeployment]]]:
-    """Connect a program with one text of the module to a deployment with another."""
+    """Connect a program with one version of the module to a deployment with another."""
 
     def make(*, here: str, deployed: str) -> tuple[Client, SmallDeployment]:
         monkeypatch.setitem(sys.modules, "stays", module_of(here))

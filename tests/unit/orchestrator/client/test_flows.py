@@ -128,7 +128,7 @@ def test_idle_handles_of_sleepers_cost_nothing(market: Market) -> None:
     assert market.sent == before
     assert (market.connection.waiting, market.connection.follower.polls) == (0, {})
 
-    # The connection does not even refer to them
+    # The connection does not even keep a reference to idle handles.
     handles[0]._cancel = marker = lambda _: None
     gone = weakref.ref(marker)
     del marker, handles[0]
@@ -146,7 +146,7 @@ def test_a_handle_polls_only_while_somebody_waits(market: Market) -> None:
     market.run(10_000)
     assert market.sent["lookups"] == 2
 
-    # After 0.25, 0.5, 1, 2 and 4 s, and then every 5 s; two handles share the lookups
+    # Polls follow after 0.25, 0.5, 1, 2 and 4 s, and then every 5 s. Two handles share the lookups.
     told: list[Any] = []
     handle.add_done_callback(told.append)
     market.client.lookup(key="k").add_done_callback(told.append)
@@ -191,7 +191,8 @@ def test_a_handle_outlasts_weeks_of_sleep_and_crashes(market: Market) -> None:
     market.client.signal(approval, YES, key="k")
     assert market.wait(handle).committed
 
-    # As a webhook asks for it: the flow began before the retention period, but ended within it
+    # Look up the outcome as a webhook does. The flow began before the retention period, but ended
+    # within it.
     market.run(30_000)
     later = market.wait(market.client.lookup(transaction=handle.transaction))
     assert (later.results, later.results_missing) == (handle.outcome(0).results, False)

@@ -1,4 +1,4 @@
-"""Programs that fork with an open client: both processes go on, or fail at once."""
+"""After a fork with an open client, both processes keep working or fail immediately."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def data(
 ) -> Iterator[Path]:
     deployment = SmallDeployment(tmp_path_factory.mktemp("small") / "data", 2, keeper=request.param)
     if not request.param:
-        # This deployment stays for the next program
+        # Keep this deployment running for the next program.
         deployment.gateway._unused = None
     yield deployment.directory.path
     deployment.stop()

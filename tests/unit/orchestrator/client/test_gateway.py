@@ -1,4 +1,4 @@
-"""Clients without Ray: they find a deployment, survive its restarts, and keep an embedded one."""
+"""Clients without Ray find a deployment, survive its restarts, and keep an embedded one alive."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ def test_close_returns_at_any_point_of_a_reconnection(
     closer.start()
     closer.join(20)
     assert (closer.is_alive(), asyncio.all_tasks(loop), handle.done()) == (False, set(), True)
-    # This also has it accept every connection before it stops
+    # This request also makes the gateway accept every connection before it stops.
     assert None not in gateway_client.ask(again.gateway.address, [("users", 0)], 20)
 
 
@@ -213,7 +213,7 @@ def test_an_embedded_deployment_runs_until_its_last_user_has_left(
 ) -> None:
     deployment = deploy(keeper=False)
     first, second = connect(deployment.directory.path), connect(deployment.directory.path)
-    # Like the console, it does not keep the deployment
+    # Like the console, this client does not keep the deployment alive.
     looking = Client(attach(deployment.directory.path))
     first.close()
     assert committed(second, "goes on")
@@ -227,7 +227,7 @@ def test_an_embedded_deployment_runs_until_its_last_user_has_left(
 async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(
     deploy: Callable[..., SmallDeployment],
 ) -> None:
-    """The last user waits for the end; a new one would delay it for as long as it stays."""
+    """The last user waits for the shutdown, which a new user could delay indefinitely."""
     deployment = deploy(keeper=False)
 
     def user() -> GatewayTransport:
@@ -245,7 +245,7 @@ async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(
     late.close()
     while left := asyncio.all_tasks() - {asyncio.current_task()}:
         await asyncio.wait(left)
-    # Connections close in the event loop's next turn
+    # Connections close in the event loop's next iteration.
     await asyncio.sleep(0)
 
 

@@ -1,4 +1,4 @@
-"""What printing an outcome shows."""
+"""The printed form of an outcome."""
 
 from __future__ import annotations
 

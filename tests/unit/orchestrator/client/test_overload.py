@@ -1,4 +1,4 @@
-"""Far more submits than fit: bounded memory, typed refusals, and each of them cheap."""
+"""Under far too many submits, memory stays bounded and refusals are typed and cheap."""
 
 from __future__ import annotations
 

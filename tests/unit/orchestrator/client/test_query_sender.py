@@ -1,4 +1,4 @@
-"""A client's queries: they travel together, are repeated, and end in time."""
+"""A client's queries are batched, are retried, and finish within their timeout."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.messages import (
 
 
 class Payment:
-    """Answers every query with the result of `answer`, after so many failures."""
+    """Fails a given number of times, then answers every query with the result of `answer`."""
 
     def __init__(self) -> None:
         self.calls: list[list[QueryRequest]] = []

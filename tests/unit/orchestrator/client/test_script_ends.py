@@ -1,4 +1,4 @@
-"""A script that never closes its client ends after its last line, whatever its deployment does."""
+"""A script that never closes its client still exits, whatever its deployment is doing."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-# Each script and each deployment is a child of one process that has imported raytx. A script ends
-# through the interpreter's shutdown, as any other does; the alarm kills one that hangs.
+# Each script and each deployment is forked from one process that has imported raytx. A script exits
+# through normal interpreter shutdown, and an alarm kills it if it hangs.
 PROGRAM = """
 import contextlib, gc, os, select, signal, sys, threading
 from raytx import IndefiniteError, connect

@@ -31,7 +31,7 @@ BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
 
 
 class Supervisors:
-    """Replaces `bring_up`: each takes the lock or is refused, and ends with its last user.
+    """Replaces `bring_up`: each start gets the lock or is refused, and stops with its last user.
 
     Attributes:
         started: the deployments that got the lock.
@@ -75,7 +75,7 @@ def places_an_order(client: Client) -> bool:
 
 
 def last_record(data: Path) -> DeploymentRecord:
-    """Run a deployment and stop it; returns the record with which it served."""
+    """Run a deployment, stop it, and return the record that it had while serving."""
     deployment = SmallDeployment(data)
     deployment.stop()
     return deployment.record
@@ -101,7 +101,7 @@ def test_one_program_starts_the_deployment_and_all_use_it(
         with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as owner:
             record = msgspec.structs.replace(record, owner=identify(owner.pid))
         DataDirectory(tmp_path).write_record(record)
-    # Each has seen that nothing runs
+    # Every program first sees that no deployment is running.
     all_there = threading.Barrier(len(apps), timeout=20)
     supervisors.before = all_there.wait
     with ThreadPoolExecutor(len(apps)) as programs:
@@ -109,7 +109,7 @@ def test_one_program_starts_the_deployment_and_all_use_it(
     (deployment,) = supervisors.started
     assert {client.deployment.run for client in clients} == {deployment.record.run}
     assert sum(client.deployment.owned for client in clients) == 1
-    # The one that started it leaves first
+    # The program that started the deployment leaves first.
     for client in sorted(clients, key=lambda client: not client.deployment.owned):
         assert places_an_order(client)
         client.close()

@@ -32,7 +32,7 @@ class Input(BaseModel):
 
 
 def step(name: str, *after: str, **more: Any) -> Step:
-    """A step with a service of its own, whose name is the step's in upper case."""
+    """A step with its own service, which is named after the step in upper case."""
     if not more.get("after_commit") and not more.get("after_abort"):
         more.setdefault("compensation", "undo")
     more.setdefault("request", lambda _: {"step": name})
@@ -76,7 +76,7 @@ class CoreBench:
     Args:
         definition: the one saga that is deployed.
         adopted: open transactions of partition 5, recovered under epoch 2.
-        options: of the coordinator.
+        options: passed to the coordinator.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class CoreBench:
         return self.core.submit([(ReplyTo("client", number), request)], self.now_ms)
 
     def begun(self, **more: Any) -> Effects:
-        """Submit, and have the log store it: the first prepares leave."""
+        """Submit a transaction and store its record, so that the first prepares are sent."""
         return self.stored(self.submit(**more))
 
     def stored(self, effects: Effects) -> Effects:
@@ -138,7 +138,7 @@ class CoreBench:
         return self.core.receive([reply], self.now_ms)
 
     def committed(self, **more: Any) -> Effects:
-        """All prepares say yes, and the COMMIT is durable: the commits leave."""
+        """Vote yes on all prepares and store the COMMIT, so that the commits are sent."""
         effects = self.begun(**more)
         while effects.commands:
             told = [

@@ -22,7 +22,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
 
 TURN_MS = 20
-# Submits: 50 a second
+# This gives 50 submits per second.
 PER_TURN = 1
 CODES = {Status.ERROR: "E_SERVICE_ERROR", Status.NOT_SERVING: "E_STORE_REFUSED"}
 
@@ -47,7 +47,7 @@ SAGAS = {
 
 
 class Deployment:
-    """A core in turns of 20 ms; `ill` services answer `answer_ill`, or nothing if it is None."""
+    """Runs a core in 20 ms ticks; `ill` services reply with `answer_ill`, or not at all if None."""
 
     def __init__(
         self,
@@ -62,13 +62,13 @@ class Deployment:
         self.number = 0
         self.ill: set[str] = set()
         self.answer_ill: Status | None = None
-        # Kinds of messages that the ill answer so
+        # The kinds of message that the `ill` services fail on.
         self.only: frozenset[Kind] = frozenset(Kind)
-        # By second, messages by service
+        # For each second, the number of messages sent to each service.
         self.sent: list[Counter[str]] = []
-        # The prepares and performs among them
+        # The same counts, for prepares and performs only.
         self.begun: list[Counter[str]] = []
-        # By second
+        # For each second, the outcomes reported to callers.
         self.told: list[Counter[tuple[str, OutcomeStatus]]] = []
         self.codes: Counter[str] = Counter()
         self.outcomes: dict[int, OutcomeMessage] = {}
@@ -140,7 +140,7 @@ class Deployment:
         return self.told[second][saga, OutcomeStatus.COMMITTED]
 
     def turned(self) -> list[tuple[str, str, str, int]]:
-        """Event, level, service and time of every turn of a breaker."""
+        """The event, level, service and time of every breaker state change."""
         return [
             (n.event, n.level, n.service, at_ms)
             for at_ms, n in self.log_events

@@ -1,4 +1,4 @@
-"""The circuit breaker alone: when it opens, which probes it lets through, when it closes."""
+"""The circuit breaker in isolation: when it opens, which probes it allows, and when it closes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Watched:
         return self.breaker.state is not BreakerState.CLOSED
 
     def silence(self, transactions: int = 3, until_ms: int = 4_000, since_ms: int = 0) -> None:
-        """Attempts of so many transactions time out, again and again."""
+        """Let the attempts of several transactions time out repeatedly."""
         for now_ms in range(since_ms, until_ms + 1, 1_000):
             for number in range(transactions):
                 self.breaker.on_timeout(f"t{number}", now_ms)
@@ -112,7 +112,7 @@ def test_good_answers_before_the_first_failure_do_not_delay_the_opening() -> Non
 
 def test_failures_of_an_earlier_window_are_forgotten() -> None:
     watched = Watched()
-    # Never three transactions in one window
+    # No single window contains failures of three transactions.
     for number in range(20):
         watched.breaker.on_not_serving(f"t{number}", "E_SERVICE_ERROR", number * WINDOW_MS // 2)
     assert not watched.turns
@@ -213,23 +213,23 @@ def test_a_new_transaction_begins_only_if_no_message_can_be_the_probe() -> None:
     assert watched.breaker.may_begin(quiet_ms + POLICY.probe_ms)
     while watched.breaker.may_send(quiet_ms + 2_000, finishing=False):
         pass
-    # Somebody waits
+    # A waiting message can serve as the probe.
     assert not watched.breaker.may_begin(quiet_ms + 3_500)
 
 
 class Schedule:
-    """The steps of a shard, and a service that answers, fails or is silent as the test says."""
+    """A shard's steps, and a service that answers, fails or stays silent as the test directs."""
 
     def __init__(self, waiting: int, finishing: int) -> None:
         self.watched = Watched()
         self.now_ms = 10_000
         self.steps = [(f"t{n}", n < finishing) for n in range(waiting)]
-        # When a probe left
+        # The times at which probes were sent.
         self.sent: list[int] = []
         self.number = 0
 
     def second(self, answers: str) -> None:
-        """Every step asks once; a message that leaves is answered, or times out a second later."""
+        """Run a second: every step tries to send, and messages are answered or time out later."""
         breaker = self.watched.breaker
         late: list[str] = []
         for index, (name, finishing) in enumerate(list(self.steps)):
@@ -273,10 +273,10 @@ def test_the_breaker_always_closes_again_and_sends_few_probes(
     schedule = Schedule(waiting, min(waiting, finishing))
     for answers in history:
         schedule.second(answers)
-    # Any second has the probes of two rounds at most
+    # No second contains more than two rounds of probes.
     for start in schedule.sent:
         assert sum(start <= sent < start + POLICY.probe_ms for sent in schedule.sent) <= 2 * PROBES
-    # The service answers, and somebody asks or comes once a second
+    # The service answers, and a step retries or a new transaction arrives once per second.
     for _ in range(QUIET_PROBES + PROBES + 2):
         schedule.second("good")
     assert not schedule.watched.is_open

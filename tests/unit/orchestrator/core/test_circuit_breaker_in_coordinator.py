@@ -18,7 +18,7 @@ OPENS_MS_MAX = 6_000
 def down(
     answer: Status | None = None, seconds: float = 20, saga: str = "order", service: str = "pay"
 ) -> Deployment:
-    """Two good seconds, then some in which a service fails."""
+    """Run two healthy seconds, then several in which a service fails."""
     world = Deployment()
     world.run(2, saga)
     world.ill, world.answer_ill = {service}, answer
@@ -45,7 +45,7 @@ def test_a_service_that_is_down_opens_its_breaker_and_closes_it_when_it_is_back(
     world.run(4, "order")
     closed = world.turned()[-1]
     assert closed[:3] == ("breaker_closed", "INFO", "pay")
-    # A round of probes, and the time until somebody asks
+    # This allows for one round of probes, plus the time until a step next tries to send.
     assert closed[3] - back_ms <= 3_000
     assert len(world.turned()) == 2
     world.run(3, "order")
@@ -59,7 +59,7 @@ def test_an_open_breaker_sends_only_probes_and_refuses_new_transactions(
     answer: Status | None,
 ) -> None:
     world = down(answer)
-    # Of what was open, none has come to its deadline
+    # No open transaction has reached its deadline.
     for second in range(9, 21):
         assert world.begun[second]["pay"] <= 2 * PROBES
         assert world.told[second]["order", OutcomeStatus.REJECTED] >= OFFERED - 2 * PROBES
@@ -104,7 +104,7 @@ def test_a_repeated_submit_is_answered_while_the_breaker_is_open() -> None:
     repeat = world.number
     world.turn()
     world.turn()
-    # It waits for the outcome, as the first one does
+    # The duplicate submit waits for the outcome, like the original.
     assert repeat not in world.outcomes
     world.ill = set()
     world.run(5)
@@ -116,7 +116,7 @@ def test_a_failed_service_with_only_performs_causes_no_refusal() -> None:
     assert world.core.breakers["mail"].state != "closed"
     assert all(world.committed("told", second) >= 0.98 * OFFERED for second in range(1, 21))
     assert all(world.begun[second]["mail"] <= 2 * PROBES for second in range(9, 21))
-    # It is the service that needs somebody
+    # The service needs an operator's attention, so the individual steps are not parked.
     assert "parked" not in {notice.event for _, notice in world.log_events}
     world.ill = set()
     world.run(60)
@@ -172,7 +172,7 @@ def test_a_restarted_shard_begins_with_closed_breakers() -> None:
 
 
 def test_a_slow_service_does_not_open_the_breaker() -> None:
-    """Every answer takes 4.5 s, the policy gives an attempt 1 s."""
+    """Every answer takes 4.5 s, although the policy allows 1 s per attempt."""
     world = Deployment()
     late: dict[int, list[Reply]] = {}
     codes: Counter[str] = Counter()
@@ -200,7 +200,7 @@ def test_a_rollback_waits_for_a_service_that_is_silent_and_then_goes_first() -> 
     world = Deployment()
     world.ill = {"pay"}
     for _ in range(60):
-        # Their rollbacks are waiting when the breaker opens
+        # These transactions' rollbacks are waiting when the breaker opens.
         world.submit("order", 1, duration_ms=3_000)
         world.run(0.1)
     world.run(4)
@@ -213,7 +213,7 @@ def test_a_rollback_waits_for_a_service_that_is_silent_and_then_goes_first() -> 
 
 
 def test_a_paused_service_does_not_count_as_down() -> None:
-    """It gets no messages and so cannot answer; steps that it answered with NotYet wait."""
+    """A paused service gets no messages, so it cannot answer; its NotYet steps keep waiting."""
     world = Deployment()
     world.ill, world.answer_ill = {"pay"}, Status.NOT_YET
     world.run(1, "order")

@@ -1,4 +1,4 @@
-"""When the wall clock is set, ids and records follow it at once, and timers do not notice."""
+"""When the wall clock is changed, ids and records follow at once, and timers are unaffected."""
 
 from __future__ import annotations
 

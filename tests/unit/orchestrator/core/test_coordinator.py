@@ -66,7 +66,7 @@ def core_of(definition: Saga | None = None, **more) -> Coordinator:
 
 
 def refusal(core: Coordinator, effects: Effects):
-    """The answer after the log has reported that it does not know the key either."""
+    """Return the answer to a submit once the log has reported that the key is unknown."""
     assert not effects.records
     assert not effects.commands
     if effects.lookups:
@@ -138,7 +138,7 @@ def test_the_traceparent_is_durable_and_not_part_of_the_fingerprint() -> None:
     assert isinstance(begun, Begun)
     assert begun.traceparent == place
     assert begun.fingerprint == fingerprint_of("sample", encode_plain({}))
-    # The same transaction, in the first one's trace
+    # This submit joins the same transaction, which stays in the first submit's trace.
     effects = submit(core, number=2, traceparent=place.replace("4bf", "5bf"))
     assert not effects.records
     core.appended([(begun, AppendResult(AppendStatus.STORED))], 1_001)
@@ -149,7 +149,7 @@ def test_the_same_key_joins_and_another_input_conflicts() -> None:
     core = core_of()
     (begun,) = submit(core).records
     assert not submit(core, number=2).outcomes
-    # Nobody knows yet whose the key is
+    # It is not yet known which input the key is bound to.
     assert not submit(core, number=3, input=encode_plain({"amount": 9})).outcomes
     ((_, outcome),) = core.appended([(begun, AppendResult(AppendStatus.STORED))], 1_001).outcomes
     assert outcome.code == "E_KEY_CONFLICT"
@@ -188,7 +188,7 @@ def stored(number: int, **more) -> StoredTransaction:
 
 
 def done(effects: Effects, core: Coordinator, now_ms: int = 1_001) -> Effects:
-    """The log stores all records of an effects."""
+    """Store all records of the given effects in the log."""
     return core.appended([(r, AppendResult(AppendStatus.STORED)) for r in effects.records], now_ms)
 
 
@@ -202,7 +202,7 @@ def test_suspects_are_tried_one_at_a_time_and_harmless_ones_continue(occurred) -
     assert (mark.transaction, mark.code) == (stored(1).begun.transaction, "E_SUSPECT")
     effects = done(effects, core)
     assert [c.transaction for c in effects.commands["s"]] == [stored(1).begun.transaction]
-    # It survived its trial
+    # The suspect survived its trial.
     effects = core.tick(5_000)
     assert [(r.transaction, r.code) for r in effects.records] == [
         (stored(1).begun.transaction, ""),
@@ -235,7 +235,7 @@ def test_a_suspect_whose_shard_crashed_during_its_trial_stays_quarantined(occurr
 def test_a_repeat_of_an_accepted_submit_is_never_refused() -> None:
     core = core_of(open_max=1)
     submit(core, key="another")
-    # full: but the log may know the key
+    # The shard is full, but the log may already know the key.
     (lookup,) = submit(core).lookups
     request = SubmitRequest(1, "k", "sample", encode_plain({}), 0)
     begun = Begun(

@@ -238,7 +238,7 @@ def test_an_inquiry_is_answered_after_the_decision_and_not_before() -> None:
     ]
     assert absent == [strange]
     bench.core.drop_partitions([9], NOW_MS)
-    # It owns nothing: its word counts nowhere
+    # This shard does not own the partition, so its answer has no authority.
     command = bench.core.answer_loaded(strange, stored_transaction(9, Decision.ABORT), 0)
     assert (command.kind, command.epoch) == (Kind.ROLLBACK, 0)
 
@@ -382,7 +382,7 @@ def test_the_retry_budget_refills_with_time_up_to_a_limit() -> None:
     budget = RetryBudget()
     assert sum(budget.take(0) for _ in range(2_000)) == 1_000
     assert sum(budget.take(50) for _ in range(20)) == 5
-    # A clock that is set back gives nothing, and is not paid for twice
+    # Setting the clock back adds no tokens, and the same interval is not credited twice.
     assert not budget.take(10)
     assert sum(budget.take(60) for _ in range(20)) == 1
     for _ in range(10):

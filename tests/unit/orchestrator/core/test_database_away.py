@@ -1,4 +1,4 @@
-"""While the log waits for its database, a shard begins nothing and rejects nothing."""
+"""While the log waits for its database, a shard neither begins nor rejects transactions."""
 
 from __future__ import annotations
 

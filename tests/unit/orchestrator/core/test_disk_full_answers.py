@@ -1,4 +1,4 @@
-"""What the coordinator answers its callers if the log's disk is full."""
+"""The coordinator's answers to callers when the log's disk is full."""
 
 from __future__ import annotations
 

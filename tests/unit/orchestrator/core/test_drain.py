@@ -1,4 +1,4 @@
-"""A shard that is drained begins nothing new, and finishes and reports what is open."""
+"""A draining shard begins nothing new, and finishes and reports its open transactions."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def test_open_transactions_end_and_can_be_joined() -> None:
     bench = CoreBench()
     prepared = bench.begun(key="k")
     bench.core.drain_until_ms = bench.now_ms + 1_000
-    # It has joined
+    # The submit has joined the open transaction.
     assert bench.submit(2, "k").outcomes == []
     (prepare,) = commands(prepared)
     bench.stored(bench.reply(prepare, Status.YES))
     assert prepare.kind is Kind.PREPARE
-    # decided; the commit is on its way
+    # The transaction is decided, and its commit is in flight.
     assert bench.core.open_count == 1
 
 

@@ -1,4 +1,4 @@
-"""The key of an ended transaction gets its outcome, whatever has been deployed since."""
+"""The key of an ended transaction returns its outcome, whatever has been deployed since."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class WithNote(Input):
 
 
 def ended(**changed):
-    """A commit of the steps a and b, as the log has it after its end."""
+    """An ended transaction that committed steps a and b, as the log stores it."""
     bench = CoreBench(saga(step("a"), step("b"), step("mail", after_commit=True)))
     submitted = bench.submit(data=Input(amount=3))
     for prepare in commands(bench.stored(submitted)):

@@ -67,7 +67,7 @@ def executions(effects: Effects) -> list[tuple[str, str, int]]:
 
 
 def deadlocked(bench: CoreBench) -> tuple[Command, Command, Effects]:
-    """`a` has its locks and is wounded while `b` waits; returns both, and the rollbacks."""
+    """Wound `a`, which holds locks, while `b` waits; return both commands and the rollbacks."""
     a, b = commands(bench.begun())
     bench.reply(a, Status.YES)
     wait(bench, b)

@@ -14,9 +14,10 @@ from raytx.orchestrator.core.fencing import Ownership, ownership_of
         ((1, 5, "other"), Ownership.MOVED),
         ((0, 5, "successor"), Ownership.STALE),
         ((0, 3, "dead predecessor"), Ownership.STALE),
-        # A late taking of a predecessor came between two takings of this process
+        # A predecessor's delayed request took the partition between two takeovers by this process.
         ((0, 6, "me"), Ownership.STALE),
-        # After a failover nobody owns it: dropped, it would never be taken again
+        # After a failover, the partition has no owner. If the shard dropped it, it would never be
+        # taken again.
         ((-1, 0, ""), Ownership.STALE),
     ],
 )

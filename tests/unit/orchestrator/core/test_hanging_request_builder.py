@@ -1,4 +1,4 @@
-"""A request builder that never returns ends its shard until its transaction is quarantined."""
+"""A request builder that hangs kills its shard until its transaction is quarantined."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ALL = list(range(256))
-# The watchdog ends a life after so long
+# The watchdog kills the process after this time.
 STUCK_MS = 60_000
 DEADLINE_MS = 3_600_000
 QUARANTINE_AFTER = 3
@@ -51,7 +51,7 @@ class ServiceModel:
 
 
 class EndedError(BaseException):
-    """The process ends while user code runs: what it was doing has no effect."""
+    """The process dies while user code is running, so its current work has no effect."""
 
 
 class Input(BaseModel):
@@ -79,7 +79,7 @@ SAGA = Saga(
 
 
 class Deployment:
-    """A real log, one core after the other, and participants with the real ledger."""
+    """A real log, successive cores, and participants with the real ledger."""
 
     def __init__(self, path: Path) -> None:
         self.now_ms = 1_700_000_000_000
@@ -93,7 +93,7 @@ class Deployment:
         self.sequence = count(1)
 
     def live(self, submits: list[tuple[ReplyTo, SubmitRequest]]) -> bool:
-        """One life of the shard; returns whether it survived to the end of all that can end."""
+        """Run one incarnation of the shard; return whether it survived to finish all it could."""
         self.lives += 1
         self.core = Coordinator(
             {("order", 1): SAGA}, open_max=100, quarantine_after=QUARANTINE_AFTER
@@ -161,7 +161,7 @@ def deployment(tmp_path: Path):
     [
         ("stock", "ABORTED", "E_QUARANTINED"),
         ("pay", "ABORTED", "E_QUARANTINED"),
-        # It is decided: what is left of it is parked
+        # The transaction is already decided, so its remaining step is parked.
         ("tell", "COMMITTED", ""),
     ],
 )

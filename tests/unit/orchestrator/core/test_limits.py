@@ -1,4 +1,4 @@
-"""Data from outside is limited in length and depth, and has no control characters."""
+"""External data is limited in length and depth, and must not contain control characters."""
 
 from __future__ import annotations
 
@@ -218,7 +218,7 @@ def test_a_deep_input_is_refused_by_client_and_shard(levels: int) -> None:
         "E_INVALID_INPUT",
         f"sample: the input is nested deeper than {NESTING_MAX} levels",
     )
-    # As a client without these checks would send it
+    # Build the payload as a client without these checks would.
     payload = b"\x81\xa4data" + b"\x91" * levels + b"\x01"
     code, message = refused(saga_of(Loose).decode_input, payload)
     assert code == "E_INVALID_INPUT"
@@ -308,7 +308,7 @@ def test_a_result_that_is_too_long_refuses_the_step_and_changes_nothing(tmp_path
         (row,) = store.load(
             [(make_id(9, 1, 1, kind), "s") for kind in (Kind.PREPARE, Kind.PERFORM)]
         ).values()
-        # A perform's refusal writes none
+        # A refused perform writes no row.
         assert row.state is RowState.REFUSED
         assert store.value("n") is None
     finally:

@@ -1,4 +1,4 @@
-"""The work of a shard grows with the steps of a saga, and no faster."""
+"""A shard's work grows at most linearly with the number of steps in a saga."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_the_work_of_a_saga_grows_linearly_with_its_steps(shape):
 
 
 def test_a_builder_gets_the_results_in_the_same_order_in_every_process():
-    # A prepare that is repeated after a restart must have the same bytes, or it is refused
+    # A prepare that is resent after a restart must have the same bytes, or it is refused.
     names = [f"s{n:02}" for n in range(12)]
     last = step("last", *names, request=lambda context: list(context.results))
     bench = CoreBench(saga(*map(step, reversed(names)), last))

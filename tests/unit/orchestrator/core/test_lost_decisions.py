@@ -110,6 +110,7 @@ def test_a_retry_that_cannot_commit_is_parked_again_instead_of_aborted(cause: st
 
 
 def test_a_cancelled_transaction_stays_parked_while_its_saga_is_not_deployed() -> None:
-    # Nothing can be rolled back yet, and without a mark it would hold up the watermark
+    # Nothing can be rolled back yet. Unless it stays parked, the transaction would hold back the
+    # watermark.
     cancelled = act(recovered(version=2), ActKind.CANCEL)
     assert codes(cancelled) == [UNPARKED, ("Parked", "E_UNKNOWN_SAGA"), ("Decided", "E_CANCELLED")]

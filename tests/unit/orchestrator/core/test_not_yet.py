@@ -1,4 +1,4 @@
-"""Steps that wait on `NotYet` wait at their own cost, and the log says since when and why."""
+"""Steps that wait on `NotYet` do not delay others, and the log records since when and why."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_waiting_orders_leave_room_for_others_and_for_their_approvals():
     bench = CoreBench()
     bench.core = Coordinator({("sample", 1): order, ("approve", 1): approve}, open_max=10)
     bench.core.take_partitions(dict.fromkeys(range(256), 1), [], NOW_MS)
-    # Eight times as many as may wait for a service that is slow
+    # This is eight times the number of transactions that may wait for a slow service.
     begin_waiting(bench, 40)
     assert bench.core.overloaded == {"sample": "40 transactions of sample are waiting on NotYet"}
     assert bench.submit(key="one more").lookups[0].default.code == "E_OVERLOADED"

@@ -1,4 +1,4 @@
-"""Operator actions with wrong ids, during a drain, and on messages that are on their way."""
+"""Operator actions with wrong ids, during a drain, and with messages in flight."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ class Shard:
 
 
 def parked_perform() -> tuple[Shard, str]:
-    """A committed order whose mail cannot be sent: the step is parked and repeated slowly."""
+    """A committed order whose mail cannot be sent, so the step is parked and retried slowly."""
     shard = Shard()
     transaction = shard.submit()
     shard.answer("hold", Status.YES)
@@ -171,11 +171,12 @@ def test_an_operator_action_needs_a_valid_id(transaction: str, kind: ActKind) ->
 
 
 def test_an_ended_transaction_that_waits_for_a_ledger_is_not_open() -> None:
-    """A drain compares the open transactions of shards and log: both must count the same."""
+    """A drain compares the open counts of the shards and the log, so they must agree."""
     shard, transaction = parked_commit()
     shard.resolve(transaction, "hold")
     shard.answer("tell", Status.ACK) if "tell" in shard.sent else None
-    # The mail reads what only the commit's ack can tell: resolved, too
+    # The mail step needs a result that only the commit's acknowledgement carries, so resolve it
+    # too.
     if not isinstance(shard.log[-1], Ended):
         shard.resolve(transaction, "tell")
     assert any(isinstance(record, Ended) for record in shard.log)
@@ -183,7 +184,7 @@ def test_an_ended_transaction_that_waits_for_a_ledger_is_not_open() -> None:
 
 
 def test_a_resolved_perform_is_not_sent_again() -> None:
-    """The shard may still have its last message, to send it with the next connection."""
+    """The shard may still have the step's last message queued for the next connection."""
     shard, transaction = parked_perform()
     shard.resolve(transaction, "tell")
     assert [type(record) for record in shard.log][-2:] == [Resolved, Ended]
@@ -211,6 +212,6 @@ def test_a_restarted_shard_repeats_resolved_steps_and_does_not_count_them_as_ope
     assert later.core.open_count == 0
     assert later.sent["hold"].kind is Kind.COMMIT
     later.answer("hold", Status.ACK)
-    # Its ledger agrees
+    # The step's ledger now agrees with the resolution.
     assert [type(record) for record in later.log] == [Parked]
     assert not later.core._open.by_id

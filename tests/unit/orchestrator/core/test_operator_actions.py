@@ -1,4 +1,4 @@
-"""Operator actions: recorded first, then done, and never against the decision."""
+"""Operator actions are recorded before they are applied, and never contradict the decision."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def act(
 
 
 def parked(*steps: str, decision: Decision = Decision.ABORT) -> tuple[CoreBench, str]:
-    """A core with a recovered transaction of one or two steps, of which these are parked."""
+    """A core with a recovered transaction of one or two steps, with the given steps parked."""
     bench = CoreBench(
         saga(step("a", finish_retry=IMPATIENT), step("b", finish_retry=IMPATIENT)),
         [stored_transaction(1, decision)],
@@ -73,7 +73,7 @@ def test_an_operator_action_is_durable_before_it_takes_effect() -> None:
 def test_a_retried_step_stays_parked_until_it_succeeds() -> None:
     bench, txn = parked("a")
     (again,) = commands(bench.stored(act(bench, ActKind.RETRY, txn)))
-    # Parked it is already
+    # The step is already parked, so no new record is written.
     assert bench.reply(again, Status.ERROR, "E_BROKEN").records == []
     (once_more,) = commands(bench.stored(act(bench, ActKind.RETRY, txn, reason="fixed")))
     assert codes(bench.reply(once_more, Status.ACK)) == [("Parked", ""), ("Ended", "")]
@@ -123,13 +123,13 @@ def test_a_resolved_step_counts_as_acknowledged_and_is_repeated_until_its_ledger
     assert codes(done) == [("Ended", "")]
     assert answers(done) == [(9, "ACTED", "")]
     bench.stored(done)
-    # It has ended, and is held all the same
+    # The transaction has ended, but the core still keeps it.
     assert bench.core.open_count == 0
     repeated = bench.tick(5_000)
     assert sent(repeated) == [("a", kind, 2)]
     assert repeated.records == []
     (command,) = commands(repeated)
-    # The ledger agrees
+    # The ledger now agrees with the resolution.
     assert codes(bench.reply(command, Status.ACK)) == [("Parked", "")]
     assert bench.tick(60_000).commands == {}
 
@@ -149,7 +149,7 @@ def test_a_resolution_survives_a_restart() -> None:
         [stored_transaction(1, Decision.ABORT, resolved=[resolved])],
     )
     first, second = commands(bench.adopted)
-    # It is never parked again
+    # A resolved step is never parked again.
     assert bench.reply(first, Status.ERROR, "E_BROKEN").records == []
     assert codes(bench.reply(second, Status.ACK)) == [("Ended", "")]
     (again,) = commands(bench.tick(5_000))
@@ -164,7 +164,7 @@ def test_an_ended_transaction_is_recovered_until_its_ledger_agrees() -> None:
         saga(step("a"), step("n", after_commit=True)),
         [stored_transaction(1, Decision.COMMIT, ended=True, resolved=[resolved])],
     )
-    # And nothing is performed again
+    # Only the commit is resent, and no step is performed again.
     (commit,) = commands(bench.adopted)
     assert codes(bench.reply(commit, Status.ACK)) == [("Parked", "")]
     assert bench.core.open_count == 0
@@ -177,7 +177,7 @@ def test_an_acknowledgement_may_come_before_the_resolution_is_durable() -> None:
     assert codes(bench.reply(again, Status.ACK)) == [("Parked", ""), ("Ended", "")]
     late = bench.stored(asked)
     assert late.records == []
-    # Whoever asked is told how it ended
+    # The caller is told how the transaction ended.
     assert [lookup.transaction for lookup in late.lookups] == [txn]
 
 
@@ -201,7 +201,7 @@ def test_a_perform_whose_results_stay_unknown_is_parked_and_can_be_resolved() ->
     waits = bench.stored(act(bench, ActKind.RESOLVE, commit.transaction, "a"))
     assert codes(waits) == [("Parked", ErrorCode.SERVICE_UNAVAILABLE)]
     bench.stored(waits)
-    # Nothing is made up
+    # The missing result is not invented. A retry asks the service again.
     assert sent(bench.stored(act(bench, ActKind.RETRY, commit.transaction))) == [("a", "COMMIT", 2)]
     assert codes(bench.stored(act(bench, ActKind.RESOLVE, commit.transaction, "n"))) == [
         ("Ended", "")
@@ -309,16 +309,16 @@ def test_a_pause_refuses_new_submits_and_answers_repeated_ones(paused: tuple[str
     bench = CoreBench(saga(step("a")))
     running = bench.begun(key="old")
     bench.core.pause(pause(paused), NOW_MS)
-    # Only the log knows whether it is a repeat
+    # Only the log knows whether this submit is a duplicate.
     (lookup,) = bench.submit(2, "new").lookups
     refused = lookup.default
     assert refused is not None
     assert refused.code == ErrorCode.PAUSED
     assert refused.retry_after_ms > 0
     assert "ann" in refused.message
-    # Joins
+    # This submit joins the open transaction.
     assert bench.submit(3, "old").lookups == []
-    # What is open goes on
+    # Open transactions continue.
     assert codes(bench.reply(commands(running)[0], Status.YES)) == [("Decided", "")]
     bench.core.pause(Pauses(2, []), NOW_MS)
     assert bench.core.pauses.version == 2
@@ -342,7 +342,7 @@ def test_a_paused_service_gets_commits_and_rollbacks_only() -> None:
     bench = CoreBench(saga(step("a"), step("b", "a"), step("n", after_commit=True)))
     (first,) = commands(bench.begun())
     bench.core.pause(pause(("", "B")), NOW_MS)
-    # B would be next
+    # The prepare for B would come next, but it is not sent.
     assert sent(bench.reply(first, Status.YES)) == []
     assert sent(bench.tick(1_000)) == []
     bench.core.pause(Pauses(2, []), bench.now_ms)
@@ -374,7 +374,7 @@ def test_parked_transactions_do_not_block_new_ones() -> None:
     assert bench.submit(key="too much").records == []
     for command in commands(bench.adopted):
         bench.stored(bench.reply(command, Status.ERROR, "E_BROKEN"))
-    # Ten take one place
+    # Ten parked transactions count as one open transaction.
     assert [len(bench.submit(number=n, key=f"n{n}").records) for n in range(10)] == [1] * 9 + [0]
     assert bench.core.open_count == 19
 
@@ -387,7 +387,7 @@ def test_a_parked_transaction_that_resumes_counts_as_open_again() -> None:
     )
     bench.stored(bench.reply(commands(bench.adopted)[0], Status.ERROR, "E_BROKEN"))
     (again,) = commands(bench.tick(5_000))
-    # What follows on it is sent
+    # The steps that depend on it are now sent.
     bench.reply(again, Status.ACK, result=encode_plain({}))
     assert bench.submit(key="too much").records == []
 
@@ -457,7 +457,7 @@ def test_a_resolution_after_the_acknowledgement_changes_nothing() -> None:
     bench.stored(bench.reply(again[0], Status.ACK))
     done = bench.stored(asked)
     assert (codes(done), answers(done)) == ([], [(9, "ACTED", "")])
-    # B is parked still, and a counts once
+    # Step b is still parked, and step a is counted only once.
     assert bench.core.open_count == 1
 
 

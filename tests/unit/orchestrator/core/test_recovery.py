@@ -1,4 +1,4 @@
-"""Recovered transactions: suspects and their trials, marks, inputs that no longer fit, callers."""
+"""Recovered transactions: suspects and their trials, marks, outdated inputs, and callers."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_caller_of_another_shards_transaction_is_asked_to_retry() -> None:
     bench = CoreBench()
     bench.core.drop_partitions([5], NOW_MS)
     assert answers(asked(bench, stored_transaction(1))) == [(1, "RETRY", "E_NOT_READY")]
-    # Ended is ended
+    # Any shard can report the outcome of an ended transaction.
     assert answers(asked(bench, stored_transaction(1, Decision.ABORT, ended=True))) == [
         (1, "ABORTED", "E_TIMEOUT")
     ]
@@ -227,7 +227,7 @@ def test_a_trial_ends_with_the_decision() -> None:
         (stored_transaction(2).begun.transaction, "E_SUSPECT"),
     ]
     assert {record.at_ms for record in effects.records} == {bench.now_ms}
-    # The next trial has not begun before its mark is durable
+    # The next trial does not begin until its mark is durable.
     assert not bench.tick(20).records
 
 
@@ -237,7 +237,7 @@ def test_a_trial_ends_with_the_decision() -> None:
 def test_a_suspect_that_needs_no_user_code_is_finished_without_a_trial(
     decision, kind, monkeypatch
 ) -> None:
-    """Hundreds may have waited for a provider through several restarts."""
+    """Hundreds of transactions may have waited for a provider across several restarts."""
     monkeypatch.delattr(Saga, "decode_input")
     effects = suspects(1, 2, 3, decision=decision).adopted
     assert (sent(effects), effects.records) == ([("a", kind, 1)] * 3, [])
@@ -260,7 +260,7 @@ def test_only_the_performs_of_committed_suspects_wait_for_their_trials(monkeypat
         for commit in commands(bench.adopted):
             marks.include(bench.reply(commit, Status.ACK, result=encode_plain(1)))
     assert (codes(marks), sent(marks)) == ([("Parked", "E_SUSPECT")], [])
-    # No trial waits for a time, or for the service's answer
+    # A trial waits neither for a timer nor for the service's answer.
     for _ in range(3):
         marked, marks = marks.records[-1].transaction, bench.stored(marks)
         assert [(one.transaction, one.kind) for one in commands(marks)] == [(marked, Kind.PERFORM)]

@@ -54,7 +54,7 @@ def stored(
 
 
 class Deployment:
-    """A core whose log and services answer on the next turn, except services that are down."""
+    """A core whose log and services answer on the next tick, except services that are down."""
 
     def __init__(self, down: frozenset[str] = frozenset()) -> None:
         self.core = Coordinator({("sample", 1): SAGA}, open_max=10)
@@ -123,9 +123,9 @@ def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end
     world.run(NOW_MS + 60_000)
     assert len(world.ended) == 100_000
     assert world.core.open_count == 0
-    # 16.6 s
+    # The batches take 16.6 s in total.
     assert world.now_ms - NOW_MS <= 100_000 / BATCH_MAX * INTERVAL_MS + 1_000
-    # What gets its turn, and what follows on that
+    # This covers the resumed batch and the commands that follow from it.
     assert max(world.commands_by_turn) <= 3 * len(SERVICES) * BATCH_MAX
     committed = {txn for txn, decided in world.decided.items() if decided.decision is commit}
     assert committed == {one.begun.transaction for one in (*resumed, *committing)}

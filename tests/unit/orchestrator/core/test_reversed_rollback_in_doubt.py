@@ -93,7 +93,7 @@ def test_a_commit_waits_for_no_other_step() -> None:
     (decided,) = effects.records
     assert isinstance(decided, Decided)
     assert decided.decision is Decision.COMMIT
-    # Not durable yet
+    # The decision is not durable yet.
     assert settled(core, transaction, "a") == []
     appended(core, effects)
     assert settled(core, transaction, "a") == [("a", Kind.COMMIT)]

@@ -23,7 +23,7 @@ from unit.actors.shop.shop_in_process import Shop
 
 
 class Gated(Shop):
-    """A deployment whose services wait for a call to the outside until the gate is open."""
+    """A deployment whose services block in an external call until the gate opens."""
 
     opened = False
 
@@ -38,7 +38,7 @@ class Gated(Shop):
         )
 
     def settle(self) -> None:
-        """Let time pass until everything that is repeated has been."""
+        """Let time pass until all retries have been sent."""
         for _ in range(40):
             self.now_ms += 1_000
             self.run(self.core.tick(self.now_ms))
@@ -64,11 +64,12 @@ def found(path: Path, **query: Any) -> list[tuple[str, int, str, bool]]:
 def test_each_version_finishes_under_its_own_definition(tmp_path: Path, occurred: Any) -> None:
     with running(tmp_path, versions_app.old, "a") as first:
         assert first.submit("one", "book", {"gate": "g"}) is None
-    # Begun by the newest version; the other goes on
+    # The new transaction begins with the newest version, while the older one continues.
     with running(tmp_path, versions_app.both, "b") as second:
         assert second.submit("two", "book", {"gate": "g", "colour": "red"}) is None
         assert found(tmp_path) == [("one", 1, "preparing", False), ("two", 2, "preparing", False)]
-    # The first version is gone: parked, not dropped, not driven
+    # The first version is no longer deployed, so its transaction is parked instead of dropped or
+    # run.
     with running(tmp_path, versions_app.new, "c") as third:
         third.opened = True
         third.settle()

@@ -1,4 +1,4 @@
-"""Secret fields stay secret in inputs, requests, results, state and everything that shows them."""
+"""Secret fields stay secret in inputs, requests, results, state and all output."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_secret_is_stored_and_reads_back_as_a_secret() -> None:
     plain = decode_plain(encode_plain(LOGIN))
     assert (plain["pin"], plain["key"]) == (SecretStr(CANARY), SecretBytes(b"\x00\xff"))
     assert Login.model_validate(plain) == LOGIN
-    # So that fingerprints agree
+    # The encodings must be equal, so that fingerprints match.
     assert encode_plain(Login.model_validate(plain)) == encode_plain(LOGIN)
 
 
@@ -55,7 +55,7 @@ def test_redacted_data_does_not_contain_a_secret() -> None:
     assert redact(plain)["login"] == {"user": "ada", "pin": REDACTED, "key": REDACTED}
 
 
-# So that the check above can fail
+# This shows that the check above can fail.
 def test_a_plain_field_is_not_a_secret() -> None:
     assert CANARY in json.dumps(redact({"login": {"pin": CANARY}}))
 
@@ -108,7 +108,7 @@ class Number(BaseModel):
 
 
 def test_the_text_of_a_validation_error_does_not_contain_the_value(tmp_path: Path) -> None:
-    # pydantic's own text does
+    # pydantic's own message does contain the value.
     with pytest.raises(ValidationError, match=CANARY) as failure:
         Number.model_validate({"number": CANARY})
     assert CANARY not in redact(str(failure.value))

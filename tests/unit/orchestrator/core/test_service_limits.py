@@ -31,9 +31,9 @@ from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
 from unit.orchestrator.core.coordinator_bench import step
 from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
 
-# Submits: 200 a second
+# This gives 200 submits per second.
 PER_TURN = 4
-# The budget bench
+# The breaker is disabled, so that the retry budget is tested in isolation.
 NO_BREAKER = ServiceLimitsPolicy(breaker=BreakerPolicy(failures=0))
 
 
@@ -49,17 +49,17 @@ def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
     first_attempts = PER_TURN * 1_000 // TURN_MS
     storm = [second["pay"] for second in world.sent[2:22]]
     allowed = first_attempts * 1.1 + BUDGET_PER_S
-    # What leaves in the turns at both ends
+    # The last term allows for the messages sent in the first and last tick.
     assert sum(storm) <= 20 * allowed + BUDGET_TOKENS_MAX + 2 * PER_TURN
     assert max(storm) <= allowed + BUDGET_TOKENS_MAX + 2 * PER_TURN
-    # Without a budget these would be repeated every second or two
+    # Without a budget, each of these would be retried every second or two.
     assert world.core.open_count > 3_900
     world.ill = set()
     world.run(4, "order")
-    # New ones at once ...
+    # New transactions commit at once.
     assert world.committed("order", 22) >= 0.95 * first_attempts
     world.run(3)
-    # ... and the old ones soon after
+    # The old transactions finish soon afterwards.
     assert world.core.open_count == 0
     assert healthy == 2 * first_attempts
     occurred("retry_storm")
@@ -77,7 +77,7 @@ def test_the_budget_lets_isolated_failures_be_retried_at_once() -> None:
     budget.answered()
     assert budget.take(11)
     assert budget.take(11)
-    # Time that runs backwards gives nothing
+    # Time running backwards adds no tokens.
     assert not budget.take(10)
 
 
@@ -162,7 +162,7 @@ def test_no_step_counts_as_waiting_after_its_transaction_has_ended() -> None:
 
 
 def test_messages_to_a_slow_service_do_not_count_as_lost() -> None:
-    """Answers take 3 s, an attempt has 1 s: at first all are repeated, soon hardly any."""
+    """Answers take 3 s and attempts time out after 1 s, so at first all are retried, later few."""
     core = Coordinator(SAGAS, open_max=1_000_000)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
     due: dict[int, list[Command]] = {}

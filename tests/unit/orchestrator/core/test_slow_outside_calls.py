@@ -1,4 +1,4 @@
-"""A service that waits for a call to the outside: no repeats, and other sagas go on."""
+"""A service that waits for an external call gets no retries, and other sagas continue."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_a_hanging_call_is_retried_once_after_its_timeout(name: str, again_ms: i
     ]
     shard.say(shard.sent[1][1], Status.WORKING, 2)
     shard.wait(50_000)
-    # Two are enough for whoever is slow
+    # A slow service gets at most two attempts.
     assert len(shard.sent) == 2
     shard.say(shard.sent[1][1], Status.YES)
     assert shard.told[1].status is OutcomeStatus.COMMITTED
@@ -124,7 +124,7 @@ def test_a_hanging_call_is_retried_once_after_its_timeout(name: str, again_ms: i
 def test_an_abort_counts_the_calls_and_not_the_messages() -> None:
     shard = Shard()
     shard.submit("call", duration_ms=30_000)
-    # The service is slow to say that it is at it
+    # The service is slow to report that it is working on the step.
     shard.wait(2_500)
     shard.say(shard.sent[-1][1], Status.WORKING, 1)
     assert shard.sent[-1][1].attempt > 1
@@ -169,7 +169,7 @@ def test_slow_calls_block_only_the_sagas_that_make_them() -> None:
         == f"{OUTSIDE_MAX} transactions are waiting for external calls that 'call' of bank has made"
     )
     assert set(shard.core.full_ms) == {"call", "twice"}
-    # At the same service, without a slow call
+    # These transactions use the same service, but make no slow call.
     for _ in range(100):
         number = shard.submit("look")
         shard.say(shard.sent[-1][1], Status.YES)
@@ -242,7 +242,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
 
 
 def test_failing_calls_block_only_the_sagas_that_make_them() -> None:
-    """The calls fail: steps are tried until their deadline, and their rollbacks after it."""
+    """Failing steps are retried until their deadline, and their rollbacks after that."""
     shard = Shard()
     for kind in (Kind.PREPARE, Kind.ROLLBACK):
         for _ in range(OPEN_MAX // 2):
@@ -276,5 +276,5 @@ def test_slow_calls_do_not_change_the_average_answer_time() -> None:
         shard.say(shard.sent[-1][1], Status.ACK)
     shard.submit("look")
     shard.wait(1_000)
-    # One that is lost is sent again as soon as ever
+    # A lost message is resent as quickly as before.
     assert shard.sent[-1][1].attempt == 2

@@ -155,7 +155,7 @@ def test_attempts_of_a_prepare_can_be_limited() -> None:
     silent = CoreBench(saga(step("a", prepare_retry=ONCE), step("b", prepare_retry=ONCE)))
     silent.begun()
     effects = silent.tick(120)
-    # One decision, whichever of the two was looked at first
+    # There is one decision, whichever of the two steps was examined first.
     (decided,) = effects.records
     assert (decided.code, decided.step, decided.attempts, effects.commands) == (
         "E_SERVICE_UNAVAILABLE",
@@ -170,7 +170,7 @@ def test_attempts_of_a_prepare_can_be_limited() -> None:
     ]
     waiting = CoreBench(saga(step("a", prepare_retry=ONCE)))
     (prepare,) = commands(waiting.begun())
-    # Not yet is no failure: it may be asked for ever
+    # `NotYet` is not a failure, so it does not count against the attempt limit.
     assert not waiting.reply(prepare, Status.NOT_YET).records
     for attempt in (2, 3):
         effects = waiting.tick(5_000)
@@ -272,11 +272,12 @@ def test_retries_to_a_silent_service_are_limited() -> None:
     for number in range(1_300):
         bench.begun(number=number, key=f"k{number}", duration_ms=100_000)
     repeated = commands(bench.tick(20))
-    # What is saved up, and what comes with 1,020 ms and with what began
+    # The budget is the initial tokens, plus those earned from 1,020 ms and from the new
+    # transactions.
     assert 1_000 <= len(repeated) <= 1_102
     assert {(c.kind, c.attempt) for c in repeated} == {(Kind.PREPARE, 2)}
     assert all(len(commands(bench.tick(20))) <= 2 for _ in range(3))
-    # 100 a second
+    # The budget refills at 100 retries per second.
     assert 93 <= len(commands(bench.tick(940))) <= 95
 
 
@@ -296,11 +297,11 @@ def test_a_commit_without_retry_budget_is_postponed() -> None:
     bench.answered(*[(record, AppendStatus.STORED) for record in decided])
     first = bench.tick(400)
     assert bench.core.next_due_ms is not None
-    # One half of the time given to an attempt, or more
+    # The delay is at least half of the attempt timeout.
     assert bench.now_ms + 200 < bench.core.next_due_ms < bench.now_ms + 300
     assert 1_000 <= len(commands(first)) < 1_100
     assert {(c.kind, c.attempt) for c in commands(first)} == {(Kind.ROLLBACK, 2)}
-    # Half of the time given to an attempt, at least
+    # The delay is at least half of the attempt timeout.
     assert not bench.tick(180).commands
     sooner = {c.transaction for c in commands(bench.tick(420))}
     assert sooner - {c.transaction for c in commands(first)}
@@ -309,7 +310,7 @@ def test_a_commit_without_retry_budget_is_postponed() -> None:
 def test_a_commit_is_repeated_until_acknowledged_and_parked_without_an_answer() -> None:
     bench = CoreBench(saga(step("a", finish_retry=PATIENT)))
     (commit,) = commands(bench.committed())
-    # The row has it
+    # The commit omits the request, because the ledger row has it.
     assert commit.request == b""
     (again,) = commands(bench.tick(120))
     assert (again.kind, again.attempt, again.request) == (Kind.COMMIT, 2, b"")
@@ -317,7 +318,7 @@ def test_a_commit_is_repeated_until_acknowledged_and_parked_without_an_answer() 
     assert sent(parking) == [("a", "COMMIT", 3)]
     assert codes(parking) == [("Parked", "E_SERVICE_UNAVAILABLE")]
     assert "no answer after 2 attempts" in parking.records[0].message
-    # What is parked is repeated slowly
+    # A parked step is retried slowly.
     assert not bench.tick(380).commands
     slow = bench.tick(40)
     assert (sent(slow), slow.records) == ([("a", "COMMIT", 4)], [])
@@ -336,13 +337,13 @@ def test_transient_answers_to_a_commit_delay_it_and_park_it_with_their_code() ->
     effects = bench.reply(commit, Status.ERROR, "E_SERVICE_ERROR", message="boom")
     assert ([n.event for n in effects.log_events], effects.records) == (["retry"], [])
     (second,) = commands(bench.tick(40))
-    # Of an attempt that is over
+    # This reply belongs to an earlier attempt, so it is ignored.
     assert not bench.reply(commit, Status.ERROR, "E_SERVICE_ERROR").log_events
     parking = bench.reply(second, Status.ERROR, "E_OTHER", message="bang")
     assert [(r.code, r.message, r.step) for r in parking.records] == [("E_OTHER", "bang", "a")]
     assert not bench.tick(380).commands
     (third,) = commands(bench.tick(40))
-    # Parked already
+    # The step is already parked.
     assert not bench.reply(third, Status.ERROR, "E_OTHER").records
     assert not bench.tick(380).commands
     assert sent(bench.tick(40)) == [("a", "COMMIT", 4)]
@@ -494,7 +495,7 @@ def test_in_a_reversed_rollback_a_parked_step_delays_no_other() -> None:
     (rollback,) = commands(bench.stored(bench.reply(b, Status.NO, "NO")))
     effects = bench.reply(rollback, Status.VIOLATION, "E_VIOLATION")
     assert (sent(effects), codes(effects)) == ([("a", "ROLLBACK", 1)], [("Parked", "E_VIOLATION")])
-    # The parked one keeps it open
+    # The parked step keeps the transaction open.
     assert not bench.reply(commands(effects)[0], Status.ACK).records
     assert bench.core.open_count == 1
 

@@ -42,11 +42,12 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
     shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
     inquiry = msgspec.msgpack.encode([Inquiry(unknown_id, "pay", 1)])
     for now_ms in (1_000, 1_000, 1_000 + ALARM_AFTER_MS - 1, 1_000 + ALARM_AFTER_MS):
-        # So far it may have ended, and been forgotten, while the question was on its way
+        # No alarm yet, because the transaction may have ended and been purged while the inquiry was
+        # in flight.
         assert alarms == []
         monkeypatch.setattr(shard, "_now_ms", lambda now_ms=now_ms: now_ms)
         answer = await shard.inquire(inquiry)
-        # Neither Commit nor Rollback: the hold stays
+        # The shard sends neither Commit nor Rollback, so the hold stays.
         assert msgspec.msgpack.decode(answer, type=CommandBatch).commands == []
         assert log.asked == [unknown_id]
     (alarm,) = alarms
@@ -62,6 +63,6 @@ def test_only_a_limited_number_of_recent_inquiries_is_remembered() -> None:
     unknown = UnknownTransactions()
     for number in range(UNKNOWN_MAX + 1):
         assert not unknown.still_unknown(Inquiry(make_id(5, 7, 1, number), "pay", 1), 0)
-    # The oldest is taken for a new one
+    # The oldest inquiry has been forgotten, so it is treated as new.
     assert not unknown.still_unknown(Inquiry(make_id(5, 7, 1, 0), "pay", 1), ALARM_AFTER_MS)
     assert unknown.still_unknown(Inquiry(make_id(5, 7, 1, UNKNOWN_MAX), "pay", 1), ALARM_AFTER_MS)

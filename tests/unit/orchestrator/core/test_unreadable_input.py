@@ -1,4 +1,4 @@
-"""Bytes that no client of raytx sends are refused, and other transactions go on."""
+"""Bytes that no raytx client would send are refused, and other transactions continue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.wire.messages import SubmitRequest
 from unit.orchestrator.core.coordinator_bench import NOW_MS, CoreBench
 
-# Code of the extension that a time with its offset is
+# The msgpack extension code for a datetime with an offset.
 DATETIME = 3
 
 
@@ -29,7 +29,7 @@ DATETIME = 3
 @pytest.mark.parametrize("running", [False, True])
 def test_an_unreadable_input_fails_only_its_own_submit(payload: bytes, *, running: bool) -> None:
     bench = CoreBench()
-    # Under the same key
+    # The unreadable input uses the same key as the running transaction.
     if running:
         bench.begun()
     effects = bench.core.submit(

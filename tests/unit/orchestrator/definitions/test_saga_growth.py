@@ -1,4 +1,4 @@
-"""Defining a saga takes work in proportion to its models."""
+"""The work of defining a saga is proportional to the size of its models."""
 
 from __future__ import annotations
 

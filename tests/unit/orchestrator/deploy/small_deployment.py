@@ -48,9 +48,10 @@ class Shard:
     """Answers for one shard, directly or by the gateway.
 
     Attributes:
-        is_full: whether a submit is refused, given how many of its batch were admitted before it.
+        is_full: decides whether to refuse a submit, given how many in its batch were already
+            admitted.
         submitted: keys of the submits that were admitted.
-        refused: keys of the others.
+        refused: keys of the submits that were refused.
     """
 
     def __init__(self, *, answers_all: bool) -> None:
@@ -87,7 +88,7 @@ def overloaded(submit: SubmitRequest) -> OutcomeMessage:
 
 
 class Ways:
-    """Replaces calls through Ray: the actors live on the gateway's own event loop."""
+    """Replaces calls through Ray with actors on the gateway's own event loop."""
 
     def __init__(self, shards: int, *, answers_all: bool) -> None:
         self.shards = {f"shard-{index}": Shard(answers_all=answers_all) for index in range(shards)}
@@ -97,7 +98,7 @@ class Ways:
         return Method(shard.endpoint.address if method == "endpoint" else getattr(shard, method))
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, since there are no connections to close."""
 
 
 class Method:
@@ -106,14 +107,15 @@ class Method:
 
 
 class SmallDeployment:
-    """Runs on a directory until it is stopped, in this process.
+    """Runs in this process, on a data directory, until it is stopped.
 
     Args:
         data: the directory.
-        shards: how many.
-        keeper: whether it stays without users; else it ends with the last one.
-        answers_all: see above.
-        more: changes of its record.
+        shards: the number of shards.
+        keeper: whether it keeps running without users. Otherwise it stops when the last user
+            leaves.
+        answers_all: whether keys that begin with "wait" are answered too.
+        more: fields to override in the deployment's record.
     """
 
     def __init__(
@@ -156,7 +158,7 @@ class SmallDeployment:
         self._lock.release()
 
     def begin_restart(self) -> None:
-        """Stop serving as `raytx reload` does: the process and its lock stay."""
+        """Stop serving, as `raytx reload` does, but keep the process and its lock."""
         self.directory.write_record(starting_again(self.record))
         self._close_gateway()
 
@@ -179,7 +181,7 @@ class SmallDeployment:
 
 @contextmanager
 def in_a_process(data: Path, *shards: int) -> Iterator[subprocess.Popen[str]]:
-    """Run one in a process of its own, and end it with that process."""
+    """Run a deployment in a separate process, and stop both afterwards."""
     command = [sys.executable, __file__, str(data), *map(str, shards)]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

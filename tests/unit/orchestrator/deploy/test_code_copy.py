@@ -1,4 +1,4 @@
-"""What a deployment's copy of an app's code contains, for projects of various layouts.
+"""The contents of a deployment's copy of the app's code, for various project layouts.
 
 Each project is copied and all its files are changed. Then a process that imports like an actor
 reports what it reads.
@@ -31,7 +31,7 @@ from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
 APP = "from raytx import App\napp = App([], [])\n"
 
-# By name: files, entries of the import path, app, and the expression that an actor evaluates
+# Each project has its files, import path entries, app, and the expression that an actor evaluates.
 PROJECTS = {
     "a module beside others": (
         {"shop.py": APP + "TEXT = 'old'", "letters.txt": "old"},
@@ -117,9 +117,9 @@ def deploy(data: Path, app: str, *entries: Path) -> code_copy.DeployedCode:
 
 
 def seen(data: Path, code: code_copy.DeployedCode, expression: str, *entries: Path) -> str:
-    """Return what an actor reads: it imports from the copy first, then from the original place."""
+    """Return what an actor reads; it imports from the copy first, then from the original."""
     path = os.pathsep.join([*entries_of(data, code), *map(str, entries), str(data / "stub")])
-    # Only the app's own code is looked at, and raytx takes long to import
+    # Use a stub, because only the app's own code matters here and raytx is slow to import.
     lay_out(data / "stub", {"raytx.py": "def App(services, sagas): ..."})
     command = [sys.executable, "-P", "-c", f"print({expression})"]
     done = subprocess.run(
@@ -138,7 +138,8 @@ def test_actors_import_what_was_deployed(tmp_path: Path, name: str) -> None:
     assert code.changed() == []
     for file in project.rglob("*"):
         if file.is_file() and file.suffix != ".pyc":
-            # Of another length, or Python would take the bytecode of the same second for current
+            # The new text has a different length. Otherwise Python would reuse the bytecode cached
+            # in the same second.
             file.write_text(file.read_text().replace("old", "newer"))
     assert seen(tmp_path / "data", code, expression, *entries) == "old"
     assert code.changed()

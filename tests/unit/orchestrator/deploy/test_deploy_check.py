@@ -1,4 +1,4 @@
-"""Which new code a start accepts while transactions are open."""
+"""Tests which code changes a start accepts while transactions are open."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Hostel:
         return load_app(APP)
 
     def run(self, *guests: str, edits: tuple[Edit, ...] = (), lost: str = "") -> list[str]:
-        """Deploy the app and submit stays; returns their ids. Commands for `lost` get lost."""
+        """Deploy the app, submit stays and return their ids; commands for `lost` are dropped."""
         app = self.deployed = self.load(*edits)
         with closing(Shop(self.place.data, app, uuid.uuid4().hex)) as shop:
             record = new_record(self.place, "log", app, APP, Settings(), supervision=Supervision())

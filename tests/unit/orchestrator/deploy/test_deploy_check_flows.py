@@ -1,4 +1,4 @@
-"""Which new code a start accepts while flows, after-abort steps and locks are open."""
+"""Tests which code changes a start accepts with open flows, after-abort steps and locks."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def inn(hostel: Hostel) -> Hostel:  # noqa: F811
 
 
 def store(inn: Hostel, *records: Record) -> None:
-    """Append records without a shard, which would go on with their transactions."""
+    """Append records directly, because a shard would continue their transactions."""
     log = LogStore(inn.place.open_log("run"), "run", RETENTION_MS, clock=lambda: START_MS)
     with closing(log):
         partition = partition_of(records[0].transaction)

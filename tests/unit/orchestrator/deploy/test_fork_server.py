@@ -1,4 +1,4 @@
-"""Workers of a head are forked, and start by themselves where that cannot be."""
+"""A head's workers are forked, and start normally if forking is not possible."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from raytx.orchestrator.deploy.supervisor import ray_worker
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 
-# As much of Ray as starts a worker, which prints what it is
+# A stub of Ray that can only start a worker, which prints its own properties.
 RAY = {
     "__init__": "import sys; sys.path.insert(0, '/packages of Ray')",
     "_raylet": """

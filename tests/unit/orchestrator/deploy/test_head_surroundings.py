@@ -1,4 +1,4 @@
-"""A raytx head is the same whatever the environment: foreign variables, users, addresses."""
+"""A raytx head behaves the same regardless of environment variables, users and addresses."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_all_files_that_ray_creates_for_a_head_are_private(
 ) -> None:
     directory = tmp_path / f"{ray_worker.HEAD_PREFIX}abc" / name
     shared.try_to_create_directory(str(directory))
-    # Every worker that starts does the same
+    # Every starting worker makes the same call.
     shared.try_to_create_directory(str(directory))
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
@@ -135,8 +135,13 @@ def asking_for_token():
     return grpc_server(Refusing(grpc.StatusCode.UNAUTHENTICATED))
 
 
+<<<<<<< Updated upstream
 SILENT, TOKEN = "does not respond like the head of a cluster", "requires an authentication token"
 # What is typed, what listens on this machine's address, and the reason
+=======
+SILENT, TOKEN = "does not answer as the head of a cluster", "asks for its authentication token"
+# Each case has the typed address, the server on this machine's address, and the expected reason.
+>>>>>>> Stashed changes
 ADDRESSES = [
     ("127.0.0.2:{}", nobody, SILENT),
     ("127.0.0.2:{}", silent, SILENT),
@@ -144,12 +149,12 @@ ADDRESSES = [
     # A server of another program, or Ray's client server
     ("127.0.0.2:{}", grpc_server, SILENT),
     ("127.0.0.2:{}", asking_for_token, TOKEN),
-    # Ray replaces these hosts by the machine's address, so that is where the answer must come from
+    # Ray replaces these hosts with the machine's address, so the answer must come from there.
     ("127.0.0.1:{}", asking_for_token, TOKEN),
     ("localhost:{}", asking_for_token, TOKEN),
     ("[::1]:{}", asking_for_token, TOKEN),
     ("127.0.0.1:{}", nobody, SILENT),
-    # The last cluster that was started on this machine
+    # "auto" means the cluster that was last started on this machine.
     ("auto", nobody, SILENT),
     ("127.0.0.1", nobody, "Invalid address format"),
 ]
@@ -174,8 +179,8 @@ def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
     with contextlib.ExitStack() as stack:
         ports = [str(stack.enter_context(listener())) for _, listener, _ in ADDRESSES]
         typed = [form.format(port) for (form, _, _), port in zip(ADDRESSES, ports, strict=True)]
-        # In a new process, since this one may be connected to another cluster. Newer releases of
-        # Ray ask their user for a token first, unless authentication is disabled.
+        # Use a new process, since this one may be connected to another cluster. Newer releases of
+        # Ray first prompt for a token, unless authentication is disabled.
         done = subprocess.run(
             [sys.executable, "-c", JOINING, *chain(*zip(typed, ports, strict=True))],
             env=os.environ | {"RAY_AUTH_MODE": "disabled", "RAY_ADDRESS": ""},

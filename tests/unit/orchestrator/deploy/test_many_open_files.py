@@ -1,4 +1,4 @@
-"""Whatever waits on a file descriptor also does so above 1,023, where select(2) fails."""
+"""Waiting on file descriptors also works above 1,023, where select(2) fails."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from unit.orchestrator.deploy.test_fork_server import server, start_worker  # no
 
 @pytest.fixture(autouse=True)
 def many_files() -> Iterator[None]:
-    """Open 1,100 descriptors, as a server with many connections has."""
+    """Open 1,100 descriptors, like a server with many connections."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(before[0], 2_048), before[1]))
     with contextlib.ExitStack() as stack:
@@ -70,7 +70,7 @@ def test_a_program_waits_for_its_deployment_to_stop(
 ) -> None:
     small = SmallDeployment(tmp_path / "data", owner=identify(child.pid))
     small.stop()
-    # The process ends once the program has seen that it runs
+    # The process exits once the program has seen it running.
     monkeypatch.setattr(
         "raytx.orchestrator.storage.processes.is_local", lambda _: child.kill() or True
     )

@@ -1,4 +1,4 @@
-"""A deployment on a cluster that everybody may use has a warning."""
+"""A deployment shows a warning if its cluster is open to everyone."""
 
 from __future__ import annotations
 
@@ -50,6 +50,6 @@ def test_up_and_status_show_the_warning() -> None:
     assert output.deployment_json(record, "data")["warnings"] == [warning]
     assert stopped(record).warnings == []
     older = msgspec.json.decode(msgspec.json.encode(record))
-    # As an older release wrote it
+    # Simulate a record that an older release wrote.
     del older["warnings"]
     assert msgspec.convert(older, DeploymentRecord).warnings == []

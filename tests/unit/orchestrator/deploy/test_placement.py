@@ -30,7 +30,7 @@ def options_of_shard(settings: Settings, head: Head, *, is_shared: bool) -> dict
     return deployment.Launcher(Mock(is_shared=is_shared), record, shop, head, None)._options(Shard)
 
 
-# This process has joined by the node "own"; a node's id is new after each death of its raylet
+# This process joined through the node "own". A node gets a new id whenever its raylet dies.
 CLUSTERS = {
     "one machine": [node("own")],
     "a worker beside the head": [node("head", "10.0.0.1"), node("own"), node("third", "10.0.0.8")],

@@ -1,4 +1,4 @@
-"""The ports of a head stay free between their choice and the start of its servers."""
+"""A head's ports stay free from the time they are chosen until its servers start."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.deploy.supervisor import ray_head
 from raytx.orchestrator.deploy.supervisor.ray_head import ReservedPorts
 
-# Below the ports that the kernel hands out, and far from those of dashboards
+# This port is below the kernel's ephemeral range, and far from the dashboards' ports.
 PREFERRED = 18_265
 
 

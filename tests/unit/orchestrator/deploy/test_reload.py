@@ -1,4 +1,4 @@
-"""`raytx reload` where there is no supervisor that could reload."""
+"""`raytx reload` when no supervisor is available to reload."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A supervisor when app files change, its head ends, or `raytx reload` asks for new code.
+"""How a supervisor reacts to changed app files, a dead head, and `raytx reload`.
 
 The processes are real; only Ray and its actors are replaced.
 """
@@ -33,7 +33,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def directory(shop: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DataDirectory]:
-    """One deployment for all, since what is refused leaves what runs."""
+    """All tests share one deployment, since a refused reload leaves the running code in place."""
     path = [str(Path(__file__).with_name("supervisor_without_ray")), str(shop.parent)]
     found = DataDirectory(tmp_path_factory.mktemp("deployment") / "data")
     with pytest.MonkeyPatch.context() as patch:
@@ -45,7 +45,7 @@ def directory(shop: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRecord:
-    """Return the record of the next run; there is no event when it begins."""
+    """Poll for the record of the next run, since no event signals its start."""
     end_s = time.monotonic() + RUN_S_MAX
     while True:
         record = directory.running()
@@ -84,7 +84,8 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     first = directory.running()
     assert first is not None
     assert first.namespace == "old"
-    # Of another length, or Python would take the bytecode of the same second for current
+    # The new text has a different length. Otherwise Python would reuse the bytecode cached in the
+    # same second.
     shop.write_text(APP.replace("old", "newer"))
     os.kill(first.servers["head"], signal.SIGKILL)
     second = next_run(directory, first)

@@ -17,7 +17,7 @@ class Op(NamedTuple):
 
 
 class Port:
-    """Decodes to the operations themselves; answers by a server, or fails while `down`."""
+    """Passes operations to a server without encoding them, or fails while `down` is set."""
 
     def __init__(self) -> None:
         self.responder: BatchingServer[Op] = BatchingServer()
@@ -115,7 +115,8 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
     port, delivered = Port(), []
     caller = caller_of(port, delivered, gather_s_max=60)
     port.responder.busy = True
-    # It stays outstanding, as a step that waits for a lock does, so a call always collects
+    # This operation stays outstanding, like a step that waits for a lock, so one call is always
+    # collecting results.
     caller.send([Op("waiter", 2)])
     await until(lambda: port.calls)
     port.responder.put("peer", [Op("waiter", 1)])
@@ -294,7 +295,7 @@ async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() 
     port.responder.drop("peer")
     await until(lambda: lost)
     port.down = False
-    # The probe that is held carries only the slow operation
+    # The pending probe carries only the slow operation.
     await until(lambda: any(Op("fast") in call for call in port.calls))
     port.responder.put("peer", [Op("fast")])
     await until(lambda: delivered == [Op("fast")])
@@ -350,7 +351,7 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
     await until(lambda: port.calls)
     port.responder.put("peer", [Op("a")])
     await until(lambda: len(port.calls) == 2)
-    # As for a client that was silent for too long
+    # Drop the client, as the server does after a long silence.
     port.responder.drop("peer")
     await until(lambda: [Op("b")] in port.calls)
     await caller.close()
@@ -364,7 +365,7 @@ async def test_an_operation_is_sent_again_if_an_abandoned_call_takes_its_result(
     caller = caller_of(port, delivered, lost)
     caller.send([Op("a")])
     await until(lambda: port.calls)
-    # A call that failed long ago arrives now, and displaces the one that waits
+    # A call that failed long ago arrives now, and displaces the waiting call.
     abandoned = asyncio.create_task(port.responder.collect("peer"))
     await asyncio.sleep(0)
     port.responder.put("peer", [Op("a")])

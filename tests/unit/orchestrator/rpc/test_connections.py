@@ -126,7 +126,7 @@ async def meeting(request):
 
 
 async def echoed(payload, *, here):
-    """Return what comes back over a connection on the running loop, without a call through Ray."""
+    """Return the echo received over a connection on the running loop, bypassing Ray."""
     actor = Actor()
     ray = Introduction(actor, here=here)
     plane = SocketTransport(ray)
@@ -195,7 +195,7 @@ async def test_a_broken_connection_makes_all_calls_unknown_and_the_next_call_rec
     for found in await asyncio.gather(*calls, return_exceptions=True):
         assert isinstance(found, IndefiniteError)
         assert found.code == ErrorCode.UNREACHABLE
-    # Their results are not awaited
+    # The actor does not wait for the results of those calls.
     assert actor.gone == 5
     actor.start()
     assert await plane("log", "echo").call(b"again") == b"again"
@@ -313,7 +313,7 @@ async def connected(endpoint):
 
 
 async def refused(endpoint, sent, *, greeted=False):
-    """Return why a connection ended over which this was sent, without an answer."""
+    """Send data on a new connection, and return why it was closed without an answer."""
     address, reader, writer = await connected(endpoint)
     if greeted:
         writer.write(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))

@@ -1,4 +1,4 @@
-"""A call that has failed is not under way any more, even while it probes for the server."""
+"""A failed call no longer counts as in flight, even while it probes for the server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raytx.orchestrator.rpc import batching
 
 
 class Scripted(batching.Channel):
-    """Port and channel in one; the test answers each call with the name of a session."""
+    """Acts as both port and channel; the test answers each call with a session name."""
 
     key = str
 

@@ -1,4 +1,4 @@
-"""How a service asks about undecided rows: a silent shard does not hide the others' answers."""
+"""When a service inquires about undecided rows, a silent shard does not hide other replies."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ def inquiry(partition):
 
 
 class Deployment:
-    """A log and shards; partition p belongs to shard p % 3. The named ones do not answer."""
+    """A log and shards; partition p belongs to shard p % 3, and the named shards stay silent."""
 
     def __init__(self, *silent):
         self.silent = set(silent)

@@ -6,7 +6,8 @@ import sys
 
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 
-# The child wakes its loop from a thread. A shared loop would leave the byte in the parent's socket
+# The child wakes its loop from a thread. With a shared loop, the wake-up byte would go to the
+# parent's socket.
 FORKED = """
 import asyncio, os, select
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop, take_app_loop
@@ -29,7 +30,7 @@ def test_a_forked_worker_does_not_share_the_loop_of_its_parent():
 
 
 async def test_an_app_may_call_asyncio_run_while_a_task_imports_it():
-    """Python 3.14 keeps the current task by thread instead of by loop."""
+    """Python 3.14 tracks the current task per thread instead of per loop."""
     task = asyncio.current_task()
 
     assert call_with_app_loop(lambda: asyncio.run(asyncio.sleep(0, "ran"))) == "ran"

@@ -112,7 +112,7 @@ def test_a_request_that_is_not_plain_data_names_its_builder():
 
 @pytest.fixture(autouse=True)
 def short_contract_check(monkeypatch):
-    """These bugs show with any request."""
+    """Shorten the contract check, since any request exposes these bugs."""
     shorter = partial(check_app, examples=2, cases=2)
     monkeypatch.setattr("raytx.testing.run_all.check_app", shorter)
 
@@ -191,7 +191,7 @@ async def raised_from_another(request):
 
 
 class Purse(Service):
-    """Has every kind of handler; the one that is named has a bug, two calls deep."""
+    """Has every kind of handler; the named handler has a bug two calls deep."""
 
     name = "purse"
 
@@ -279,7 +279,7 @@ BUGS = [
 
 
 def functions_in(traceback):
-    """Those of this file; the traceback must begin here, and have nothing of raytx."""
+    """Return this file's functions in a traceback, which must start here and omit raytx."""
     assert traceback.startswith(f'  File "{__file__}"')
     assert not re.search(r'File "[^"]*(?<!/tests/unit)/(actors/runtime|orchestrator)/', traceback)
     return re.findall(rf'File "{re.escape(__file__)}", line \d+, in (\w+)', traceback)
@@ -343,7 +343,7 @@ async def test_a_bug_in_the_call_that_a_rollback_repeats_is_also_reported(monkey
 async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch, tmp_path):
     path = path_of(monkeypatch, app_of(Purse(), missing))
     shard = Shard(ShardSpec(0, 1, path, str(tmp_path), "test", "run", make_settings().pack()))
-    # Before its first task runs
+    # Replace the log before the shard's first task runs.
     shard._log = Log()
     try:
         submit = SubmitRequest(1, "key", "sample", encode_plain(Order()), 30_000)
@@ -458,7 +458,7 @@ CALLS = [
 
 @pytest.fixture
 def port():
-    """One that refuses connections, and that no other program can have."""
+    """A port that refuses connections and that no other program can take."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield bound.getsockname()[1]

@@ -36,7 +36,7 @@ def run(code: str, directory: Path) -> str:
 def run_each(codes: list[tuple[str, Path]]) -> list[str]:
     """Return the line that each program prints in its directory.
 
-    Each runs in a child of one process that has imported libraries, and nothing of raytx.
+    Each program runs in a child of one process that has imported the libraries but not raytx.
     """
     return run(
         f"""

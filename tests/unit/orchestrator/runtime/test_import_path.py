@@ -1,4 +1,4 @@
-"""An error for the path of a file where a module is needed names the module."""
+"""If a file path is given instead of a module, the error names the module to use."""
 
 from __future__ import annotations
 

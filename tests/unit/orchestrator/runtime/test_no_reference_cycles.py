@@ -1,7 +1,7 @@
-"""What an actor does repeatedly leaves no reference cycles behind.
+"""An actor's recurring work leaves no reference cycles behind.
 
-Only the garbage collector frees them, and serving processes call it seldom
-(`orchestrator/runtime/actor.py`): until then whole batches with all their rows would stay in
+Only the garbage collector frees cycles, and serving processes rarely run it
+(`orchestrator/runtime/actor.py`). Until then, whole batches with all their rows would stay in
 memory.
 """
 
@@ -43,7 +43,7 @@ TIMES = 50
 
 async def circles(once: Callable[[int], Awaitable[None]]) -> int:
     """Return how many objects in reference cycles each repetition leaves."""
-    # Objects that are created once may stay
+    # Warm up first, because objects that are created only once may stay.
     await once(0)
     gc.collect()
     gc.disable()

@@ -1,4 +1,4 @@
-"""Calls that take too long are ended, and only they."""
+"""Calls that take too long are interrupted, and no others are."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raytx.orchestrator.time_limit import CHECKS, TimeLimit
 
 @pytest.fixture
 def limit() -> Iterator[TimeLimit]:
-    """A limit of a millisecond that a thread checks all the time."""
+    """A limit of one millisecond, which a thread checks continuously."""
     made, over = TimeLimit(0.001), threading.Event()
 
     def check() -> None:
@@ -53,7 +53,7 @@ def test_a_call_that_returns_just_at_the_limit_does_not_affect_later_code(limit:
                 pass
             return 7
 
-        # The exception may come here only if `run` lets one through
+        # The exception can reach this point only if `run` lets it escape.
         found = limit.run(work)
         assert found in {7, None}
         ended += found is None
@@ -66,7 +66,7 @@ def test_other_exceptions_reach_the_caller(limit: TimeLimit) -> None:
 
 
 def test_the_interpreters_state_is_restored_afterwards(limit: TimeLimit) -> None:
-    """Python 3.11 stops for ever at a call that is traced where an exception was taken back."""
+    """Python 3.11 hangs in a traced call after an asynchronous exception was cancelled."""
     for _ in range(50):
         limit.run(endless)
         limit.run(lambda: time.sleep(0.001))

@@ -148,7 +148,7 @@ async def test_long_inputs_are_appended_a_few_at_a_time(monkeypatch) -> None:
     ]
     appender_of(log, told).add(records)
     await until(lambda: len(told) == len(records))
-    # Records that end work go before those that begin some
+    # Records that finish work are sent before records that begin new work.
     first = [records[1], records[0], records[2]]
     assert [[item.record for item in request.records] for request in log.requests] == [
         first,

@@ -69,7 +69,7 @@ SAGA = Saga(
 
 
 class Life:
-    """One incarnation of a shard that never waits: appends are durable, and commands answered."""
+    """One shard incarnation whose appends are durable and whose commands are answered at once."""
 
     def __init__(self, exporter: InMemorySpanExporter, epoch: int = 1, **provider: Any) -> None:
         self.provider = TracerProvider(shutdown_on_exit=False, **provider)
@@ -219,7 +219,7 @@ def test_a_recovered_transaction_continues_its_trace(exporter) -> None:
     first = Life(exporter)
     first.take()
     first.submit(PARENT)
-    # The shard dies with a prepare on its way
+    # The shard dies with a prepare in flight.
     first.answer()
     begun = first.log[0]
     assert isinstance(begun, Begun)
@@ -234,7 +234,7 @@ def test_a_recovered_transaction_continues_its_trace(exporter) -> None:
     second.finish()
     spans = written(exporter)
     assert problems(spans, steps=["hold", "charge", "tell"], above=DRIVER, recovered=True) == []
-    # The time at which it really began
+    # The span starts at the transaction's original start time.
     assert named(exporter, "order")["start_time"] == "1970-01-01T00:00:01.000000Z"
     assert [span["name"] for span in spans].count("prepare hold") == 2
 
@@ -329,17 +329,17 @@ def test_retries_and_parked_steps_are_events(exporter) -> None:
     life.submit(PARENT)
     life.answer(Status.ERROR, "E_SERVICE_ERROR")
     life.apply(life.core.tick(4_000))
-    # Hold
+    # Answer the prepare of "hold".
     life.answer()
-    # Charge
+    # Answer the prepare of "charge".
     life.answer()
-    # Commit hold
+    # Answer the commit of "hold".
     life.answer(Status.VIOLATION, "E_VIOLATION")
-    # Commit charge
+    # Answer the commit of "charge".
     life.answer()
-    # Tell
+    # Answer the perform of "tell".
     life.answer()
-    # parked: it has not ended
+    # The transaction is parked, so its span is still open.
     assert list(life.spans.open)
     assert life.spans.open[life.log[0].transaction].steps["hold"].events[-1].name == "parked"
     failed = next(
@@ -406,7 +406,7 @@ def test_a_partition_that_moves_away_drops_its_spans(exporter) -> None:
 
 
 class Raising(SpanProcessor):
-    """The provider's only processor: among several, newer SDKs hide what one raises."""
+    """Must be the only processor, because newer SDKs swallow errors if there are several."""
 
     def add_span_processor(self, _other: SpanProcessor) -> None: ...
 

@@ -1,4 +1,4 @@
-"""The shell around a flow that sleeps: its spans, and the answer to clients of older releases."""
+"""The shard's handling of sleeping flows: their spans, and replies to clients of older releases."""
 
 from __future__ import annotations
 

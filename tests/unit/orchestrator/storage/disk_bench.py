@@ -35,7 +35,7 @@ RESERVED = 4 << 20
 
 
 def new_disk() -> Disk:
-    """A disk with a created log and a created service."""
+    """A disk with a newly created log and service store."""
     disk = SimulatedDisk("template")
     create_log(LOG, disk.files)
     create_store(VAULT, "vault", disk.files)

@@ -1,4 +1,4 @@
-"""Opens a database with one more free file descriptor each time; prints how many it needs."""
+"""Opens a database with ever more free file descriptors, and prints how many it needs."""
 
 import errno
 import os
@@ -12,7 +12,7 @@ from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
 
 
 def opens(path: Path) -> bool:
-    """One may be missing for the lock, the mark, the database or its write-ahead log."""
+    """Try to open it; the lock, mark, database or write-ahead log may lack a descriptor."""
     try:
         OwnedDatabase(path, "shop", "run").close()
     except DefiniteError as error:

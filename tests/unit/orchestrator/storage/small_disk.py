@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def mount(where: Path, mebibytes: int) -> Iterator[Path]:
-    """A tmpfs of that size; skips the test where it may not be mounted (it needs root)."""
+    """Mount a tmpfs of the given size, or skip the test without root permission."""
     where.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "none", str(where)]
     if (

@@ -1,4 +1,4 @@
-"""Full disks that look like failed ones: quotas, limits of a file's size, thin volumes."""
+"""Full disks that look like failed disks: quotas, file size limits and thin volumes."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_copying_a_failed_database_waits_while_the_quota_is_exhausted() -> None:
         try:
             opened(disk, 0).close()
         except (sqlite3.Error, OSError) as error:
-            # There is room for the copy with some of these sizes.
+            # Some of these sizes leave enough room for the copy.
             assert is_full(error)
     disk.capacity = None
     database = opened(disk)
@@ -135,7 +135,7 @@ def test_the_high_water_mark_lags_behind_on_a_full_disk() -> None:
 
 
 def test_a_transient_write_failure_does_not_cause_a_copy() -> None:
-    """Another process has made room meanwhile. There may be none for a copy."""
+    """Another process has freed some space meanwhile, but perhaps not enough for a copy."""
     disk = quota_disk()
     database = opened(disk)
     put(database, "pen")

@@ -1,4 +1,4 @@
-"""The owner makes the checkpoints: when, what follows a failure, and which readers are logged."""
+"""When the owner checkpoints, what happens after a failure, and which readers are logged."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_successor_checkpoints_the_long_write_ahead_log_of_a_killed_owner(
         put(database, number)
     long = wal_bytes(database)
     assert long > 10 * PAGES * 4_120
-    # Keeps the index open, as another process would.
+    # This reader keeps the index open, as another process would.
     reader = open_reader(database.path)
     reader.execute("COMMIT")
     REAL_FILES.abandon(database.connection, database.path)
@@ -103,7 +103,7 @@ def test_a_long_running_reader_of_an_old_state_is_logged(
     other.communicate()
     configure_logging("shop", None, LogLevel.OFF)
     reported = [line for line in capsys.readouterr().err.splitlines() if "checkpoint_held" in line]
-    # Logged at every doubling.
+    # The reader is logged each time the write-ahead log doubles.
     assert 2 <= len(reported) <= 5
     assert all(f"process {other.pid} is reading an old snapshot" in line for line in reported)
     assert readers_of(database.path) == []
@@ -222,7 +222,7 @@ def test_an_abandoned_connection_keeps_the_write_ahead_log(
 
 
 def test_a_write_ahead_log_pinned_by_a_reader_never_outgrows_the_disk(tmp_path: Path) -> None:
-    """Otherwise it could not be copied once the reader has ended, and the disk would stay full."""
+    """Otherwise no checkpoint would fit once the reader is done, and the disk would stay full."""
     disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
     disk.shared_memory = tmp_path
     create_database(path, SCHEMA, "shop", disk.files)

@@ -1,4 +1,4 @@
-"""A damaged page in which a scan finds a value of `meta` and a look-up does not is refused."""
+"""A damaged page is refused if a scan finds a `meta` value in it but a lookup does not."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.orchestrator.storage.disk_bench import LOG, TEMPLATE
 
-# So many bytes on either side of a name hold the other names and values of the page.
+# The page's other names and values are within this many bytes of a name.
 AROUND = 160
 
 
 @pytest.mark.slow
 def test_every_flipped_byte_in_the_metadata_is_refused_or_harmless() -> None:
     content = TEMPLATE.fork("meta").contents()[str(LOG)]
-    # The last one is in the table's rows; the schema, in the first page, has the name too.
+    # The last occurrence is in the table's rows. The schema on the first page also contains the
+    # name.
     place = content.rindex(b"sequence")
     refused = 0
     for offset in range(max(place - AROUND, 0), min(place + AROUND, len(content))):

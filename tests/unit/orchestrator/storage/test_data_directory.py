@@ -193,7 +193,7 @@ def test_a_deployment_is_running_if_its_owner_is_alive(directory):
     assert directory.running() is not None
     directory.write_record(stopped(record_of()))
     assert directory.running() is None
-    # The pid is the same, the process another one.
+    # The pid is the same, but it belongs to a different process.
     reused = msgspec.structs.replace(this_process(), started=1)
     directory.write_record(record_of(owner=reused))
     assert directory.running() is None

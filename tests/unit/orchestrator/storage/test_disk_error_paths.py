@@ -239,7 +239,7 @@ def changed(path: Path, *statements: str) -> list[str]:
 
 
 def moved(sequence: int, to: int, record: Any) -> str:
-    """Copy a record to another sequence, with the checksum that is right there."""
+    """Copy a record to another sequence number, with a checksum that is valid there."""
     _, crc, data = encode_record(to, NOW, record)
     assert crc == crc_of(to, data)
     return f"INSERT OR REPLACE INTO records VALUES ({to}, {crc}, x'{data.hex()}')"

@@ -93,7 +93,7 @@ def test_a_transient_error_does_not_refuse_the_database(path: Path, error: int) 
 
 def test_without_a_file_descriptor_nothing_is_opened(path: Path, occurred) -> None:
     before = contents(path)
-    # In a process of its own: in this one, Ray's threads need descriptors and take the free ones
+    # Use a separate process, because Ray's threads in this one would take the free descriptors.
     program = Path(__file__).with_name("few_descriptors.py")
     needed = subprocess.check_output([sys.executable, program, path], timeout=60)
     assert 2 < int(needed) < 8
@@ -131,10 +131,10 @@ def test_a_read_only_file_system_is_reported_and_can_be_read(mounted: Path) -> N
 
 
 def test_a_dead_owners_lock_is_taken_on_a_full_disk(mounted: Path) -> None:
-    """The new holder's record overwrites the last one, which needs no room."""
+    """The new holder's record overwrites the previous one, which needs no extra space."""
     path = mounted / "lock"
     lock = OwnerLock(path)
-    # The kernel releases it like this when the process dies.
+    # The kernel releases the lock in the same way when the process dies.
     os.close(lock._fd)
     fill(mounted)
     OwnerLock(path).release()

@@ -53,7 +53,7 @@ def items(path: Path, files: Files) -> list[str]:
 
 
 def failed_at_commit(disk: SimulatedDisk) -> None:
-    """A process that stored a pen, met a failed sync while it stored ink, and ended."""
+    """A process that stored a pen, hit a failed sync while storing ink, and exited."""
     database = opened(disk)
     put(database, "pen")
     disk.fail("sync", errno.EIO, path="-wal", applied=False)
@@ -177,7 +177,7 @@ def test_on_a_full_disk_the_copy_waits_and_nothing_is_lost() -> None:
     used = disk.used
     with pytest.raises(OSError, match="No space left"):
         opened(disk)
-    # Nothing remains of the copy: others need the room.
+    # The partial copy is removed, because others need the space.
     assert disk.used <= used
     assert disk.find("/data/shop.sqlite.rescue") is None
     disk.capacity = None

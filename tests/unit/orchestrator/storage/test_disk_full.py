@@ -1,4 +1,4 @@
-"""On a full disk nothing new begins, and open transactions end on the reserved space."""
+"""On a full disk, no transaction begins, and open ones finish using the reserved space."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_work_resumes_only_when_all_space_can_be_reserved() -> None:
 
 
 def test_a_refused_record_stays_refused_when_the_append_is_retried() -> None:
-    """Its sender has answered already that nothing was begun."""
+    """Its sender has already told the caller that nothing was begun."""
     disk, shard, _ = full_log()
     fill(disk, shard)
     request = shard.request(begun(shard.id(), "once"))
@@ -252,7 +252,7 @@ def test_a_perform_on_a_full_disk_must_be_retried() -> None:
 
 
 def test_the_batch_that_fills_the_disk_keeps_the_epochs_that_it_raised() -> None:
-    """Epochs and watermark of a failed batch are written with the one that takes its place."""
+    """A failed batch's epochs and watermark are written with the batch that replaces it."""
     service = Service()
     big = [msgspec.structs.replace(hold(number).command, epoch=9) for number in range(2_000, 4_000)]
     old = hold(0, Kind.COMMIT)

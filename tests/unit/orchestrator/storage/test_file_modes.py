@@ -1,4 +1,4 @@
-"""All files of a deployment are for its user only, whatever the umask; and none is a pickle."""
+"""A deployment's files are private to its user regardless of the umask, and none is a pickle."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def data(tmp_path: Path) -> Iterator[Path]:
 
 
 def open_to_others(top: Path) -> list[str]:
-    """The files and directories that others than the owner may read, write or enter."""
+    """The files and directories that anyone but the owner may read, write or enter."""
     paths = [top, *top.rglob("*")]
     assert len(paths) > 1
     return [
@@ -115,7 +115,7 @@ def pickling(tree: ast.Module) -> list[str]:
 def test_no_source_file_uses_pickle(package: str) -> None:
     texts = {path: path.read_text() for path in (ROOT / package).rglob("*.py")}
     assert len(texts) > 10
-    # Only what has such a word can import such a module
+    # Only files that contain one of these words can import such a module.
     suspects = [path for path, text in texts.items() if any(word in text for word in PICKLING)]
     found = {path.name: pickling(ast.parse(texts[path])) for path in suspects}
     assert {name: used for name, used in found.items() if used} == {}

@@ -1,4 +1,4 @@
-"""On an unsafe file system no new data directory is created, and one machine opens a database."""
+"""No data directory is created on an unsafe file system; only one machine opens a database."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_the_mount_of_a_path_is_found(place: str, kind: str) -> None:
 
 
 def test_the_kernels_mount_id_takes_precedence() -> None:
-    """A later mount may hide the place, or the file may have been opened before that mount."""
+    """A later mount may hide the path, or the file may have been opened before that mount."""
     assert mount_of(Path("/hidden/x"), parse_mounts(MOUNTS), 31) == Mount(
         31, "/hidden", "cifs", "//server/share"
     )
@@ -176,7 +176,7 @@ def test_an_unsafe_file_system_refuses_a_new_directory_and_warns_about_an_existi
 
 @pytest.mark.usefixtures("on_nfs")
 def test_a_directory_that_is_refused_as_new_is_not_created(tmp_path: Path) -> None:
-    """Otherwise it would keep the lock file of the refused process."""
+    """Otherwise the directory would keep the lock file of the refused process."""
     directory = DataDirectory(tmp_path / "data")
     with pytest.raises(DefiniteError, match=r"E_DATA_DIR.*nfs4"):
         directory.prepare()
@@ -198,7 +198,7 @@ def test_an_unknown_fuse_file_system_is_reported_as_unknown(
 
 def test_a_local_disk_is_fine(tmp_path: Path) -> None:
     assert check_directory(tmp_path, is_new=True) == []
-    # It is local to each machine, so the others do not have this directory.
+    # The disk is local to each machine, so the other machines do not have this directory.
     check_nodes(tmp_path, "store", ["a", "b"])
 
 
@@ -230,7 +230,7 @@ def test_a_second_machine_does_not_open_a_database_within_a_run(
     path = tmp_path / "shop.sqlite"
     create_database(path, "CREATE TABLE items (name TEXT);", "shop")
     database(path, "run 1").close()
-    # Opened again on the same machine.
+    # The same machine can open the database again.
     database(path, "run 1").close()
     here = this_machine()
     monkeypatch.setattr(
@@ -241,7 +241,7 @@ def test_a_second_machine_does_not_open_a_database_within_a_run(
         DefiniteError, match=r"E_STORE_REFUSED.*nfs4.*another machine has opened it"
     ):
         database(path, "run 1")
-    # Moved while the deployment was down.
+    # The database may move to another machine while the deployment is down.
     database(path, "run 2").close()
     monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.this_machine", lambda: here)
     with pytest.raises(DefiniteError, match="another machine"):
@@ -272,7 +272,7 @@ def test_a_database_that_another_machine_has_open_is_not_read_from_here(
         ):
             open_reader(path)
     owned = database(path, "run")
-    # With an owner on this machine.
+    # Reading also works if the owner is on this machine.
     open_reader(path).close()
     owned.close()
     assert RealFiles().held_elsewhere(tmp_path / "missing.lock") == ""

@@ -96,12 +96,12 @@ def schema_of(path: Path) -> int:
 
 def test_an_older_database_is_migrated_when_it_is_opened(old: Path) -> None:
     with closing(OwnedDatabase(old, "shop", "run", migrations=THIRD)) as database:
-        # Migration and change of owner are one commit.
+        # The migration and the change of owner share one commit.
         assert (database.sequence, database.epoch) == (3, 2)
     assert items(old) == [("ink", 700, "A"), ("pen", 300, "A")]
     with closing(OwnedDatabase(old, "shop", "run", migrations=THIRD)):
         pass
-    # The next opening migrates nothing.
+    # Opening the database again migrates nothing.
     assert items(old) == [("ink", 700, "A"), ("pen", 300, "A")]
     assert schema_of(old) == schema_after(THIRD) == 3
 
@@ -144,7 +144,7 @@ def test_a_migration_that_fails_changes_nothing(old: Path) -> None:
         OwnedDatabase(old, "shop", "run", migrations=(*SECOND, broken))
     assert schema_of(old) == 1
     with closing(OwnedDatabase(old, "shop", "run")) as database:
-        # The epoch shows that it has had no owner since.
+        # The epoch shows that the database has had no owner since.
         assert database.epoch == 2
     assert items(old) == [("ink", 7), ("pen", 3)]
 
@@ -176,7 +176,7 @@ def test_on_a_full_disk_a_migration_uses_the_reserved_space(old: Path) -> None:
         if len(tried) < 3:
             raise OSError(errno.ENOSPC, "no space left on device")
 
-    # The next opening tries it again.
+    # The next open retries the migration.
     with pytest.raises(OSError, match="no space left"):
         OwnedDatabase(old, "shop", "run", migrations=(*SECOND, needs_room))
     assert (len(tried), schema_of(old), len(items(old))) == (2, 1, 2)
@@ -202,7 +202,7 @@ def test_a_crash_anywhere_leaves_the_old_or_the_new_schema() -> None:
             content = reader.execute("SELECT * FROM items").fetchall()
         assert (schema, content) in [(1, [("pen", 3)]), (3, [("pen", 300, "A")])]
         found.add(schema)
-        # The next owner completes it.
+        # The next owner completes the migration.
         OwnedDatabase(path, "shop", "run", files=disk.files, migrations=THIRD).close()
     assert found == {1, 3}
     assert deaths > 5
@@ -280,7 +280,7 @@ def test_the_next_release_opens_a_service_database_of_this_release(tmp_path: Pat
 def test_a_service_database_of_the_first_release_is_migrated(tmp_path: Path) -> None:
     path = tmp_path / "vault.sqlite"
     create_database(path, SCHEMA_SQL, service_kind("vault"))
-    # It can also be read before this program has opened it.
+    # The database is also readable before this version has migrated it.
     with closing(StoreReader(SqliteServiceSnapshot(path))) as reader:
         assert list(reader.rows()) == []
     assert schema_of(path) == 1

@@ -112,7 +112,7 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
     reader = LogReader(SqliteLogSnapshot(path, files=watched))
     assert (reader.open_count(), reader.backlog(NOW).open) == (1, 1)
     reader.close()
-    # The second one waits for its ledger.
+    # The second transaction waits for its ledger.
     assert [one.begun.transaction for one in log.take("second").open] == [held, parked]
     for later in range(1, 4):
         log.append(incarnation="second", now_ms=NOW + later * 60_000)
@@ -120,7 +120,7 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
     log.append(decided(held, COMMIT), Ended(held, NOW), incarnation="second", now_ms=NOW + 300_000)
     # This raises the watermark.
     log.store.purge(NOW + 400_000, 10)
-    # All but the one that waits for its ledger.
+    # This purges all transactions except the one that waits for its ledger.
     assert log.store.purge(NOW + 401_000, 10) == 2
     log.store.close()
     assert watched.scans(path) == []

@@ -1,4 +1,4 @@
-"""What a process has acknowledged is stored, also if the kernel kills it for lack of memory."""
+"""Acknowledged data is stored, even if the kernel kills the process for lack of memory."""
 
 from __future__ import annotations
 

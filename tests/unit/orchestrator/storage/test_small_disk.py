@@ -1,4 +1,4 @@
-"""The real stores on a real file system that becomes full under load and is freed again."""
+"""The real stores on a real file system that fills up under load and is then freed."""
 
 from __future__ import annotations
 

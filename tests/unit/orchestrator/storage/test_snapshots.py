@@ -1,4 +1,4 @@
-"""Snapshots of several databases show one moment, although their owners write on."""
+"""Snapshots of several databases show one moment, even while their owners keep writing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAMES = ("first", "second", "third")
 
 
 class Chain:
-    """Three databases that count one after the other: no moment has a later one ahead."""
+    """Three databases that count in turn, so a later one is never ahead of an earlier one."""
 
     def __init__(self, folder: Path) -> None:
         self.paths = [folder / f"{name}.sqlite" for name in NAMES]
@@ -48,7 +48,7 @@ def chain(tmp_path: Path) -> Iterator[Chain]:
 
 @pytest.fixture
 def write_between(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], None], int], None]:
-    """Have something written before each of the first statements of the snapshots."""
+    """Commit a write before each of the first few statements of the snapshots."""
 
     def begin(write: Callable[[], None], times: int) -> None:
         left = [times]

@@ -61,7 +61,7 @@ class Rig:
         return await asyncio.wait_for(answered, WAIT_S)
 
     async def trusted(self) -> None:
-        """Run so many quick jobs that the next short one may run on the loop."""
+        """Run enough quick jobs that the next short job may run on the event loop."""
         for _ in range(QUICK_JOBS):
             assert await self.short("trust") != threading.get_ident()
         self.ran.clear()

@@ -185,7 +185,7 @@ def test_harmless_text_is_not_redacted(harmless):
 def test_files_of_dead_processes_are_dropped(tmp_path):
     directory = tmp_path / "logs"
     directory.mkdir()
-    # Above pid_max, so no process has it.
+    # This pid is above pid_max, so no process has it.
     dead = 2**22 + 1
     for number in range(8):
         path = directory / f"log-{dead + number}.jsonl"

@@ -160,7 +160,7 @@ async def test_a_counter_is_exported_once() -> None:
     }
     by_bound = {dict(key[1:])["le"]: amount for key, amount in bucket.items()}
     assert (by_bound["3"], by_bound["70"], by_bound["3000"], by_bound["+Inf"]) == (1, 2, 3, 3)
-    # Every second bound is left out.
+    # Every other bucket boundary is omitted.
     assert "2" not in by_bound
     assert "1" not in by_bound
     assert [

@@ -68,7 +68,7 @@ async def test_the_log_reports_its_stored_records_and_parked_transactions(tmp_pa
         total(found, "log_records"),
         total(found, "log_commit_records"),
     ) == (1, 4, 1)
-    # Opening, taking partitions and appending are a commit each.
+    # Opening, taking partitions and appending take one commit each.
     assert total(found, "commit_ms") >= 3
     assert total(found, "log_files_bytes") == 5
     log._endpoint.count("oversized")
@@ -104,7 +104,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     assert (total(found, "held"), total(found, "in_doubt"), total(found, "pending")) == (3, 1, 3)
     (batch,) = series(found, "batch_ms")
     assert (batch["count"], batch["sum"]) == (1, 250)
-    # The commit of its opening.
+    # Opening the store takes one commit.
     assert total(found, "commit_ms") == 1
     assert total(found, "database_bytes") == database_bytes(path) > 0
     assert series(found, "connections_refused") == [{"reason": "malformed", "value": 2}]

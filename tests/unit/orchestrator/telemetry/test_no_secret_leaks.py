@@ -75,7 +75,7 @@ class Logging(Shop):
 
 @pytest.fixture(scope="module")
 def tops(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The data of a deployment that has run and ended, and the output of commands and console."""
+    """The data of a deployment that has run and stopped, and the output of commands and console."""
     work = tmp_path_factory.mktemp("canaries")
     answers = work / "answers"
     answers.mkdir()
@@ -95,7 +95,7 @@ def tops(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 def ask_commands(data: Path, answers: Path) -> None:
-    """The output of every command that shows transactions of a deployment that is down."""
+    """Run every command that shows the transactions of a stopped deployment."""
     runner, commands = CliRunner(), build_cli(APP)
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         found = log.find(TransactionQuery(limit=1_000))

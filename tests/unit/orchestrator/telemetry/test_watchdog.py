@@ -1,8 +1,8 @@
-"""A process that is alive but makes no progress ends.
+"""A process that is alive but makes no progress is terminated.
 
-It may be in an endless handler, in an event loop that runs no callbacks, or in C code that keeps
-the interpreter's lock. Only the last tests let a process end, one of their own; the others replace
-the function that ends it.
+It may be stuck in an endless handler, in an event loop that runs no callbacks, or in C code that
+holds the interpreter's lock. Only the last tests really terminate a process, which they start
+themselves; the others replace the exit function.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ WAIT_S = 30
 
 
 class Ends:
-    """Replaces the function that ends the process."""
+    """Replaces the function that exits the process."""
 
     def __init__(self) -> None:
         self.reported: list[tuple[str, int, str]] = []
@@ -141,7 +141,7 @@ async def test_a_stalled_job_on_the_event_loop_is_named() -> None:
 
 
 async def test_time_in_which_the_process_was_stopped_does_not_count() -> None:
-    """SIGSTOP for an hour, a suspended machine, a hundred short stops: each makes a check late."""
+    """A long SIGSTOP, a suspended machine or many short stops all make a check run late."""
     rig = Rig()
     with rig.jobs:
         await rig.check(CHECKS)
@@ -165,7 +165,7 @@ async def test_a_blocked_event_loop_triggers_the_watchdog(ends: Ends) -> None:
 async def test_a_running_event_loop_does_not_trigger_the_watchdog(ends: Ends) -> None:
     watchdog = Watchdog(SHORT.stuck_after_ms)
     watchdog.start()
-    # Long enough for the watchdog to end the process, if it wrongly would.
+    # Wait long enough for the watchdog to fire if it were faulty.
     await asyncio.sleep(1.5)
     watchdog.close()
     assert not ends.reported
@@ -181,7 +181,7 @@ def test_a_closed_event_loop_does_not_trigger_the_watchdog(ends: Ends) -> None:
     assert not ends.reported
 
 
-# Log, service and shard.
+# The watchdog in the log, a service and a shard.
 
 
 class Request(BaseModel):
@@ -189,7 +189,7 @@ class Request(BaseModel):
 
 
 class Slow(Service):
-    """A service whose prepare waits for ever, or, in a long batch, a little for each message."""
+    """A service whose prepare hangs forever or, in a long batch, pauses for each message."""
 
     name = "slow"
     each_s = 0.0
@@ -237,7 +237,7 @@ app = App([Slow()], [order])
 
 @pytest.fixture
 def gate(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """Releases what is stuck once it has been detected, so that the test can end."""
+    """Releases the stuck code once it has been detected, so that the test can finish."""
     monkeypatch.setattr(Slow, "gate", ends.ended)
     return ends.ended
 
@@ -315,7 +315,7 @@ async def test_a_long_batch_with_progress_does_not_trigger_the_watchdog(
         while sum(reply.status is Status.YES for reply in replies) < 10:
             answer = await host.exchange(encode(CommandBatch(1, "shard-0", "a", [])))
             replies += msgspec.msgpack.decode(answer, type=ReplyBatch).replies
-    # Otherwise a shard assumes that the message is lost.
+    # Without WORKING replies, a shard would assume that the message was lost.
     assert {reply.status for reply in replies} == {Status.YES, Status.WORKING}
     assert not ends.reported, "one turn of two seconds, each message a progress"
     await host.close()
@@ -386,7 +386,7 @@ async def test_a_shard_exits_if_its_request_builder_never_returns(
     occurred("stuck_process")
 
 
-# Processes of their own.
+# The following tests run the watchdog in a separate process.
 PROCESS = """
 import asyncio, re, sys, threading
 from raytx.orchestrator.definitions.settings import LogLevel
@@ -413,7 +413,7 @@ asyncio.run(main())
     ("stuck", "code", "says"),
     [
         ("endless", 1, "CRITICAL stuck-one stuck"),
-        # It keeps the interpreter's lock.
+        # A regular expression match holds the interpreter's lock.
         ("regular_expression", -signal.SIGPROF, "in regular_expression"),
     ],
 )

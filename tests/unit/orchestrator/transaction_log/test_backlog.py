@@ -75,7 +75,7 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
         4, 1, 0, 0, parked, parked_messages=messages
     )
     one = backlog(NOW + 100 + UNFINISHED_MS + 1)
-    # The parked one is counted as parked only.
+    # The parked transaction is counted only as parked.
     assert (one.unfinished, one.oldest_unfinished_ms) == (1, UNFINISHED_MS + 1)
     assert backlog(NOW + 40_000 + UNFINISHED_MS + 1).unfinished == 2
 
@@ -91,7 +91,7 @@ def test_a_partial_count_of_parked_transactions_is_marked_as_partial(
         parked = Parked(COMMITTED, "notify", "NO", "", NOW, "mail")
         store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
     found = LogReader(SqliteLogSnapshot(path)).backlog(NOW + 1_000)
-    # Both steps are of the newest transaction.
+    # Both steps belong to the newest transaction.
     assert (found.parked_more, sum(found.parked.values())) == (True, 2)
 
 

@@ -1,4 +1,4 @@
-"""The exempt list between the log and a ledger, which gets it from shards in any order."""
+"""The exempt list's path from the log to a ledger, which receives it from shards in any order."""
 
 from __future__ import annotations
 

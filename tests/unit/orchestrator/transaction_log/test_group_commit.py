@@ -1,4 +1,4 @@
-"""Group commit, and what callers get when the disk is full or a group fails."""
+"""Group commit, and the replies to callers when the disk is full or a group fails."""
 
 from __future__ import annotations
 

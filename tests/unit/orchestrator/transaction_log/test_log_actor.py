@@ -124,7 +124,8 @@ async def test_appends_wait_for_one_step_of_a_purge_only(
         limits.append(limit)
         started.set()
         gate.acquire(timeout=10)
-        # It ends, so that a purge that blocks others fails the test instead of hanging.
+        # The fake purge stops eventually, so a purge that blocks others fails the test instead of
+        # hanging it.
         return limit if len(limits) < 4 else 0
 
     monkeypatch.setattr(LogStore, "purge", purge)

@@ -185,7 +185,7 @@ def test_a_summary_gives_the_reason_for_an_abort(reader: LogReader) -> None:
 def test_a_summary_says_which_steps_are_parked(reader: LogReader) -> None:
     (found,) = reader.find(TransactionQuery(parked=True))
     assert (found.parked, found.parked_steps) == (True, [HISTORY[11]])
-    # It is parked and did not abort.
+    # The transaction is parked, but it did not abort.
     assert found.code == ""
 
 
@@ -224,7 +224,7 @@ def test_a_transaction_that_aborted_and_is_parked_for_one_code_is_found_once(
 def test_records_come_in_the_order_in_which_they_were_stored(reader: LogReader) -> None:
     records = list(reader.records())
     assert [found.sequence for found in records] == list(range(1, len(records) + 1))
-    # The last record of the history becomes three.
+    # The history's last record is stored as three records.
     assert [found.record for found in records][: len(HISTORY) - 1] == HISTORY[:-1]
     assert reader.epochs() == {7: 1}
 

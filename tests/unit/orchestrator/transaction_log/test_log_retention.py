@@ -61,7 +61,7 @@ def test_a_parked_transaction_is_exempt_and_does_not_hold_the_watermark(log: Log
     log.append(decided(txn, COMMIT), Parked(txn, "mail", "E_X", "", NOW))
     reply = sole(log.store.append([log.request()], NOW + 60_000))
     assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
-    # It is not parked any more, and still not purged.
+    # The transaction is no longer parked, but it is still not purged.
     log.append(Parked(txn, "mail", "", "", NOW), now_ms=NOW + 60_500)
     reply = sole(log.store.append([log.request()], NOW + 64_000))
     assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
@@ -144,7 +144,7 @@ def test_purging_removes_transactions_that_ended_before_the_watermark(log: Log, 
 
 @pytest.fixture
 def compacted(log: Log) -> tuple[Log, str]:
-    """A log with a parked transaction that is older than ten that have ended."""
+    """A log with a parked transaction that is older than ten ended transactions."""
     log.retention_ms = 10_000
     log.reopen()
     log.take()
@@ -196,7 +196,7 @@ def test_retained_records_are_purged_with_their_transaction(compacted: tuple[Log
     log.append(
         Parked(parked, "a", "", "", NOW + 60_000), Ended(parked, NOW + 60_000), now_ms=NOW + 60_000
     )
-    # It has ended only now.
+    # The transaction has only just ended, so it is not purged yet.
     assert log.store.purge(NOW + 69_000, 100) == 0
     assert problems(log) == []
     log.append(now_ms=NOW + 80_000)

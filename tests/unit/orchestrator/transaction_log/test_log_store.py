@@ -77,7 +77,7 @@ def test_a_stale_epoch_is_fenced(log: Log) -> None:
     txn = log.begin("k")
     log.take("second")
     assert statuses(log.append(decided(txn, ABORT), epoch=1)) == ["FENCED"]
-    # The epoch of its successor.
+    # The old incarnation is rejected even if it sends its successor's epoch.
     assert statuses(log.append(decided(txn, ABORT), epoch=2)) == ["FENCED"]
     assert statuses(log.append(decided(txn, COMMIT), incarnation="second")) == ["STORED"]
 
@@ -112,7 +112,7 @@ def test_an_append_that_is_repeated_is_answered_again_under_its_new_sequence(log
 
 
 def test_a_late_duplicate_of_the_newest_append_does_not_run_again(log: Log) -> None:
-    """It may arrive after its key was forgotten, and would begin the transaction a second time."""
+    """The duplicate may arrive after its key was purged, and would begin the transaction again."""
     log.take()
     request = log.request(begun(log.id(), "k"))
     assert not sole(log.store.append([request], NOW)).dropped
@@ -316,7 +316,7 @@ def test_restarts_are_counted_within_one_run(log: Log) -> None:
 
 
 def test_a_shard_of_another_run_cannot_take_partitions(log: Log) -> None:
-    """Such a shard may have had other partitions, and what it took would not be served."""
+    """Such a shard may have had other partitions, and the ones it took would not be served."""
     log.take("mine")
     refused = log.store.take(TakeRequest(1, 2, "of an earlier run", [7], 1, "earlier"), NOW)
     assert (refused.epochs, refused.open) == ([], [])
@@ -374,7 +374,7 @@ def test_a_services_database_may_not_fall_behind_what_it_reported(log: Log, occu
 def test_memory_is_reloaded_after_a_failed_transaction(log: Log) -> None:
     log.take()
     txn = log.begin("k")
-    # The number is too large for the database: it fails in the middle of the batch.
+    # The number is too large for the database, so the write fails in the middle of the batch.
     broken = Decided(txn, COMMIT, 2**63)
     with pytest.raises(OverflowError):
         log.append(broken)
@@ -423,7 +423,7 @@ def test_another_log_is_refused(path: Path) -> None:
 
 
 def test_a_transaction_that_a_failover_parked_is_flagged_after_its_retry_too(log: Log) -> None:
-    # A copy of the data has the mark, but not the history of the server that lost commits
+    # A copy of the data keeps the mark, but not the history of the server that lost commits.
     log.take()
     held, other = log.begin("held"), log.begin("other")
     log.append(Parked(held, "", "E_FAILOVER", "why", NOW), Parked(held, "", "", "", NOW))

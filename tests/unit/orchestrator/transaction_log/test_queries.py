@@ -101,7 +101,7 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def fits(one: TransactionSummary, parked: dict[str, list[Parked]], query: TransactionQuery) -> bool:
-    """What a query must return, decided for each transaction by itself."""
+    """Whether a query must return this transaction, computed independently of the indexes."""
     marks = (
         [("", "")]
         if not (query.code or query.service)
@@ -305,7 +305,7 @@ APART, RARE_AT, VM_STEPS_MAX = 2_000, 100, 2_000
 
 @pytest.fixture(scope="module")
 def far_apart(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Every transaction in a time bucket of its own; one of them is of a rare saga."""
+    """Each transaction has its own time bucket, and one belongs to a rare saga."""
     found = tmp_path_factory.mktemp("far") / "log.sqlite"
     create_log(found)
     records: list[Record] = []

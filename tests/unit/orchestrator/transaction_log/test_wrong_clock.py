@@ -1,4 +1,4 @@
-"""A wall clock that is wrong and then set right: no key is forgotten early, no offset lasts."""
+"""A wrong wall clock that is later corrected makes no key expire early and leaves no offset."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Machine:
         self.ended[txn] = self.real_ms
 
     def run(self, duration_ms: int) -> None:
-        """Take an order at every step, and check that the keys of the last period are known."""
+        """Place an order at every step, and check that the last period's keys are still known."""
         for _ in range(duration_ms // STEP):
             self.end(self.commit())
             self.real_ms += STEP
@@ -73,7 +73,7 @@ class Machine:
         return set(self.log.store.tables.bound_to(list(self.ended)))
 
     def set_right(self, *, restart: bool) -> None:
-        """Set the clock, and run until no offset may be left."""
+        """Correct the clock, and run until any offset must be gone."""
         self.error_ms = 0
         if restart:
             self.restart()

@@ -1,4 +1,4 @@
-"""A value of any model type crosses every border unchanged, or is refused with its field's name.
+"""A value of any model type crosses every boundary unchanged, or is refused naming its field.
 
 A seed determines the types and the value. For a longer run, set RAYTX_TYPE_SEEDS to a range such
 as 1000:5000.
@@ -29,7 +29,7 @@ class Nothing(BaseModel):
 
 
 class Trip:
-    """Sends one value across a border; each border returns the copies that have arrived."""
+    """Sends one value across a boundary; each boundary returns the copies that arrived."""
 
     def __init__(self, model, value):
         self.model, self.value, self.arrived = model, value, []
@@ -157,7 +157,7 @@ def fault_at(border, model, value, *, may_refuse):
     try:
         getattr(trip, border)()
     except (DefiniteError, AssertionError) as error:
-        # A scenario that does not commit has the outcome's message before its trace
+        # If a scenario does not commit, its error has the outcome's message before the trace.
         message = "\n".join(str(error).splitlines()[:4])
         is_clear = FIELD.search(message) and "read back" in message
         return "" if may_refuse and is_clear and not trip.arrived else f"refused: {message}"
@@ -169,7 +169,7 @@ def fault_at(border, model, value, *, may_refuse):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_value_arrives_as_it_was_sent_or_is_refused(seed):
     grammar, model, value = example(seed)
-    # Nothing can undo what this validator does
+    # This validator's change cannot be undone, so the value may be refused.
     may_refuse = "growing" in grammar.used
     faults = {one: fault_at(one, model, value, may_refuse=may_refuse) for one in BORDERS}
     found = [f"{border}: {fault}" for border, fault in faults.items() if fault]

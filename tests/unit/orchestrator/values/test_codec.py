@@ -1,4 +1,4 @@
-"""Particular values at the borders: those that are carried, converted or refused."""
+"""Specific values at the boundaries, and whether they are preserved, converted or refused."""
 
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Every form in which JSON files come, and what is told of a wrong one."""
+"""Every accepted format of JSON files, and the errors for invalid files."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def raw(value: object, **options: object) -> str:
 
 @pytest.fixture(params=[4, 17, 256 * 1024])
 def _chunks(request, monkeypatch):
-    """A file is read in chunks: their borders may fall anywhere."""
+    """A file is read in chunks, whose boundaries may fall anywhere."""
     monkeypatch.setattr(json_documents, "_CHUNK_BYTES", request.param)
 
 

@@ -1,4 +1,4 @@
-"""JSON numbers reach a model digit for digit, and a model leaves in its own JSON form."""
+"""JSON numbers reach a model digit for digit, and models are output in their own JSON form."""
 
 from __future__ import annotations
 

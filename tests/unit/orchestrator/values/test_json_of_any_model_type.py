@@ -23,9 +23,9 @@ def test_an_answer_has_the_json_form_of_its_model(seed):
     try:
         expected = json_form(value, base64=True)
     except ValueError:
-        # For example binary content in an untyped field
+        # This happens, for example, with binary content in an untyped field.
         expected = None
-    # pydantic's JSON leaves out the fields that a subclass adds, and plain data has them
+    # pydantic's JSON omits the fields that a subclass adds, whereas plain data includes them.
     has_more = "subclass" in grammar.used and is_plain_in_json(model)
     if expected is None or has_more or "growing" in grammar.used:
         expected = [expected, decode_plain(encode_in_order(value))]

@@ -1,4 +1,4 @@
-"""Makes random pydantic models, with values of them, from a grammar of what pydantic offers."""
+"""Generates random pydantic models and their values from a grammar of pydantic's features."""
 
 import base64
 import sys
@@ -118,7 +118,7 @@ JOINED = Annotated[
     BeforeValidator(lambda text: text.split(",")),
     WrapSerializer(lambda items, write: ",".join(write(items))),
 ]
-# Validation changes a value of these, and a serializer may or may not change it back
+# Validation changes values of these types, and a serializer may or may not reverse the change.
 CONVERTED: dict[str, tuple[Any, Sequence[Any]]] = {
     "serializer": (CENTS, [12.5, 3, 0]),
     "wrap serializer": (JOINED, ["a,b", "c"]),
@@ -214,7 +214,7 @@ class Grammar:
             case "default":
                 options["default"] = validate(kind.make())
             case "default_factory":
-                # Each call makes another value, as `uuid4` does
+                # Each call returns a new value, as `uuid4` does.
                 options["default_factory"] = lambda: validate(kind.make())
         return kind.annotation, Field(**options)
 

@@ -1,4 +1,4 @@
-"""Requests and inputs that the first release stored are recognised when they come again."""
+"""Requests and inputs stored by the first release are recognised when they are resent."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ class Named(BaseModel):
     door_code: SecretStr = Field(alias="doorCode")
 
 
-# as the first release computed them; in a small set numbers that differ by 8 stand in the order of
-# their coming
+# These are the fingerprints that the first release computed. In a small set, numbers that differ by
+# 8 iterate in insertion order.
 FIRST = [
     (Seats(numbers=[3, 27]), "e7e3a6f17223da4f7061e6a17646a116"),
     (Seats(numbers=[27, 3]), "3828396962ed14b66d6b752bfcce91a6"),

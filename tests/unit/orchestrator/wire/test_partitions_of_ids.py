@@ -1,4 +1,4 @@
-"""The partitions of a whole batch are those of its ids, one by one."""
+"""Computing the partitions of a whole batch gives the same result as doing so id by id."""
 
 import pytest
 

@@ -61,7 +61,7 @@ def test_a_callers_traceparent_needs_a_span_id() -> None:
     rootless = f"00-{TRACE}-{'0' * 16}-01"
     assert problem_of(rootless)
     assert problem_of(GOOD) is None
-    # How the log keeps a transaction that is the root of its trace
+    # The log uses this form for a transaction that is the root of its trace.
     found = parse(rootless)
     assert found is not None
     assert found.is_root

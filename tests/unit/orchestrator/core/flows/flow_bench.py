@@ -93,16 +93,17 @@ def flow_of(function: Callable[..., Any], **changes: Any) -> Flow:
 class FlowBench:
     """Carries out the core's effects until nothing is left to do.
 
-    A service refuses a negative number, and returns any other. Requests are numbered from 1.
+    A service refuses a negative number, and echoes any other. Requests are numbered from 1.
 
     Attributes:
         silent: steps whose commands get no reply.
         failing: steps whose handlers raise.
-        is_log_stopped: records queue up until it is false again.
-        is_checked: the core checks its state after every call, which is slow if that is large.
+        is_log_stopped: while true, records queue up instead of being stored.
+        is_checked: whether the core checks its state after every call, which is slow for large
+            states.
         sent: every command so far.
         records: every record that the log was asked to store.
-        answers: by the number of the request.
+        answers: the answers to callers, by request number.
         spans: set it to trace the flows.
     """
 

@@ -33,7 +33,7 @@ async def test_an_async_generator_is_not_closed_in_the_shards_event_loop(has_fin
         async for _verdict in verdicts(tx):
             pass
 
-    # Any such error would end a shard's process
+    # Any such error would terminate a shard's process.
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     bench = FlowBench(reviewed)
@@ -83,7 +83,7 @@ def test_a_retry_loop_cannot_swallow_a_mistake() -> None:
 
 class Forgetful(Abort):
     def __init__(self) -> None:
-        """Does not call that of `Abort`."""
+        """Deliberately skips `Abort.__init__`."""
 
 
 class Detailed(Abort):
@@ -196,7 +196,8 @@ def test_branches_that_catch_their_closing_do_not_outlive_the_flow() -> None:
 
     branches = []
     bench = FlowBench(function)
-    # The garbage collector would close them later, where no time limit ends their loops
+    # Otherwise the garbage collector would close the branches later, with no time limit on their
+    # loops.
     assert (bench.said(bench.submit()), [one.cr_frame for one in branches]) == (FAILED, [None] * 2)
 
 

@@ -1,4 +1,4 @@
-"""Branches of `tx.gather`: their contexts, and a failure beside a step that is not answered."""
+"""Branches of `tx.gather`: their contexts, and a failure while another step is unanswered."""
 
 from __future__ import annotations
 

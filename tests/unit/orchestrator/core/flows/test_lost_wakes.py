@@ -33,7 +33,7 @@ async def delayed_and_approved(tx, _) -> None:
 
 
 def after_lost_commit(flow, wake) -> FlowBench:
-    """The flow has woken and committed, but the new primary has it asleep."""
+    """The flow has woken and committed, but on the new primary it is still asleep."""
     bench = FlowBench(flow)
     bench.submit()
     standby = Journal("log", bench.log.tables._journal.entries)

@@ -1,4 +1,4 @@
-"""A bad release parks the flows that have waited, and they keep no other saga asleep."""
+"""A bad release parks the flows that were waiting, but they do not block other sagas' wakes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Replaces `supervisor.deployment` in a supervisor: only the record, no Ray.
+"""Replaces `supervisor.deployment` with a version that writes the record but starts no Ray.
 
-The namespace is the TEXT of the app's module, so that a test sees which code runs.
+The namespace is set to TEXT from the app's module, so that a test can see which code is running.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Deployment:
         self.directory, self.record, self.lock, self.head = directory, record, lock, head
 
     def start_dashboard(self) -> None:
-        """There is none."""
+        """Do nothing, since this fake has no dashboard."""
 
     def stop(self, *, again: bool = False) -> None:
 
