@@ -387,13 +387,8 @@ async def test_while_the_probes_fail_new_transactions_are_refused(office: Office
     assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
     reply = await office.ask(Kind.PREPARE, 2, number=9)
     assert (reply.status, reply.code) == (Status.NO, "E_UNAVAILABLE")
-<<<<<<< Updated upstream
-    # What the error says is about another transaction
-    assert reply.message == "the provider of cards is not responding: ConnectionRefusedError"
-=======
     # The error's own text is omitted, because it concerns another transaction.
-    assert reply.message == "the provider of cards does not answer: ConnectionRefusedError"
->>>>>>> Stashed changes
+    assert reply.message == "the provider of cards is not responding: ConnectionRefusedError"
     assert office.row(9) is None
     # New transactions act as probes, and detect that the provider has recovered.
     office.now_s += 10

@@ -135,13 +135,8 @@ def asking_for_token():
     return grpc_server(Refusing(grpc.StatusCode.UNAUTHENTICATED))
 
 
-<<<<<<< Updated upstream
 SILENT, TOKEN = "does not respond like the head of a cluster", "requires an authentication token"
-# What is typed, what listens on this machine's address, and the reason
-=======
-SILENT, TOKEN = "does not answer as the head of a cluster", "asks for its authentication token"
 # Each case has the typed address, the server on this machine's address, and the expected reason.
->>>>>>> Stashed changes
 ADDRESSES = [
     ("127.0.0.2:{}", nobody, SILENT),
     ("127.0.0.2:{}", silent, SILENT),
