@@ -25,7 +25,6 @@ from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit, S
 from raytx.actors.runtime import batch
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
-from raytx.actors.runtime.query_server import TookTooLongError
 from raytx.actors.runtime.sql_runner import SqlBatchRunner, queries_on, with_connection
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
@@ -35,6 +34,7 @@ from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
