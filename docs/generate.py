@@ -49,7 +49,7 @@ _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
 
 
 def transaction_table() -> str:
-    """What each durable fact does to a transaction; a dash means that it cannot happen there."""
+    """The effect of each durable fact on a transaction; a dash marks an impossible case."""
     rows = [
         (state.name, *(_name(TRANSITIONS.get((state, event))) for event in StateEvent))
         for state in TransactionState
@@ -137,7 +137,7 @@ def limits_table() -> str:
 
 
 def errors_table() -> str:
-    """Every code of raytx, under a heading that can be linked to."""
+    """Every raytx error code, each under its own linkable heading."""
     return "".join(
         f"\n## {title}\n"
         + "".join(

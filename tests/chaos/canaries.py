@@ -61,7 +61,7 @@ def search(tops: Mapping[str, Path], wanted: Mapping[str, str]) -> dict[str, lis
 
     Args:
         tops: directories, each with a name for the report.
-        wanted: texts by name.
+        wanted: the strings to search for, by name.
     """
     forms = {name: forms_of(text) for name, text in wanted.items()}
     found: dict[str, list[str]] = {name: [] for name in wanted}

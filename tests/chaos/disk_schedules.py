@@ -29,7 +29,7 @@ from unit.orchestrator.storage.disk_bench import TEMPLATE
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# Scripts of each kind. Their states without faults are computed once.
+# The number of scripts of each kind. Their fault-free states are computed once.
 STORIES = 8
 STEPS = 20
 FAULTS_MAX = 6

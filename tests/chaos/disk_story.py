@@ -205,7 +205,7 @@ class Lives:
 
     Args:
         story: the script.
-        states: see `states_of`.
+        states: the expected state after each step; see `states_of`.
         disk: the caller sets its faults and its `on_point`.
     """
 

@@ -54,7 +54,7 @@ class Subject(NamedTuple):
 
     Attributes:
         files: contents by path.
-        state: what it must contain.
+        state: the store's expected contents.
     """
 
     name: str

@@ -50,7 +50,7 @@ STEPS = 10
 # The exit code of a process that hit an error with an unknown outcome.
 FAILED = 7
 CALLS = ("pwrite64", "fdatasync", "fsync", "ftruncate", "unlink")
-# The faults, each with its system call, and their share of a hundred points.
+# Each fault with its system call and its percentage of the injection points.
 FAULTS = {
     ("signal=KILL", "pwrite64"): 40,
     ("signal=KILL", "fdatasync"): 16,
@@ -117,7 +117,7 @@ class Sweep:
         return found
 
     def run(self, point: Point) -> None:
-        """Run one point.
+        """Inject the fault of one point, and check the store.
 
         Raises:
             LostError: something acknowledged was not found.

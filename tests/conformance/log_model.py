@@ -41,7 +41,7 @@ from raytx.orchestrator.wire.records import (
 
 @dataclass(slots=True)
 class Entry:
-    """The log's data of one transaction."""
+    """The log's data for one transaction."""
 
     begun: Begun
     decided: Decided | None = None

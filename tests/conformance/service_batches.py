@@ -108,7 +108,7 @@ class ServiceBatches:
         self.replies = []
         self.seen: Counter[str] = Counter()
         self.ids: list[str] = []
-        # Transaction, step, operation and request
+        # Each entry is a transaction, step, operation and request.
         self._steps: list[tuple[str, str, str, bytes]] = []
         self._retention = Retention()
         self._open()

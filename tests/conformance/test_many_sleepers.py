@@ -104,7 +104,7 @@ def test_sleepers_add_no_work_to_orders_or_a_restart(name, request, monkeypatch)
     work()
     without = work()
     log.sleepers(SLEEPERS)
-    # The first scan of PostgreSQL's index of open transactions removes their old entries
+    # PostgreSQL's first scan of the index of open transactions removes dead index entries.
     work()
     assert 0 < work() <= 1.1 * without
     log.store.close()

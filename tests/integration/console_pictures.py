@@ -37,7 +37,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 WIDTHS = {"": DESK, "-phone": PHONE}
 ABOVE_THE_STEPS = {"x": 0, "y": 0, "width": DESK["width"], "height": 570}
 LETTERS = 6
-# Rows, columns
+# The terminal's size in rows and columns.
 TERMINAL_SIZE = (40, 124)
 QUICK = Settings(in_doubt_after_ms=2_000)
 
@@ -176,7 +176,7 @@ def _load(data: Path, rate: int, seconds: int) -> Iterator[None]:
         str(rate),
         "--duration",
         str(seconds),
-        # Some orders are refused
+        # Limit the stock, so that some orders are refused.
         "--stock-share",
         "0.9",
     ]

@@ -15,7 +15,7 @@ from raytx import App
 class Impatient(Press):
     def __init__(self) -> None:
         super().__init__()
-        # Allowed in the main thread only
+        # Python allows this call only in the main thread.
         signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))
 
 

@@ -90,7 +90,7 @@ class Shop:
     def audit(self) -> dict[str, Any]:
         """Audit repeatedly until all transactions have ended; every audit must pass.
 
-        It polls, since there is no event when a transaction ends.
+        It polls, because no event signals the end of a transaction.
         """
         end_s = time.monotonic() + SETTLE_S
         while True:

@@ -29,7 +29,7 @@ def await_open(shop: Shop, count: int) -> None:
             if len(log.find(TransactionQuery(state="open", saga="place_order"))) == count:
                 return
         assert time.monotonic() < end_s
-        # There is no event when the log's file changes
+        # Poll, because no event signals a change to the log file.
         time.sleep(0.02)
 
 
@@ -72,7 +72,7 @@ def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> 
 
 @pytest.mark.slow
 def test_a_drain_times_out_while_transactions_are_open(shop: Shop) -> None:
-    # Nothing is open any more
+    # Wait until no transaction is open.
     shop.audit()
     handle = shop.client.submit("place_order", order(), key="slow")
     await_open(shop, 1)

@@ -29,7 +29,7 @@ def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
         end_s = time.monotonic() + 30
         while not sleepers(place):
             assert time.monotonic() < end_s
-            # There is no event when the log's file changes
+            # Poll, because no event signals a change to the log file.
             time.sleep(0.02)
         report = drain(client.deployment, 30.0)
         assert (report.complete, report.left, report.parked, report.sleeping) == (True, [], [], 1)

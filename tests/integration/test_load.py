@@ -15,7 +15,7 @@ from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator import Settings
 
 COMMAND = [sys.executable, "-m", "raytx.cli.main"]
-# `raytx demo` with fewer orders than its 2,000, which take half a minute
+# Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
 DEMO = """
 from raytx.loadgen import cli, demo
 demo.ORDERS = 400

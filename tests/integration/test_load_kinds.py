@@ -98,7 +98,7 @@ def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_continues_its_sa
     assert second.orders == 64
     assert second.audit["by_saga"]["open_books"]["committed"] == 1
     for found in (first, second):
-        # There was no deployment before
+        # In both runs, orders abort only for ordinary business reasons.
         assert set(found.aborted_by_code) <= {"OUT_OF_STOCK", "INSUFFICIENT_FUNDS", "UNDELIVERABLE"}
 
 

@@ -164,7 +164,7 @@ def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
     slow_shop.audit()
     handle = slow_shop.client.submit("place_order", order())
     request = {"sku": "85123A"}
-    # There is no event when a service has prepared
+    # Poll, because no event signals that a service has prepared.
     while not slow_shop.client.query("inventory", "stock", request).answer()["reserved"]:
         assert not handle.done()
     assert handle.outcome(30).committed
@@ -260,8 +260,8 @@ def test_overload_is_refused_with_a_retry_delay(slow_shop: Shop, occurred) -> No
             assert error.retry_after_ms > 0
     committed = codes.count("COMMITTED")
     assert codes.count("E_OVERLOADED") == 30 - committed
-    # At most half of the open transactions may wait for one service. Those that came in one message
-    # were admitted before any of them waited.
+    # At most half of the open transactions may wait for one service. More can get in if they arrive
+    # in one message, because they are admitted before any of them waits.
     assert 2 <= committed <= 5
     occurred("overload")
 

@@ -1,4 +1,4 @@
-"""`async def` handlers in a real deployment: they call a Ray actor of the user's own."""
+"""`async def` handlers in a real deployment, calling a user-defined Ray actor."""
 
 from __future__ import annotations
 

@@ -129,7 +129,7 @@ def gone(processes, within_s=10.0):
 
 
 def read_proc(process, name):
-    """Read a /proc file; empty if the process has exited, as one that requests a fork does."""
+    """Read a /proc file, or return nothing if its short-lived process has already exited."""
     try:
         return Path(f"/proc/{process.pid}/{name}").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
@@ -191,7 +191,7 @@ def test_the_head_is_private_and_ignores_its_environment(record):
 def test_the_head_has_no_memory_monitor_and_copies_nothing_under_uv(record):
     log = Path(record.temp_dir, "session_latest", "logs", "raylet.out").read_text()
     assert "MemoryMonitor disabled" in log
-    # Ray reads this when it is imported, so the supervisor must have it from its start
+    # Ray reads this variable on import, so it must be set when the supervisor starts.
     assert b"RAY_ENABLE_UV_RUN_RUNTIME_ENV=0" in read_proc(record.owner, "environ").split(b"\0")
 
 
@@ -291,7 +291,7 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
                 os.kill(pid, signal.SIGKILL)
     told = told_in(acknowledged)
     assert len(told) >= 300
-    # A killed process keeps its lock until it has ended
+    # A killed process keeps its lock until it has exited.
     assert end_process(record.owner, UP_S_MAX) or not is_alive(record.owner)
     raytx("status", expect=3)
     again = raytx.up()

@@ -47,7 +47,7 @@ def test_two_versions_in_flight_end_by_their_own_definitions(
         client.submit("book", {"gate": str(gate)}, key="one")
         wait_until(lambda: found(data, state="preparing"))
     with running(data, "integration.versions_app:both") as client:
-        # The newest version
+        # This submit uses the newest version.
         client.submit("book", {"gate": str(gate), "colour": "red"}, key="two")
         wait_until(lambda: len(found(data, state="preparing")) == 2)
     assert sorted((one.key, one.version) for one in found(data, state="open")) == [

@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from raytx.actors.service import Service, State
 from raytx.orchestrator import App, Context, Saga, Step
 
-# There is no event when a file appears
+# Poll, because no event signals that a file has appeared.
 POLL_S = 0.02
 
 
@@ -35,7 +35,7 @@ class Done(BaseModel):
 
 
 class Press(Service):
-    """Prints what it is asked to, once the gate is open."""
+    """Prints the requested item once the gate is open."""
 
     name = "press"
 

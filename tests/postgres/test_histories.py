@@ -115,7 +115,7 @@ def test_a_synchronous_standby_has_every_confirmed_write(pair, beside):
     waiting = beside(running.log.turn)
     held = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     primary.wait_for(f"SELECT true {held}")
-    # The server answers a cancelled wait as a success, with a warning
+    # The server reports a cancelled wait as a success, with a warning.
     cancelled = primary.sql(f"SELECT pid, pg_cancel_backend(pid) {held}")
     primary.wait_for(f"SELECT pid <> {cancelled} {held}")
     primary.stop()

@@ -1,4 +1,4 @@
-"""What status, console, audit, doctor and chaos say about a database."""
+"""The database reports of status, console, audit, doctor and chaos."""
 
 from __future__ import annotations
 

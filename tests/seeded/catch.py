@@ -23,7 +23,7 @@ LOG_SEEDS_MAX = 50
 # bug.
 FURTHER = 300
 SEEDS = Path(__file__).with_name("seeds.json")
-# The workloads of random schedules: app and saga
+# The app and saga of each workload for random schedules.
 SCHEDULES = {
     "order": ("actors.orders:app", "place_order"),
     "locking order": ("actors.shop.serializable:app", "place_order"),

@@ -20,7 +20,7 @@ _CORE, _PROTOCOL = (
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
 _APPENDER = "raytx.orchestrator.shard.log_append:Appender"
 
-# (the mistake, why it breaks nothing)
+# Each entry is a bug and the reason why it breaks nothing.
 SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
     (
         Bug(

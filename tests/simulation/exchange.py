@@ -144,7 +144,7 @@ class Wait(BaseModel):
     # None if the wait is a timer.
     item: str | None
     ms: int
-    # Whether its timeout aborts the flow
+    # Whether a timeout of this wait aborts the flow.
     strict: bool
 
 

@@ -146,7 +146,7 @@ async def live(life):
     position = None
     if life.committing is not None:
         position = Position(0, "", list(map(Committing, life.committing)))
-        # Only a service without external calls takes part in snapshots
+        # A service can take part in snapshots only if it makes no external calls.
         actor._runner.why_no_snapshots = lambda: ""
     answers = msgspec.msgpack.decode(
         await actor.query(encode(QueryBatch(1, queries, position))), type=QueryReplyBatch

@@ -178,7 +178,8 @@ async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, eve
 async def test_an_inquiry_removes_an_orphan_that_nobody_waits_for(start, restarts) -> None:
     rig = await start(Vault(), in_doubt_after_ms=100)
     await rig.send(prepare(1, "put a 1", execution=2))
-    # Neither an earlier execution's rollback nor "asleep" ends the tracking of a lock row
+    # Neither a rollback of an earlier execution nor an "asleep" reply stops the service from
+    # tracking a lock row.
     assert await rig.send(rollback(1, execution=1)) == [(1, "ack")]
     rig.sleeping.add(txn(1))
     if restarts:

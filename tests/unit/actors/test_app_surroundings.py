@@ -150,7 +150,7 @@ async def test_every_handler_and_query_starts_from_the_context_of_the_module(rig
     # As in an actor, the thread that imports the app is not the one that runs the batches
     rig = Context().run(rig_of, app_path=path, process=ServiceProcess)
     results = []
-    # Enough batches that they run on the event loop as well as in the writer's thread
+    # Run enough batches that some run on the event loop and some in the writer's thread.
     for number in range(24):
         reply = await rig.one(perform(number, "look" if number % 4 else "call", AMOUNT))
         results.append(reply.result)
@@ -192,7 +192,7 @@ async def test_clients_made_in_init_work_in_the_actor(rig_of, with_clients):  # 
 
 
 def test_clients_made_in_init_work_on_the_bench(with_clients):
-    # A plain import, in a thread without an event loop
+    # Import the module normally, in a thread without an event loop.
     with ThreadPoolExecutor(1) as pool:
         module = pool.submit(importlib.import_module, "surrounded").result()
     bench = ServiceBench(module.app.services[0])

@@ -545,7 +545,7 @@ def test_the_bench_runs_async_handlers() -> None:
 
 
 def over_http(office: Office, status: int) -> None:
-    """Replace the service by one whose commits and rollbacks get this status."""
+    """Replace the service with one whose commits and rollbacks get this HTTP status."""
 
     def participant(request: httpx2.Request) -> httpx2.Response:
         sent = json.loads(request.content)

@@ -1,4 +1,4 @@
-"""Errors within a batch: which fail one message, and which fail the whole batch."""
+"""Tests which errors fail a single message, and which fail the whole batch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which messages wait for a call of `ask_x`, when a second call starts, and when they end."""
+"""Tests which messages wait for an `ask_x` call, when a second call starts, and when calls end."""
 
 from __future__ import annotations
 

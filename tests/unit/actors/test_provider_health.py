@@ -47,7 +47,7 @@ def test_a_replayed_500_neither_opens_nor_closes_the_breaker(make) -> None:
         return sum(provider.may_begin() for _ in range(20))
 
     assert admitted_after({"Idempotent-Replayed": "true"}) == 20
-    # An open breaker admits three probes a second
+    # An open breaker allows three probes per second.
     assert admitted_after({}) <= 3
     assert admitted_after({"idempotent-replayed": "true"}) <= 3
 

@@ -127,7 +127,7 @@ def test_a_wait_has_a_lane_between_its_steps(data: Path) -> None:
     assert [lane.step for lane in found] == ["book", "book.2", "approval", "charge"]
     (span,) = found[2].spans
     assert (span.phase, span.to_ms, span.going) == (LanePhase.SLEEP, BEGAN_MS + DAY_MS + 2, False)
-    # Without ledger rows, a step that has answered still ends with its stage
+    # Even without ledger rows, the span of an answered step ends when its stage does.
     assert [lane.spans[-1].to_ms - lane.spans[-1].from_ms for lane in found[:2]] == [4, 4]
 
 

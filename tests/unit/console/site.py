@@ -163,7 +163,7 @@ def usual_records() -> list[Record]:
 class ConsoleSite:
     """The console, its fake connection (`link`), and new browsers."""
 
-    # The event loop of all requests; without one, every request starts its own
+    # The event loop for all requests. If it is None, each request starts its own loop.
     portal: BlockingPortal | None = None
 
     def __init__(

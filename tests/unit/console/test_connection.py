@@ -79,7 +79,7 @@ def test_a_saga_that_was_deployed_after_the_app_was_imported_can_be_paused(link,
         reaches(link, ConnectionState.ATTACHED)
         with pytest.raises(DefiniteError, match="never_added"):
             link.request("pause", PAUSE | {"saga": "never_added"})
-        # The name is accepted; this deployment has no log that could answer
+        # The name is accepted, and the call fails only because this deployment has no log.
         with pytest.raises(IndefiniteError, match="log did not answer"):
             link.request("pause", PAUSE)
     finally:

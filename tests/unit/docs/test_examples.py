@@ -270,6 +270,6 @@ def test_the_tracer_provider_writes_spans_to_a_file(examples: Path) -> None:
 
 
 def test_the_ray_serve_example_is_an_application(examples: Path) -> None:
-    # In a process of its own, because importing Ray Serve raises deprecation warnings
+    # Use a separate process, because importing Ray Serve raises deprecation warnings.
     check = "import shop_on_ray, ray.serve; assert type(shop_on_ray.app) is ray.serve.Application"
     subprocess.run([sys.executable, "-c", check], cwd=examples, check=True)

@@ -113,7 +113,7 @@ def test_the_registry_lists_exactly_the_logged_events() -> None:
     named = {name for events in EVENTS.values() for name in events}
     logged = set(re.findall(r'log_event\(\s*"([a-z_]+)"', SOURCE))
     assert logged - named == set(), "events that orchestrator/telemetry/event_log.py does not name"
-    # The registry itself names each event once
+    # The registry itself mentions each event once, so a logged event appears at least twice.
     assert [name for name in named if SOURCE.count(f'"{name}"') < 2] == [], "events nobody logs"
 
 

@@ -152,7 +152,7 @@ def test_a_workbook_has_the_same_arrivals(tmp_path):
         "OrderID,createdAt\n7,1.25\n9,2.5\n12,2.5\n13,10.125\n",
         "X,when\n1,10:00:01.25\n2,10:00:02.5\n3,10:00:02.5\n4,10:00:10.125\n",
         ",time,time_ms\n0,1.25,12\n1,2.5,11\n2,2.5,14\n3,10.125,9\n",
-        # The time is the index
+        # The index column contains the times.
         ",time_ms\n1.25,12\n2.5,11\n2.5,14\n10.125,9\n",
         ",date\n1.25,2011-03-28\n2.5,2011-03-28\n2.5,2011-03-28\n10.125,2011-03-28\n",
         ",status\n1.25,ok\n2.5,ok\n2.5,ok\n10.125,ok\n",
@@ -319,7 +319,7 @@ def test_another_column_that_may_be_the_time_is_named(tmp_path, header):
     "content",
     [
         "date,time\n2011-03-28,23:59\n2011-03-29,00:01\n",
-        # Days as databases export them
+        # Dates with a midnight time, as databases export them.
         "date,time\n2011-03-28 00:00:00.000,23:59\n2011-03-29 00:00:00.000,00:01\n",
         "date,time\n3/28/2011 0:00,23:59\n3/29/2011 0:00,0:01\n",
         "date,time\n3/28/2011 12:00:00 AM,23:59\n3/29/2011 12:00:00 AM,0:01\n",

@@ -137,7 +137,7 @@ def test_refusals_do_not_cause_more_than_two_reports_a_second():
     client.close()
     assert tally.orders.outcomes == {Answer.COMMITTED: 40}
     assert tally.repeats >= 80
-    # At 0.5 s, 1.0 s, perhaps 1.5 s, and at the end
+    # Reports are due at 0.5 s, 1.0 s, perhaps 1.5 s, and at the end.
     assert len(seen) <= 4
 
 

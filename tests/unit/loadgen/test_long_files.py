@@ -175,10 +175,11 @@ def cost(read, path):
 def test_ten_times_the_rows_take_ten_times_the_work_and_little_memory(
     tmp_path, monkeypatch, read, write
 ):
-    # Otherwise the first lines, which determine the format, would cost more than all others
+    # Otherwise detecting the format from the first lines would cost more than reading all the
+    # others.
     monkeypatch.setattr("raytx.loadgen.tables.table.HEAD_LINES", 10)
     rows = many(150, lines=20)
-    # The first reading fills caches
+    # Read once to warm up the caches.
     read(save(tmp_path, write(rows[:30])))
     (calls_fixed, _), (calls_few, bytes_few), (calls, bytes_held) = (
         cost(read, save(tmp_path, write(rows[: 30 + more]))) for more in (0, 290, 2_900)

@@ -1,4 +1,4 @@
-"""The contract check reports what a wrong service does, and nothing for a correct one."""
+"""The contract check reports a faulty service's mistakes, and nothing for a correct service."""
 
 from __future__ import annotations
 

@@ -299,7 +299,7 @@ class Priced(BaseModel):
 
 
 class CannotReadItsVote(Service):
-    """Decoding its vote adds the tax again, so commit and rollback would get another price."""
+    """Decoding its vote adds the tax again, so commit and rollback would get a different price."""
 
     name = "priced"
 

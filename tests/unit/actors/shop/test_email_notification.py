@@ -196,7 +196,7 @@ async def test_an_order_id_arrives_intact_in_a_7_bit_message(order_id: str) -> N
     ("address", "sent_to"),
     [
         ("ann@bücher.example", "ann@xn--bcher-kva.example"),
-        # IDNA 2003 would send it to another domain, strasse.example
+        # IDNA 2003 would send the mail to a different domain, strasse.example.
         ("ann@Straße.example", "ann@xn--strae-oqa.example"),
         ("jörg@bücher.example", "jörg@xn--bcher-kva.example"),
         ("o'neil+shop@example.org", "o'neil+shop@example.org"),

@@ -13,7 +13,7 @@ VARIANTS = [serializable.app, flow.app, flow.serializable_app]
 NAMES = ["serializable", "flow", "serializable flow"]
 # One of these orders lacks funds, and one cannot be delivered.
 ORDERS = {f"order-{number}": sample_order(number) for number in range(12)}
-# Goods on two lines, a fee and a voucher
+# This order has two lines of goods, a fee and a voucher.
 ORDERS["order-0"] |= {
     "lines": [
         {"sku": "MUG", "quantity": 2, "unit_price_minor": 450},

@@ -103,7 +103,7 @@ def test_a_restarted_driver_places_the_same_orders_under_the_same_keys(workload)
     again = ChaosWorkload(LOAD)
     assert [workload.work(n) for n in range(50)] == [again.work(n) for n in range(50)]
     feed = EndlessFeed(workload, 48)
-    # The rest are probes
+    # The remaining orders are probes.
     assert [feed.take().number, feed.take().number, feed.take()] == [48, 49, None]
 
 

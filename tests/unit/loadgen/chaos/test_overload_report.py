@@ -1,4 +1,4 @@
-"""The check of the overload experiment accepts a good run and names the fault of each bad one."""
+"""The overload experiment's check accepts a good run and names the fault of each bad run."""
 
 from __future__ import annotations
 

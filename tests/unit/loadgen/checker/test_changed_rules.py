@@ -26,7 +26,7 @@ class Fee(BaseModel):
 
 
 class Pool(Service):
-    """Charges by the minute; a subclass has another rule."""
+    """Charges by the minute; a subclass uses a different pricing rule."""
 
     name = "pool"
     rate = 5

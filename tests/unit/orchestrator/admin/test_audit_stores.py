@@ -102,7 +102,7 @@ def test_an_oversell_is_found_after_a_purge(shop: Shop) -> None:
     purge(shop)
     shop.close()
     path = DataDirectory(shop.path).service_path("inventory")
-    # On hand, reserved, sold, returned, received
+    # The fields are on hand, reserved, sold, returned and received.
     sold_too_many = encode_plain([-2, 0, 13, 1, 10])
     damage(
         path,

@@ -103,7 +103,7 @@ for name, text in {PROGRAMS}.items():
     client.close()
     print(name, ok, flush=True)
 """
-    # Newer versions of Python warn of any fork with threads
+    # Newer versions of Python warn about any fork in a process that has threads.
     environment = os.environ | {"PYTHONWARNINGS": "ignore::DeprecationWarning"}
     ended = subprocess.run(
         [sys.executable, "-c", program, str(data)],

@@ -70,7 +70,7 @@ def test_a_slow_service_that_answers_does_not_open_the_breaker(word: str) -> Non
     watched = Watched()
     for second in range(60):
         watched.silence(transactions=50, since_ms=second * 1_000, until_ms=second * 1_000)
-        # One answer in four seconds is enough
+        # One answer every four seconds keeps the breaker closed.
         if second % 4 == 3:
             getattr(watched.breaker, word)(second * 1_000 + 500)
     assert not watched.turns

@@ -114,7 +114,7 @@ def test_a_full_disk_refuses_the_submit_and_asks_later_callers_to_retry() -> Non
     effects = bench.answered((begun, AppendStatus.FULL))
     assert answers(effects) == [(1, "REJECTED", "E_DISK_FULL"), (2, "RETRY", "E_NOT_READY")]
     assert bench.core.open_count == 0
-    # The key is free
+    # The refused submit has not used up its key.
     assert bench.submit(number=3).records
 
 

@@ -1,4 +1,4 @@
-"""What a shard does after its epoch was refused as stale."""
+"""A shard's behaviour after its epoch is rejected as stale."""
 
 from __future__ import annotations
 

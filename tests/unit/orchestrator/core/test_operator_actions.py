@@ -387,7 +387,7 @@ def test_a_parked_transaction_that_resumes_counts_as_open_again() -> None:
     )
     bench.stored(bench.reply(commands(bench.adopted)[0], Status.ERROR, "E_BROKEN"))
     (again,) = commands(bench.tick(5_000))
-    # The steps that depend on it are now sent.
+    # The acknowledgement lets the dependent steps be sent.
     bench.reply(again, Status.ACK, result=encode_plain({}))
     assert bench.submit(key="too much").records == []
 

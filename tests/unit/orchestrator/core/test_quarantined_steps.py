@@ -1,4 +1,4 @@
-"""What a shard does with a step that its service has quarantined."""
+"""A shard's handling of a step that its service has quarantined."""
 
 import pytest
 

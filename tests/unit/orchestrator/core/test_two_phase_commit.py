@@ -1,4 +1,4 @@
-"""One transaction with stale, transient, missing, refused and repeated answers."""
+"""One transaction with stale, transient, missing, negative and duplicate replies."""
 
 from __future__ import annotations
 
@@ -203,7 +203,7 @@ def test_a_transient_answer_counts_for_the_current_attempt_only() -> None:
     (second,) = commands(late)
     assert (second.kind, second.attempt, second.request) == (Kind.PREPARE, 2, first.request)
     assert not bench.reply(first, Status.ERROR, "E_SERVICE_ERROR").log_events
-    # But a vote counts whichever attempt it answers
+    # A vote counts regardless of which attempt it answers.
     assert bench.reply(first, Status.YES).records
 
 

@@ -1,8 +1,8 @@
 """A deployment without Ray: real record, lock and gateway, and shards that commit everything.
 
-`python small_deployment.py DATA [SHARDS]` runs one (an embedded one without SHARDS) until its
-standard input is closed. A key that begins with "wait" is not answered, unless `answers_all` is
-set.
+`python small_deployment.py DATA [SHARDS]` runs a deployment until its standard input is closed.
+Without SHARDS, the deployment is embedded. A key that begins with "wait" is not answered, unless
+`answers_all` is set.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ APP = "raytx.actors.shop:app"
 
 
 class Shard:
-    """Answers for one shard, directly or by the gateway.
+    """Answers for one shard, directly or through the gateway.
 
     Attributes:
         is_full: decides whether to refuse a submit, given how many in its batch were already

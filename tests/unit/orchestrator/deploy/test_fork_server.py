@@ -74,7 +74,7 @@ def test_a_forked_worker_matches_one_that_ray_started(server: ForkServer, tmp_pa
         assert start_worker(tmp_path, RAY_JOB_ID=job) == {
             "parent": server.pid,
             "folder": str(tmp_path),
-            # The deployed code comes before the working directory
+            # The deployed code precedes the working directory on the import path.
             "path": ["/packages of Ray", f"{tmp_path}/ray/_private/workers", str(tmp_path)],
             "arguments": ["--node=1", f"--temp-dir={tmp_path}"],
             "job": job,

@@ -258,7 +258,8 @@ HANDLERS = [
     "perform_note",
     "perform_tell",
 ]
-# The method with the bug, what `ask_pay` calls, the functions of the traceback, the exception
+# Each case has the buggy method, the function that `ask_pay` calls, the functions in the traceback,
+# and the exception.
 BUGS = [
     *(pytest.param(name, None, [name, *TO_RATE], "KeyError", id=name) for name in HANDLERS),
     *(

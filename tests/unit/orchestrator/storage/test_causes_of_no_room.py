@@ -123,7 +123,7 @@ def test_copying_a_failed_database_waits_while_the_quota_is_exhausted() -> None:
 
 
 def test_the_high_water_mark_lags_behind_on_a_full_disk() -> None:
-    """Some file systems write a changed block to a new place, which needs room."""
+    """Some file systems write a changed block to a new location, which needs free space."""
     disk = quota_disk()
     database = opened(disk)
     disk.fail("write", errno.ENOSPC, path=".mark", times=3, applied=False)

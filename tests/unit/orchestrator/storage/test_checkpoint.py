@@ -167,7 +167,7 @@ def test_an_error_of_the_last_checkpoint_is_noticed_too() -> None:
     with pytest.raises(sqlite3.OperationalError, match="disk I/O error"):
         database.close()
     assert has_failed(disk.files, path)
-    # The log still has every page.
+    # The write-ahead log still has every page.
     assert disk.find(f"{path}-wal") is not None
     OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0).close()
 
@@ -238,7 +238,7 @@ def test_a_write_ahead_log_pinned_by_a_reader_never_outgrows_the_disk(tmp_path: 
         number += 10
         put(database, number)
     assert disk.used < disk.capacity - (5 << 20)
-    # Transactions that have begun still end.
+    # Transactions that have already begun can still finish.
     for _ in range(20):
         number += 10
         put(database, number, 1)

@@ -125,7 +125,7 @@ def test_a_failed_connection_is_not_reported_as_damage(path: Path) -> None:
 
 def test_sqlites_integrity_check_is_skipped_for_a_large_file(path: Path) -> None:
     content = bytearray(path.read_bytes())
-    # The header of the last page, which belongs to `items`.
+    # Overwrite the header of the last page, which belongs to `items`.
     content[-4_096:-4_032] = b"\xff" * 64
     path.write_bytes(bytes(content))
     OwnedDatabase(path, "shop", "run", files=Odd(size=1 << 40)).close()

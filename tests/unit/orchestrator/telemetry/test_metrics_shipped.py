@@ -135,8 +135,8 @@ def test_every_metric_is_reported_by_an_actor() -> None:
     assert [name for name in METRICS if f'"{name}"' not in meters] == []
 
 
-# Prometheus accepts * only in the last part of a path, and only these endings: `patFileSDName` in
-# its discovery/file.
+# Prometheus accepts * only in the last part of a path, and only these extensions. See
+# `patFileSDName` in its discovery/file package.
 SD_FILE = re.compile(r"[^*]*(\*[^/]*)?\.(json|yml|yaml|JSON|YML|YAML)")
 
 

@@ -37,7 +37,8 @@ class Log:
 
     def __init__(self, path: Path, retention_ms: int = 7 * DAY) -> None:
         self.path, self.retention_ms = path, retention_ms
-        # Every reading of the clock is years later, so that the watermark may rise at once.
+        # Each clock reading is years after the previous one, so that the watermark can rise at
+        # once.
         self.clock: Callable[[], int] = itertools.count(0, 1_000 * DAY).__next__
         self.store = LogStore(self.open_tables("run"), "run", retention_ms, clock=self.clock)
         self.sequence = 0

@@ -1,4 +1,4 @@
-"""Queries find what a scan of all transactions finds, and read few rows."""
+"""Queries return the same results as a full scan, but read few rows."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Machine:
 
     def __init__(self, log: Log, error_ms: int = 0) -> None:
         self.log, self.real_ms, self.error_ms = log, NOW, error_ms
-        # When each transaction really ended, by key
+        # The true end time of each transaction, by key.
         self.ended: dict[str, int] = {}
         log.retention_ms, log.clock = PERIOD, lambda: self.real_ms
         self.restart()

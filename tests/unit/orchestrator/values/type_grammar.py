@@ -84,7 +84,7 @@ class Kind(NamedTuple):
 WORDS = ["", "a", "b", "12", "1.50", "2027-01-02", "red", "café ☕", "two\nlines"]
 EAST = timezone(timedelta(hours=5, minutes=30))
 MOMENTS = [datetime(2027, 1, 2, 3, 4, 5, 6, tzinfo=zone) for zone in (None, UTC, EAST)]
-# Values of these types are valid as they are, and can be members of sets and keys of maps
+# Values of these types pass validation unchanged, and can be set members and map keys.
 SCALARS: dict[Any, Sequence[Any]] = {
     int: [0, 1, -7, 300, 2**40, -(2**63)],
     float: [0.0, 1.0, 0.1, -2.5, 1e300],
