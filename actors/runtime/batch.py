@@ -699,7 +699,8 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
     except ValueError as error:
         # A result that cannot be decoded could never be committed.
         raise RefusedRequest(
-            ErrorCode.SERVICE_DEFINITION, clipped(f"{operation.name}: its result: {error}")
+            ErrorCode.SERVICE_DEFINITION,
+            clipped(f"{operation.name} returned a result that cannot be stored: {error}"),
         ) from None
     if len(encoded) > RESULT_BYTES_MAX:
         message = f"{operation.name} returned {len(encoded)} bytes; the limit is {RESULT_BYTES_MAX}"

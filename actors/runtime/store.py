@@ -373,7 +373,9 @@ def _retention(tables: ServiceTables) -> Retention:
     try:
         watermark_ms, exempt = msgspec.msgpack.decode(stored, type=tuple[int, list[str]])
     except (msgspec.MsgspecError, TypeError) as error:
-        raise tables.damaged(f"it is damaged: its meta value 'retention': {error}") from error
+        raise tables.damaged(
+            f"it is damaged: its meta value 'retention' is unreadable: {error}"
+        ) from error
     return Retention(watermark_ms, frozenset(exempt))
 
 

@@ -153,7 +153,9 @@ def inject_during_load(
             if over.is_set():
                 return
             if any(fault.hung for fault in injector.inject(step)) and not over.is_set():
-                summary.failures.append(f"no outcome within {OUTCOME_S_MAX:.0f} s after {step}")
+                summary.failures.append(
+                    f"no outcome arrived within {OUTCOME_S_MAX:.0f} s after {step}"
+                )
 
     thread = threading.Thread(target=inject_plan, name="fault-injector", daemon=True)
     thread.start()

@@ -72,9 +72,7 @@ def open_stores(data_dir: Path, app: App) -> Iterator[Stores]:
         for name, service in app.by_service.items():
             reader = stack.enter_context(closing(service.reader(place.read_service(name))))
             if not isinstance(reader, LedgerView):
-                raise config_error(
-                    f"service {name!r}: its reader shows no state, so it cannot be checked"
-                )
+                raise config_error(f"cannot check service {name!r} without access to its state")
             ledgers[name] = reader
         log = stack.enter_context(closing(LogReader(place.read_log())))
         yield Stores(log, ledgers, settled_sequence)

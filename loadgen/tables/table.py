@@ -223,7 +223,7 @@ def _only_member(file: io.BufferedReader, opened: ExitStack) -> Any:
     try:
         return archive.open(names[0])
     except (RuntimeError, NotImplementedError) as error:
-        raise TableError(f"{names[0]} in it cannot be extracted: {error}") from None
+        raise TableError(f"{names[0]} cannot be extracted from the archive: {error}") from None
 
 
 # The format of a table is detected from this many leading lines.

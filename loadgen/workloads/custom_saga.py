@@ -97,7 +97,8 @@ class AppOpeningFeed(Feed):
         if answer is not Answer.COMMITTED:
             raise DefiniteError(
                 code or ErrorCode.UNREACHABLE,
-                f"opening {number} of the app ({self._entries[number].saga}) did not commit",
+                f"the app's opening transaction {number} ({self._entries[number].saga}) "
+                "did not commit",
             )
         if number + 1 < len(self._entries):
             self.ready.append(number + 1)

@@ -234,7 +234,9 @@ def copy_deployment(
             f"TO: {target.data} already has a deployment: name a new directory or ?schema=NAME",
         )
     if not target.is_shared:
-        refuse_own_tables(app.services, "it cannot move into a directory: name a URL as TO")
+        refuse_own_tables(
+            app.services, "it cannot be copied into a directory: give a PostgreSQL URL as TO"
+        )
     with ExitStack() as stack:
         stack.callback(source.lock().release)
         # The copy appears atomically: a database is filled in one transaction, and a directory is

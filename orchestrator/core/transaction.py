@@ -157,7 +157,9 @@ class Transaction(msgspec.Struct, eq=False):
         """Move to the next run state, as `RUN_TRANSITIONS` says."""
         following = RUN_TRANSITIONS.get((self.run_state, event))
         if following is None:
-            raise self._violation(f"cannot {event.value} it while it is {self.run_state.name}")
+            raise self._violation(
+                f"cannot {event.value} the transaction while it is {self.run_state.name}"
+            )
         self.run_state = following
 
     def move_step(self, progress: StepProgress, event: StepEvent) -> None:
@@ -216,7 +218,7 @@ class Transaction(msgspec.Struct, eq=False):
             )
         for holds, invariant in self._invariants():
             if not holds:
-                raise self._violation(f"it is not true that {invariant}")
+                raise self._violation(f"this invariant is broken: {invariant}")
 
     def _invariants(self) -> Iterator[tuple[bool, str]]:
         phases = [progress.phase for progress in self.steps.values()]

@@ -112,7 +112,7 @@ class App:
                     else "write (saga name, input)"
                 )
                 raise DefiniteError(
-                    ErrorCode.SAGA_DEFINITION, f"opening {number} of the app: {text}"
+                    ErrorCode.SAGA_DEFINITION, f"the app's opening transaction {number}: {text}"
                 ) from None
         return found
 
@@ -235,7 +235,7 @@ def load_app(path: str) -> App:
     finally:
         _loading.module = before
     if not isinstance(found, App):
-        raise config_error(f"app: {path!r} is a {type(found).__name__}, not an orchestrator.App")
+        raise config_error(f"app: {path!r} is a {type(found).__name__}, not a raytx.App")
     if is_first_import:
         # The module may have called `setcontext` after it made the app.
         object.__setattr__(found, "_decimal", decimal.getcontext())

@@ -129,4 +129,6 @@ def _load(tables: LogTables) -> _State | None:
     try:
         return None if stored is None else msgspec.msgpack.decode(stored, type=_State)
     except (msgspec.MsgspecError, TypeError, ValueError) as error:
-        raise tables.damaged(f"it is damaged: its meta value {_STATE!r}: {error}") from error
+        raise tables.damaged(
+            f"it is damaged: its meta value {_STATE!r} is unreadable: {error}"
+        ) from error

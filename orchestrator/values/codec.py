@@ -466,7 +466,7 @@ class _Reading:
             expected = expected.intersection(self._codec.classes)
             if expected and (lost := expected - {type(part) for _, part in parts_of(value)}):
                 raise self._error(
-                    f"a {lost.pop().__name__} in it would arrive as a different class: send an "
+                    f"a nested {lost.pop().__name__} would arrive as a different class: send an "
                     f"instance of {self._codec.model.__name__}"
                 )
             return value

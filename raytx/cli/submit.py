@@ -402,7 +402,7 @@ def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:
         raise DefiniteError(ErrorCode.INVALID_KEY, problem)
     if (problem := _ambiguity(key)) and not is_known(key):
         raise DefiniteError(
-            ErrorCode.INVALID_KEY, f"key: {problem}; another key would look the same"
+            ErrorCode.INVALID_KEY, f"key: {problem}; it could be confused with another key"
         )
 
 

@@ -306,7 +306,9 @@ def _webhooks(given: list[str]) -> dict[str, str]:
         if not equals or not saga.isidentifier():
             saga, url = "*", text
         if saga in urls:
-            raise config_error(f"--webhook: two URLs for {'all sagas' if saga == '*' else saga}")
+            raise config_error(
+                f"--webhook: there are two URLs for {'all sagas' if saga == '*' else saga}"
+            )
         urls[saga] = url
     return urls
 

@@ -181,7 +181,7 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
     texts = {field: fields.get(field, "") for field in ("step", "saga", "service")}
     for field, text in texts.items():
         if len(text) > NAME_LENGTH_MAX or not text.isprintable():
-            raise invalid_input(f"{field}: at most {NAME_LENGTH_MAX} printable characters")
+            raise invalid_input(f"{field}: enter at most {NAME_LENGTH_MAX} printable characters")
     if name not in NAMES:
         raise invalid_input(f"act: choose one of {', '.join(NAMES)}")
     if name in _PAUSES:
@@ -193,7 +193,7 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
     if not transactions:
         raise invalid_input(f"{name}: no transaction was selected, or none in a suitable state")
     if len(transactions) > most:
-        raise invalid_input(f"{name}: at most {most} at a time")
+        raise invalid_input(f"{name}: select at most {most} transactions at a time")
     if not all(map(is_id, transactions)):
         raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
     if name == "resolve" and not texts["step"]:

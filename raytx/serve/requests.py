@@ -66,7 +66,7 @@ def _key_in_url(request: Request, allowed: Collection[str]) -> str:
     pairs = _parameters(request)
     given = [value for name, _, value in pairs if name == b"key"]
     if len(given) != 1:
-        raise _invalid_key("name the transaction with this parameter, once: ?key=...")
+        raise _invalid_key("give the transaction's key exactly once, as ?key=...")
     # If a key contains an unencoded &, the rest of the key looks like another parameter.
     is_strict = request.method == "POST"
     if any(

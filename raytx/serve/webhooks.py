@@ -102,7 +102,7 @@ class Webhooks:
     def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
         for saga, url in urls.items():
             if not is_http_url(url):
-                raise config_error(f"webhook of {saga}: write a URL, https://HOST/PATH")
+                raise config_error(f"the webhook of {saga} must be a URL such as https://HOST/PATH")
             if saga != ALL_SAGAS:
                 client.deployment.app.saga(saga)
         configured_proxy()

@@ -296,7 +296,7 @@ def _opened(workload: Workload, **engine: Any) -> Simulator:
         return Simulator(workload, **engine)
     except (OpeningError, ViolationError) as error:
         raise DefiniteError(
-            ErrorCode.SAGA_DEFINITION, f"the opening of the app failed: {error}"
+            ErrorCode.SAGA_DEFINITION, f"the app's opening transactions failed: {error}"
         ) from None
 
 

@@ -467,7 +467,9 @@ class Launcher:
                     return
                 if time.monotonic() > end_s:
                     slow = ", ".join(f"{one} ({_describe(last.get(one, {}))})" for one in waiting)
-                    raise unreachable_error(f"not serving after {START_S_MAX:.0f} s: {slow}")
+                    raise unreachable_error(
+                        f"these actors are not serving after {START_S_MAX:.0f} s: {slow}"
+                    )
                 is_silent = any(n not in last or last[n]["state"] == "unreachable" for n in waiting)
                 if answer is None and is_silent:
                     probe = ray.remote(ImportProbe).options(**self._options(Shard)).remote()

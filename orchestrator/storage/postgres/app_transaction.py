@@ -144,8 +144,9 @@ class AppTransaction:
             late := self.connection.value(_TRIGGER_ON_WRITTEN_TABLE.format(triggers=self._unnamed))
         ):
             raise psycopg.ProgrammingError(
-                f"constraint trigger {late} would fire later than declared: give it a name that no "
-                "INITIALLY DEFERRED constraint in its schema has, and grant USAGE on that schema"
+                f"constraint trigger {late} would fire later than declared, because raytx cannot "
+                "select it by name: make sure that no INITIALLY DEFERRED constraint in its schema "
+                "has the same name, and that the role has USAGE on that schema"
             )
         with _without_values():
             # Check deferred constraints now. A violation at COMMIT would fail other transactions'

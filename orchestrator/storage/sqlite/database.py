@@ -521,7 +521,7 @@ def open_reader(path: Path, files: Files = REAL_FILES) -> sqlite3.Connection:
         raise unusable(path, error) from error
     raise unusable(
         path,
-        "it is being replaced by a copy made after a disk error: start the deployment, or try "
+        "the database is being replaced by a copy after a disk error: start the deployment, or try "
         "again",
     )
 

@@ -83,7 +83,9 @@ class SqliteLogSnapshot(SqliteSnapshot):
 
     def _check(self) -> None:
         if self.meta.get("kind") != LOG_KIND:
-            raise self.damaged(f"it is not a transaction log but {self.meta.get('kind')!r}")
+            raise self.damaged(
+                f"the database is not a transaction log but {self.meta.get('kind')!r}"
+            )
         check_readable(self._path, self.meta.get("schema"), LOG_MIGRATIONS, self._oldest)
 
 

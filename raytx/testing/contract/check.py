@@ -321,7 +321,7 @@ class _CleanRun:
             if refused:
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION,
-                    f"opening {number} of the app was aborted: {saga.name}: {refused}",
+                    f"the app's opening transaction {number} was aborted: {saga.name}: {refused}",
                 )
         if self._database is not None:
             self._database.save()

@@ -311,7 +311,7 @@ def test_callbacks_of_the_garbage_collector_are_ignored():
 
 def test_an_aborted_opening_is_an_error():
     twice = App(app.services, app.sagas, [*app.opening, app.opening[1]])
-    says = "opening 2 of the app was aborted: place_order: reserve answered NO DUPLICATE_ORDER"
+    says = "opening transaction 2 was aborted: place_order: reserve answered NO DUPLICATE_ORDER"
     with pytest.raises(DefiniteError, match=says):
         check_app(twice)
 

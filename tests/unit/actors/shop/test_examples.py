@@ -42,12 +42,15 @@ def test_a_wrong_example_is_reported_at_first_use(made: Saga, says: str) -> None
 @pytest.mark.parametrize(
     ("opening", "says"),
     [
-        ([("open_books", {})], "opening 0 of the app: open_books: input: .*give at least one line"),
+        (
+            [("open_books", {})],
+            "opening transaction 0: open_books: input: .*give at least one line",
+        ),
         (
             [app.opening[0], ("nothing", {})],
-            "opening 1 of the app: saga: this app has no saga 'nothing'",
+            "opening transaction 1: saga: this app has no saga 'nothing'",
         ),
-        ([{"stock": []}], r"opening 0 of the app: write \(saga name, input\)"),
+        ([{"stock": []}], r"opening transaction 0: write \(saga name, input\)"),
     ],
 )
 def test_wrong_opening_books_are_reported_at_first_use(opening, says: str) -> None:

@@ -60,7 +60,7 @@ def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRe
     [
         ("import nothing_of_that_name\n", "nothing_of_that_name"),
         ("TEXT = \n", "SyntaxError"),
-        ("app = 1\n", "not an orchestrator.App"),
+        ("app = 1\n", "not a raytx.App"),
         ("raise SystemExit('no')\n", "exited with code 1"),
         # The first import succeeds, the second fails
         ("open(__file__ + '.once', 'x').close()\n", "FileExistsError"),

@@ -276,7 +276,7 @@ def test_data_is_not_read_as_another_member_of_a_union():
             assert data["what"]["amount"]
             return data
 
-    with pytest.raises(ValidationError, match="a Refund in it would arrive as a different class"):
+    with pytest.raises(ValidationError, match="a nested Refund would arrive as a different class"):
         sent_as_data({"what": Refund(amount=5)}, Picky)
 
 
