@@ -60,7 +60,7 @@ class NoEventLoop:
     """Stands in for the running event loop, and calls `refuse` on any use.
 
     With the real loop, `asyncio.gather` in a flow would start tasks in the shard's process, and
-    their errors would terminate that process.
+    errors in those tasks would terminate the process.
     """
 
     __slots__ = ("_refuse",)
@@ -72,8 +72,8 @@ class NoEventLoop:
         """Call a function in a context; raises `TookTooLongError` if it does not return in time."""
         running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
         hooks = sys.get_asyncgen_hooks()
-        # Disable the real loop's hooks, which would close the app's async generators in that loop's
-        # tasks.
+        # Disable the real event loop's hooks, because they would start tasks on that loop to close
+        # the app's async generators.
         sys.set_asyncgen_hooks(None, None)
         asyncio._set_running_loop(self)  # type: ignore[arg-type]  # noqa: SLF001
         try:

@@ -42,7 +42,7 @@ class RefusedForNowError(DefiniteError):
 
 
 class OverloadedError(RefusedForNowError):
-    """There is no room for the transaction: try again with the same key after `retry_after_ms`."""
+    """The deployment is at capacity: try again with the same key after `retry_after_ms`."""
 
     def __init__(self, message: str, retry_after_ms: int) -> None:
         super().__init__(ErrorCode.OVERLOADED, message, retry_after_ms)
@@ -63,11 +63,11 @@ class InvariantViolation(BaseException):
 
 
 class OutsideCall(BaseException):
-    """A service under test called another process or machine, which simulated time forbids."""
+    """A service under test called another process or machine, which simulations do not allow."""
 
 
 class ErrorCode(StrEnum):
-    """The stable codes. Services add their own for refusals, plain words such as OUT_OF_STOCK."""
+    """The stable error codes. Services add their own refusal codes, such as OUT_OF_STOCK."""
 
     INVALID_INPUT = "E_INVALID_INPUT"
     INVALID_KEY = "E_INVALID_KEY"

@@ -1,4 +1,4 @@
-"""Where an app is imported from, and messages for import paths (`package.module:attribute`)."""
+"""Locates an app's code, and explains errors in import paths (`package.module:attribute`)."""
 
 import json
 import os
@@ -20,14 +20,14 @@ def code_path() -> list[str]:
 
 
 def import_deployed_first() -> None:
-    """Put the deployed copy first on the import path, ahead of the driver folder Ray adds."""
+    """Put the deployed code copy first on the import path, ahead of Ray's driver folder."""
     entries = code_path()
     if sys.path[: len(entries)] != entries:
         sys.path[:] = [*entries, *(entry for entry in sys.path if entry not in entries)]
 
 
 def import_path() -> list[str]:
-    """Return this program's import path for actors, without installed and deployed code."""
+    """Return this program's import path for actors, omitting installed packages and code copies."""
     deployed = code_path()
     entries = dict.fromkeys(
         Path(entry or ".").resolve() for entry in sys.path if entry not in deployed
@@ -55,7 +55,7 @@ def is_installed(path: Path) -> bool:
 
 
 def import_error_message(path: str, error: Exception, form: str) -> str:
-    """Explain why an import path cannot be loaded; `form` is the default example of a valid one."""
+    """Explain why an import path cannot be loaded; `form` is the default valid example."""
     module, _, attribute = path.partition(":")
     if module.endswith(".py") or "/" in module:
         attribute = attribute or form.rpartition(":")[2]
@@ -67,7 +67,7 @@ def import_error_message(path: str, error: Exception, form: str) -> str:
 
 
 def _module_of(file: str) -> str:
-    """The module name of a file, from the working directory or else from the file's own folder."""
+    """Return a file's module name, relative to the working directory or else to its own folder."""
     found = Path(file).expanduser().absolute()
     here = Path.cwd()
     inside = found.relative_to(here) if found.is_relative_to(here) else Path(found.name)

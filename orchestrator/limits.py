@@ -37,8 +37,8 @@ BUSINESS_KEY_CHARS_MAX = 256
 # How many characters of an invalid value an error message quotes.
 ECHO_CHARS_MAX = 80
 
-# Matches C0 and C1 controls, line and paragraph separators, text direction controls, and lone
-# surrogates, which no message or database accepts.
+# Matches C0 and C1 controls, line and paragraph separators, and text direction controls. It also
+# matches lone surrogates, because no message or database accepts them.
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 _SHOWN_AS_IS = "\n\t"
 
@@ -90,7 +90,7 @@ def is_deeper(value: Any, levels: int = NESTING_MAX) -> bool:
 def is_open_ended(model: type[BaseModel]) -> bool:
     """Whether a model allows data that is nested to any depth.
 
-    That is so if it contains `Any`, an untyped map or list, or itself.
+    A model allows such data if it contains `Any`, an untyped map or list, or a reference to itself.
     """
     try:
         schema = model.model_json_schema()

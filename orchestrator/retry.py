@@ -13,8 +13,8 @@ BUDGET_PER_S = 100
 # The retry tokens earned per hundred first attempts.
 BUDGET_PERCENT = 10
 BUDGET_PER_ANSWER_MILLI = 2_000
-# A command that the service is working on is resent after this time, or after the attempt timeout
-# if that is longer. The service then makes another external call.
+# A command that the service is working on is resent after this time or after the attempt timeout,
+# whichever is longer. The service then makes another external call.
 CALL_AGAIN_MS = 10_000
 # A service gives up on an external call after this time.
 CALL_MS_MAX = 60_000
@@ -98,7 +98,7 @@ class RetryBudget:
         self._add(BUDGET_PER_ANSWER_MILLI)
 
     def take(self, now_ms: int) -> bool:
-        """Take the token for a retry; false if there is none."""
+        """Take a token for a retry; return False if the bucket is empty."""
         self._add(max(0, now_ms - self._refilled_ms) * self._per_s + self.firsts * self._per_first)
         self.firsts = 0
         self._refilled_ms = max(now_ms, self._refilled_ms)

@@ -1,7 +1,7 @@
 """Interrupts an app's code that runs for too long, even if it catches every exception.
 
 The interpreter raises the interruption between two bytecodes. A function written in C therefore
-runs until it returns, and only the watchdog can end a process that is stuck in one.
+runs until it returns, and only the watchdog can end a process that is stuck in such a function.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ CHECKS = 10
 # The time limit that `thread_limit` enforces.
 CALL_S_MAX = 1.0
 _ROUNDS = 100
-# A call is not interrupted while one of these modules is on its stack, because it is then stopped
-# in a debugger or importing.
+# A call is not interrupted while one of these modules is on its stack, because the call is then
+# stopped in a debugger or is importing a module.
 _EXCUSED = ("bdb", "pydevd", "_pydevd_bundle", "importlib._bootstrap")
 _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
@@ -44,7 +44,7 @@ class TookTooLongError(BaseException):
 
 
 class _UncatchableError(TookTooLongError):
-    """Raised at every further line of the app's code once it has caught an interruption."""
+    """Raised at every further line of the app's code after the app has caught an interruption."""
 
     def __init__(self) -> None:
         # The interpreter creates the exception in the interrupted thread, before a handler runs.
@@ -59,7 +59,7 @@ class _UncatchableError(TookTooLongError):
 
 
 class TimeLimit:
-    """Runs calls one at a time, and lets another thread interrupt one that takes too long."""
+    """Runs calls one at a time, and lets another thread interrupt a call that takes too long."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -73,18 +73,18 @@ class TimeLimit:
         self._where = ""
 
     def run(self, work: Callable[[], T]) -> T | None:
-        """Call a function; returns its result, or None if it was interrupted."""
+        """Call a function, and return its result, or None if the call was interrupted."""
         try:
-            # An exception raised at the start of a handler leaves the original one marked as "being
-            # handled". Running in a generator, as in a flow's coroutine, keeps that state from
-            # leaking into the rest of the thread.
+            # An exception raised at the start of an `except` block leaves the original exception
+            # marked as "being handled". Running the work in a generator keeps that state from
+            # leaking into the rest of the thread, as a flow's coroutine does.
             results = (one() for one in (work,))
             return self.call(results.__next__)
         except TookTooLongError:
             return None
 
     def call(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Call a function; raise `TookTooLongError` if it was interrupted, even if it continued."""
+        """Call a function; raise `TookTooLongError` after an interruption, even a caught one."""
         self._thread, self._was_interrupted = threading.get_ident(), False
         self._calls += 1
         try:
@@ -154,8 +154,8 @@ class TimeLimit:
     def _end_interrupted(self) -> NoReturn:
         try:
             # An exception that is pending but not yet raised is delivered here, because the
-            # interpreter checks for one after every iteration. Withdrawing it instead would make
-            # Python 3.11 keep checking forever.
+            # interpreter checks for pending exceptions after every iteration. Withdrawing the
+            # exception instead would make Python 3.11 keep checking forever.
             for _ in range(_ROUNDS):
                 pass
         except TookTooLongError:
@@ -176,14 +176,14 @@ class TimeLimit:
 class _Trap:
     """A frame's trace function that raises at every line.
 
-    Python removes a trace function after it raises. When this object is deleted as a result, it
-    installs the next one.
+    Python removes a trace function once the function has raised. The removal deletes this object,
+    whose finalizer then installs a new `_Trap`.
     """
 
     def __init__(self, trapped: set[FrameType], frame: FrameType) -> None:
         self._trapped, self._frame = trapped, frame
 
-    # This is static because the traceback would keep `self` alive.
+    # This method is static, because the traceback would otherwise keep `self` alive.
     @staticmethod
     def __call__(_frame: FrameType, event: str, _argument: Any) -> None:
         if event == "line":

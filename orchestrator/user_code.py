@@ -1,6 +1,7 @@
 """Runs an app's code (handlers, request builders) in its own context, and describes its errors.
 
-An error is described by the app's line that failed, without secrets or frames of libraries.
+An error's description shows the app's line that failed, and omits secrets and the frames of
+libraries.
 """
 
 import decimal
@@ -27,8 +28,8 @@ from raytx.orchestrator.values.value_types import Secret
 # How much of an exception's text is shown, leaving room for the file and line in a message of 1,000
 # characters.
 SHOWN_CHARS_MAX = 600
-# How much of the text is searched for secrets. The search precedes truncation, so that no partial
-# secret remains.
+# How much of an exception's text is searched for secrets. The search precedes truncation, so that
+# no partial secret remains.
 READ_CHARS_MAX = 20_000
 # How much of the failing source line is shown.
 SOURCE_CHARS_MAX = 120
@@ -37,7 +38,8 @@ TRACEBACK_CHARS_MAX = 4_000
 FRAMES_MAX = 12
 # How many exceptions of a chain of causes are shown.
 CHAIN_MAX = 4
-# Limits on the errors, and on the total values in their frames, that are searched for secrets.
+# Limits on the search for secrets: the number of related errors, and the total number of values in
+# their frames.
 _RELATED_MAX = 100
 _VALUES_MAX = 2_000
 # Shorter secrets are not removed, because they would match too much ordinary text.
@@ -51,8 +53,8 @@ _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstd
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
 ContextMaker = Callable[[], Context]
-# Holds the end of one traceback per distinct failure, keyed by its type and the lines that led to
-# it.
+# Maps each distinct failure to the end of its traceback. A failure is identified by its exception
+# type and the lines that led to the exception.
 Tracebacks = dict[tuple[str, ...], str]
 _collected: ContextVar[Tracebacks | None] = ContextVar("collected", default=None)
 
@@ -64,8 +66,8 @@ def _variable_of_decimal() -> ContextVar[decimal.Context]:
 
 
 _DECIMAL = _variable_of_decimal()
-# The decimal context of the most recently loaded app, and whether it differs from a new thread's
-# default.
+# The decimal context of the most recently loaded app, and whether that context differs from a new
+# thread's default.
 _app_decimal: decimal.Context | None = None
 _is_customised = False
 
@@ -85,8 +87,9 @@ def fresh_context() -> Context:
     afterwards.
     """
     context = copy_context()
-    # Copying a decimal context is the slowest part. If the variable is unset, `decimal` copies its
-    # default on first use, so code that uses no decimals does not pay for the copy.
+    # Copying a decimal context is the slowest part of this function, so skip the copy if possible.
+    # If the context variable is unset, `decimal` copies its default on first use, and code that
+    # uses no decimals pays nothing.
     if not _is_customised:
         if _DECIMAL not in context:
             return context
@@ -104,7 +107,7 @@ def context_maker() -> ContextMaker:
 
 
 def branch_context() -> Context:
-    """A copy of the current context that shares nothing with it, not even the decimal context."""
+    """Return an independent copy of the current context, with its own decimal context."""
     context = copy_context()
     if _DECIMAL in context:
         context.run(_DECIMAL.set, context[_DECIMAL].copy())
@@ -114,8 +117,8 @@ def branch_context() -> Context:
 def is_app_error(error: BaseException) -> bool:
     """Return whether an error affects only one call of the app's code, not the process.
 
-    That includes `sys.exit()` and panics in Rust libraries. If they terminated the process, the
-    retried call would terminate the next process too.
+    Such errors include `sys.exit()` and panics in Rust libraries. If they were allowed to terminate
+    the process, the retried call would terminate the next process too.
     """
     return isinstance(error, (Exception, SystemExit)) or type(error).__module__ == "pyo3_runtime"
 
@@ -123,8 +126,9 @@ def is_app_error(error: BaseException) -> bool:
 def describe_failure(error: BaseException) -> str:
     """Describe an error in an app's code: type, message, file, line and source line.
 
-    The line is the last one of the app's own code, even if a library raised the error: the app
-    called it with something wrong. The text has no secrets and at most 1,000 characters.
+    The line shown is the last line of the app's own code, even if a library raised the error,
+    because the app probably passed the library a bad argument. The text has no secrets and at most
+    1,000 characters.
     """
     cause, *groups = _members(error)
     _collect(error, cause)
@@ -133,7 +137,8 @@ def describe_failure(error: BaseException) -> str:
     # A syntax error's message already names the line.
     if isinstance(cause, SyntaxError):
         return text
-    # An exception from a library's task has no frame of the app, but its enclosing group may.
+    # An exception from a library's task has no frame of the app, but the enclosing exception group
+    # may have such a frame.
     raised = max((cause, *groups), key=lambda one: (_has_own_line(one), failed_in_app(one)))
     return text + app_line(traceback.extract_tb(raised.__traceback__), secrets)
 
@@ -151,7 +156,7 @@ def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:
 
 
 def location_of(function: Any) -> str:
-    """File and line of a function, for an error that its result causes; "" if it has none."""
+    """Return a function's file and line, for errors about its result; "" if they are unknown."""
     code = getattr(inspect.unwrap(function), "__code__", None)
     return (
         f" ({source_file_of(code.co_filename)}, line {code.co_firstlineno}, {code.co_name})"
@@ -170,7 +175,7 @@ def failed_in_app(error: BaseException) -> bool:
 
 
 def is_app_file(file: str) -> bool:
-    """Whether a file is the app's or an installed package's: neither raytx's nor Python's."""
+    """Whether a file belongs to the app or an installed package, and not to raytx or Python."""
     return not _is_raytx(file) and not _is_standard(file)
 
 
@@ -245,7 +250,8 @@ def _own_step(files: Sequence[str]) -> int:
     own = [number for number, file in enumerate(files) if _is_own(file)]
     if own:
         return own[-1]
-    # The app may be an installed package, in which case it is the package that raytx called first.
+    # The app may itself be an installed package. In that case, the app is the first package that
+    # raytx called.
     called = next(filter(is_app_file, files), "")
     package = _package(called)
     return max(
@@ -296,7 +302,8 @@ def _without(secrets: Iterable[str], text: str) -> str:
 def _secrets(error: BaseException) -> set[str]:
     """Collect the secrets in the failed code's variables, which the error text may quote.
 
-    An error may quote a secret that only the frames of its cause, context or group have.
+    The frames of the error's cause, context and group are searched too, because the error may quote
+    a secret that appears only there.
     """
     related = _members(error)
     for one in islice(related, _RELATED_MAX):
@@ -327,8 +334,8 @@ def _secrets(error: BaseException) -> set[str]:
 def _locals(frame: FrameType) -> list[Any]:
     """Return a frame's variables, unless the frame belongs to raytx.
 
-    Reading the variables makes the frame keep references to them, and one of them may be the error
-    that is being handled.
+    Reading a frame's variables makes the frame keep references to them. raytx's own frames are
+    skipped because one of their variables may be the error that is being handled.
     """
     return [] if _is_raytx(frame.f_code.co_filename) else list(frame.f_locals.values())
 

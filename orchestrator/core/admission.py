@@ -16,7 +16,7 @@ from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.orchestrator.wire.messages import SubmitRequest
 from raytx.orchestrator.wire.records import Pause, Pauses
 
-# This is only a guess, because an operator may end a pause at any time.
+# This retry delay is only a guess, because an operator may end a pause at any time.
 PAUSED_RETRY_MS = 5_000
 
 
@@ -56,7 +56,7 @@ def newest(sagas: Iterable[Saga]) -> dict[str, Saga]:
 
 
 def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, BaseModel, str]:
-    """Check a submit; returns its saga, decoded input and business key.
+    """Validate a submit, and return its saga, decoded input and business key.
 
     Raises:
         DefiniteError: E_UNKNOWN_SAGA, E_INVALID_INPUT, E_TOO_LARGE.

@@ -31,15 +31,15 @@ class Attempts:
             self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
         progress.waits = False
-        # A commit or rollback must succeed, so it is eventually parked if it keeps getting
-        # `NotYet`.
+        # A commit or rollback must succeed, so its step is eventually parked if the service keeps
+        # answering `NotYet`.
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
             note_wait(txn, progress, reply.message, self._call.wall_ms)
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """Note that the step is in progress; resend only in case an external call hangs."""
+        """Record that the service is working on the step; resend only in case a call hangs."""
         progress.answered_attempt, progress.working = progress.attempt, True
         progress.outside_calls = reply.calls
         self._service_limits.on_working(progress, self._call.now_ms)

@@ -31,7 +31,8 @@ WINDOW_MS_MIN = 1_000
 FAILURES_PER_GOOD_MIN = 4
 # The number of probes per `probe_ms`, and of consecutive good replies that close the breaker.
 PROBES = 3
-# If there was no message to send for this many `probe_ms`, a new transaction may act as the probe.
+# A new transaction may act as a probe once there has been no message to send for this many
+# intervals of `probe_ms`.
 QUIET_PROBES = 2
 NEVER_MS = -(1 << 62)
 
@@ -49,7 +50,7 @@ class Cause(StrEnum):
 
 
 class Breaker:
-    """The circuit breaker of one service; `on_change` gets the reason when it opens or closes.
+    """The circuit breaker of one service, which reports openings and closings to `on_change`.
 
     Invariant: `has_failures` is false only while the breaker is closed and nothing has failed since
     the counters were reset. Nothing is counted then.
@@ -91,7 +92,8 @@ class Breaker:
         self._window_ms = 0
         # Replies to prepares and performs in the current window.
         self._errors = self._good = 0
-        # The transactions that got "not serving" and those that timed out, up to `policy.failures`.
+        # The transactions that got a "not serving" reply, and the transactions that timed out. Each
+        # set holds at most `policy.failures` ids.
         self._failing: set[str] = set()
         self._silent: set[str] = set()
         self._silent_since_ms = 0
@@ -177,7 +179,7 @@ class Breaker:
             )
 
     def may_send(self, now_ms: int, *, finishing: bool) -> bool:
-        """Whether a message may be sent; unless the breaker is closed, it counts as a probe.
+        """Return whether a message may be sent, counting it as a probe if the breaker is open.
 
         `finishing` is true for a commit or a rollback.
         """

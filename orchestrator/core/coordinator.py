@@ -5,9 +5,10 @@ The coordinator keeps the shard's open transactions in memory and delegates the 
 `OperatorActions` handles operators' requests. `FlowStages` runs flows, `Sleepers` puts them to
 sleep and wakes them, and `Signals` accepts their events.
 
-There is no clock, randomness, I/O or logging in here. `now_ms` is Unix time that never runs
-backwards within a process: the shell adds monotonic time to a wall clock that it reads once.
-Timers run on it. Ids and records are dated by the wall clock, which is `clock_step_ms` ahead of it.
+This module has no clock, randomness, I/O or logging. `now_ms` is Unix time that never runs
+backwards within a process, because the shell reads the wall clock once and then adds monotonic
+time. Timers use `now_ms`. Ids and records use the wall clock, which is `clock_step_ms` ahead of
+`now_ms`.
 """
 
 from __future__ import annotations
@@ -90,9 +91,9 @@ _SHARD_IS_FULL = "the shard has reached its limit of open transactions"
 class Coordinator:
     """The open transactions of the partitions that a shard owns.
 
-    `services` needs to name only the deployed services that no saga uses. `external` has the
-    (service, operation) pairs that call other systems, and `serializable` the services whose steps
-    take locks. The shell sets the attributes.
+    `services` only needs to name the deployed services that no saga uses. `external` lists the
+    (service, operation) pairs that call other systems. `serializable` lists the services whose
+    steps take locks. The shell sets the attributes below.
 
     Attributes:
         watermark_ms: the log's retention watermark.
@@ -124,8 +125,8 @@ class Coordinator:
         self._waiting_max = max(1, open_max // 2)
         # How many steps may wait for the external calls of one operation.
         self._outside_max = max(1, open_max // 4)
-        # Caches `_overload_of` by saga during one call of `submit`. That call sends nothing, so the
-        # results cannot change.
+        # Caches the result of `_overload_of` for each saga during one call of `submit`. The results
+        # cannot change meanwhile, because `submit` sends nothing.
         self._overloads: dict[str, Overload | None] = {}
         self._counter = 0
         # The callers waiting for a CancelledKey record to be appended, by the record's id.
@@ -156,7 +157,7 @@ class Coordinator:
         self._signals = Signals(self._call, sagas)
 
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
-        """Begin transactions, or join those that are already open under their keys."""
+        """Begin a transaction for each request, or join the open transaction with the same key."""
         effects = self._start_call(now_ms)
         self._overloads.clear()
         for caller, request in requests:
@@ -189,7 +190,7 @@ class Coordinator:
         return effects
 
     def tick(self, now_ms: int) -> Effects:
-        """Handle deadlines and retries that are due; call it at `next_due_ms`."""
+        """Handle the deadlines and retries that are due. The shell calls this at `next_due_ms`."""
         effects = self._start_call(now_ms)
         for identity in self._timers.due(now_ms):
             txn = self._open.by_id.get(identity)
@@ -201,9 +202,9 @@ class Coordinator:
         return effects
 
     def cancel(self, caller: ReplyTo, key: str, transaction: str, now_ms: int) -> Effects:
-        """Propose ABORT for a transaction, by id or, if that is empty, by key.
+        """Propose ABORT for a transaction, which is found by key if no id is given.
 
-        If the key is still unused, it is bound to an aborted transaction.
+        If no transaction has used the key yet, the key is bound to an aborted transaction.
         """
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
@@ -232,7 +233,7 @@ class Coordinator:
         fingerprint: bytes = b"",
         until: Until = Until.OUTCOME,
     ) -> Effects:
-        """Report a transaction's outcome once known; find it by key if the id is empty."""
+        """Report the outcome, once known, of the transaction with the given id or key."""
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
         subscriber = Subscriber(caller, fingerprint or None, until_accepted=until is Until.ACCEPTED)
@@ -243,7 +244,7 @@ class Coordinator:
         return effects
 
     def signal(self, caller: ReplyTo, request: SignalRequest, now_ms: int) -> Effects:
-        """Store an event for a flow; by id or, if that is empty, by key."""
+        """Store an event for a flow, which is found by key if no id is given."""
         effects = self._start_call(now_ms)
         txn = self._open.find(request.key, request.transaction)
         if txn is None:
@@ -277,7 +278,7 @@ class Coordinator:
         return effects
 
     def poll_sleepers(self, now_ms: int) -> Effects:
-        """Look for sleepers whose wait has timed out; call it regularly."""
+        """Look for sleepers whose wait has timed out. The shell calls this regularly."""
         effects = self._start_call(now_ms)
         self._signals.expire()
         self._sleepers.ask_soon()
@@ -292,7 +293,7 @@ class Coordinator:
         return effects
 
     def wound(self, asked: Iterable[Inquiry], now_ms: int) -> Effects:
-        """Process lock inquiries before answering them; a wound may restart a transaction."""
+        """Apply the wounds in lock inquiries, which may restart transactions, before answering."""
         effects = self._start_call(now_ms)
         for inquiry in asked:
             if inquiry.execution and (txn := self._open.by_id.get(inquiry.transaction)):
@@ -333,7 +334,7 @@ class Coordinator:
         return effects
 
     def pause(self, pauses: Pauses, now_ms: int) -> Effects:
-        """Apply the log's pauses, unless newer ones are known already."""
+        """Apply the pauses stored in the log, unless the shard already knows a newer list."""
         effects = self._start_call(now_ms)
         if pauses.version > self._paused.pauses.version:
             self._paused = admission.Paused(pauses)
@@ -343,7 +344,7 @@ class Coordinator:
     def take_partitions(
         self, epochs: Mapping[int, int], stored: Sequence[StoredTransaction], now_ms: int
     ) -> Effects:
-        """Own these partitions under their new epochs, and resume their open transactions."""
+        """Take ownership of partitions under their new epochs, and resume their transactions."""
         effects = self._start_call(now_ms)
         self._open.epochs.update(epochs)
         self._sleepers.count_recovered(stored)
@@ -389,7 +390,7 @@ class Coordinator:
 
     @property
     def open_count(self) -> int:
-        """The number of open transactions, excluding those kept only for a resolved step."""
+        """The number of open transactions, except those kept only to retry a resolved step."""
         return sum(not txn.ended for txn in self._open.by_id.values())
 
     @property
@@ -470,8 +471,8 @@ class Coordinator:
         elif admitted.status is OutcomeStatus.RETRY or admitted.code == ErrorCode.INVALID_KEY:
             self._call.answer(caller, admitted)
         else:
-            # This may be a retry of an accepted submit. Ask the log, and refuse only if it does not
-            # know the key.
+            # This request may be a retry of an accepted submit, so refuse it only if the log does
+            # not know its key.
             subscriber = Subscriber(caller, input_fingerprint(request.saga, request.input))
             self._call.look_up(Lookup(subscriber, request.key, "", admitted))
 
@@ -508,7 +509,7 @@ class Coordinator:
         return txn
 
     def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
-        """Return any refusal not caused by load: database outage, drain, breaker or pause."""
+        """Return the refusal for a database outage, drain, open breaker or pause, if any."""
         if self.log_waits_for:
             return database_away(caller.number, self.log_waits_for)
         if self._call.now_ms < self.drain_until_ms:
@@ -672,7 +673,7 @@ class Coordinator:
             txn.flow.records.events.append(record)
 
     def _on_decided(self, record: Decided | Staged, result: AppendResult) -> None:
-        """Handle the stored decision that the log returned for a decision or refused stage."""
+        """Handle the decision that the log returned in reply to a decision or a refused stage."""
         txn = self._open.by_id.get(record.transaction)
         if isinstance(record, Decided) and record.flow is not None:
             self._sleepers.on_decided(record, result.decided)
@@ -680,8 +681,8 @@ class Coordinator:
         if txn is None:
             return
         if result.decided is None:
-            # Begun is durable before any decision, so the log has lost data or belongs to another
-            # deployment.
+            # The Begun record is durable before any decision is proposed. A log that does not know
+            # the transaction has therefore lost data or belongs to another deployment.
             self._call.log(
                 LogEvent(
                     "unknown_to_log",
@@ -736,8 +737,8 @@ class Coordinator:
         """Forget a transaction that another shard owns, and redirect its callers there."""
         self._protocol.finishing.forget(txn)
         if txn.trust is Trust.SUSPECT:
-            # The transaction may have been a suspect on trial, and only a tick starts the next
-            # trial.
+            # The transaction may have been a suspect on trial. Schedule a tick, because only a tick
+            # starts the next suspect's trial.
             self._delivery.arm_tick(self._call.now_ms)
         for caller in (*txn.callers, *(subscriber.caller for subscriber in txn.subscribers)):
             self._call.ask_to_retry(caller)

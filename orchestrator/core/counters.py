@@ -1,4 +1,4 @@
-"""Counters in plain integers: histograms with fixed buckets, and the transactions of a shard."""
+"""Fixed-bucket histograms and a shard's transaction counts, all kept as plain integers."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ BOUNDS_OF_COMMITS_MS = (
     5_000,
     30_000,
 )
-# Limits the codes per saga, because services choose their own refusal codes and each code creates a
-# time series.
+# The maximum number of codes counted per saga. Services choose their own refusal codes, and each
+# code creates a time series.
 CODES_MAX = 64
 OTHER = "OTHER"
 

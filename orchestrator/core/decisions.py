@@ -1,7 +1,8 @@
 """Proposes a transaction's decision, applies the stored decision, or parks the transaction.
 
-An undecided transaction is held (parked as a whole) if aborting it would do harm. This applies when
-a flow that has slept hits a fault in the app's code, and when the log may have lost the decision.
+An undecided transaction is held (parked as a whole) if aborting it would do harm. There are two
+such cases: a flow that has slept hits a fault in the app's code, or the log may have lost the
+transaction's decision.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision, Parked
 
-# A flow that has slept is parked if a handler still raises at this attempt, a few seconds after the
-# first.
+# A flow that has slept is parked if a handler still raises after this many attempts, which take a
+# few seconds.
 FAULT_ATTEMPTS = 8
 # The parked flow is then retried with exponential backoff.
 FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
@@ -51,7 +52,7 @@ class Decisions:
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
         txn.deciding = decided
-        # A COMMIT does not need this, because every step has voted and has no timer left.
+        # A COMMIT has no prepares to stop, because every step has voted and has no timer left.
         if decided.decision is _ABORT:
             txn.stop_preparing()
             if txn.decision_may_be_lost:
@@ -63,7 +64,7 @@ class Decisions:
     def decide_abort(
         self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
     ) -> None:
-        """Propose ABORT, unless there is a decision or one is on its way to the log.
+        """Propose ABORT, unless a decision is already stored or on its way to the log.
 
         `progress` is the step that caused the abort, if one did. A flow that has slept may be
         parked instead; see `_is_parked_by`.
@@ -96,7 +97,8 @@ class Decisions:
             if txn.decided.decision is not decided.decision:
                 raise InvariantViolation(f"{txn!r}: the log returned two different decisions")
             return
-        # If this process did not propose the decision, an earlier incarnation has counted it.
+        # If this process did not propose the decision, an earlier incarnation has already counted
+        # the decision.
         if txn.deciding is not None:
             wakes = txn.flow.records.wakes if txn.flow else None
             began_ms = wakes[-1].at_ms if wakes else txn.begun.began_ms
@@ -131,7 +133,7 @@ class Decisions:
         self._finishing.finish(txn)
 
     def on_fault(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
-        """Handle a fault in the app's code by aborting the transaction, unless it has slept.
+        """Handle a fault in the app's code: abort the transaction, or park a flow that has slept.
 
         A flow that has slept is parked and keeps its holds, so that a bad release cannot abort
         flows that have been running for weeks.
@@ -144,7 +146,7 @@ class Decisions:
         self._hold(txn, code, message, service)
 
     def hold_if_failing(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Park a flow that has slept if this step's handler keeps raising; returns whether it did.
+        """Park a flow that has slept if the step's handler keeps raising; return True if parked.
 
         A step with its own attempt limit is allowed to reach that limit, since the flow may have a
         fallback.
@@ -189,9 +191,10 @@ class Decisions:
         self._open.update_slot(txn)
 
     def unmark_flow(self, txn: Transaction) -> None:
-        """Clear a parked flow's mark in the log once the flow is decided or about to sleep.
+        """Clear the log's mark on a parked flow once the flow is decided or about to sleep.
 
-        The mark must stay until then, because it keeps recovery from applying the old deadline.
+        The mark must stay until then, because recovery would apply the old deadline to an unmarked
+        flow.
         """
         if txn.flow is not None and txn.flow.is_marked:
             txn.flow.is_marked = False
@@ -234,8 +237,8 @@ def _is_parked_by(txn: Transaction, progress: StepProgress) -> bool:
     if flow is None or not parks_on_fault(txn):
         return False
     if progress.phase >= Phase.FINISHING:
-        # The flow has abandoned this step, so its rollback matters only if an unsent step is
-        # waiting for it.
+        # The flow has abandoned this step, so the step's rollback matters only if an unsent step is
+        # waiting for that rollback.
         awaited = map(txn.steps.get, flow.answers)
         if not any(one and one.phase is Phase.WAITING for one in awaited):
             return False

@@ -84,7 +84,7 @@ class Delivery:
         self.send(txn, progress)
 
     def withdraw(self, txn: Transaction, progress: StepProgress) -> None:
-        """Stop sending a step's message, which the shell may have queued for a reconnect."""
+        """Stop sending a step's message, including a copy that the shell has queued."""
         progress.due_ms = progress.timeout_ms = NEVER_MS
         self.service_limits.stop_waiting(progress)
         self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
@@ -94,7 +94,7 @@ class Delivery:
         self.arm(txn, progress.due_ms)
 
     def arm(self, txn: Transaction, due_ms: int) -> None:
-        """Set a timer for the transaction, unless it has one that is due earlier."""
+        """Set a timer for the transaction, unless an earlier timer is already set."""
         if due_ms < txn.armed_ms:
             txn.armed_ms = due_ms
             self._timers.arm(txn.id, due_ms)

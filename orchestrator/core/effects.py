@@ -1,4 +1,4 @@
-"""The effects that the core asks its shell to perform, and non-outcome replies to clients.
+"""The effects that the core asks its shell to perform, and the core's other replies to clients.
 
 The items of one `Effects` are independent of each other. A command or outcome is included only
 after the log has confirmed the records that it depends on (`Coordinator.appended`). A shell may
@@ -126,14 +126,14 @@ class CoreCall:
 
 
 class ReplyTo(NamedTuple):
-    """Where an answer goes: a client's incarnation and the number of its request."""
+    """The destination of an answer: a client's incarnation and its request number."""
 
     peer: str
     number: int
 
 
 class Subscriber(NamedTuple):
-    """A caller that waits for the outcome of a transaction, which it named by key or by id."""
+    """A caller that is waiting for the outcome of a transaction, identified by key or by id."""
 
     caller: ReplyTo
     # The fingerprint of the submitted input. A lookup or cancel has None, which matches any
@@ -149,7 +149,7 @@ class Subscriber(NamedTuple):
 
 
 class Lookup(NamedTuple):
-    """A transaction to load from the log, since it is not open here; see `Coordinator.loaded`."""
+    """A request to load a transaction that is not in memory; see `Coordinator.loaded`."""
 
     subscriber: Subscriber
     key: str
@@ -195,10 +195,11 @@ def rejection(
 
 
 def database_away(number: int, waiting_for: str) -> OutcomeMessage:
-    """The answer to a submit while the log waits for its database.
+    """Build the answer to a submit that arrives while the log's database is unavailable.
 
-    This is not a rejection, because only the log knows whether an earlier copy of the request began
-    a transaction. A client that has sent only one copy treats it as a rejection.
+    The answer is not a rejection, because only the log knows whether an earlier copy of the request
+    began a transaction. A client that has sent the request only once treats the answer as a
+    rejection.
     """
     return OutcomeMessage(
         number,

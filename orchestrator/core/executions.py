@@ -1,10 +1,10 @@
 """Locking steps: waits for locks, wounds, and restarts.
 
 An execution is one run of a transaction's locking steps. A service wounds a transaction that holds
-a lock for which an older one waits. A wounded transaction restarts only while it waits for a lock
-itself, and every deadlock contains such a transaction. The shard then rolls back its locking steps
-and runs them again as the next execution. Nothing is logged, and the id stays, so the transaction
-eventually becomes the oldest.
+a lock for which an older transaction is waiting. A wounded transaction restarts only while it is
+waiting for a lock itself, and every deadlock contains such a transaction. The shard then rolls back
+the transaction's locking steps and runs them again as the next execution. The restart is not
+logged. The transaction keeps its id, so it eventually becomes the oldest.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ EXECUTIONS_PER_WAKE = 1 << 15
 
 
 class LockPlan(NamedTuple):
-    """The locking steps of a saga, and the compensating steps that come after one of them."""
+    """A saga's locking steps, and the compensating steps that follow a locking step."""
 
     locking: frozenset[str]
     gated: frozenset[str]
@@ -82,7 +82,7 @@ class Executions:
         """Return the unsent steps of a saga that are not waiting for its locking steps.
 
         A compensating step that follows a locking step waits until all locking steps have voted
-        yes, so that a restart never has to undo it.
+        yes, so that a restart never has to undo the compensating step.
         """
         saga, execution = txn.saga, execution_of(txn)
         assert saga is not None
@@ -117,7 +117,7 @@ class Executions:
         self._give_way_if_due(txn)
 
     def remind(self, txn: Transaction, progress: StepProgress) -> None:
-        """Resend a waiting step's prepare as the same attempt, in case its vote was lost."""
+        """Resend a waiting prepare with the same attempt number, in case the vote was lost."""
         first_sent_ms = progress.first_sent_ms
         progress.answered_attempt = progress.attempt = progress.attempt - 1
         self._delivery.send(txn, progress)
@@ -140,7 +140,7 @@ class Executions:
             self._give_way_if_due(txn)
 
     def on_released(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Record the rollback of a previous execution's step; return whether it was the last."""
+        """Record the rollback of a previous execution's step; return True if no others remain."""
         execution, step = execution_of(txn), progress.step
         if txn.flow is None:
             txn.add_step(step)
@@ -151,7 +151,7 @@ class Executions:
         return not execution.releasing
 
     def release_idle(self, txn: Transaction) -> None:
-        """Release a parked transaction's locks. If a rollback is lost, an inquiry repeats it."""
+        """Release a parked transaction's locks. A lost rollback is resent at the next inquiry."""
         if txn.execution is None:
             return
         number = txn.execution.number
@@ -196,7 +196,7 @@ class Executions:
 
 
 def execution_of(txn: Transaction) -> Execution:
-    """Return the current execution number; it includes the epoch, so recovery raises it."""
+    """Return the execution number, which includes the epoch and so increases after recovery."""
     if txn.execution is None:
         wakes = 0 if txn.flow is None else len(txn.flow.records.wakes)
         txn.execution = Execution(first_execution(txn.epoch) + wakes * EXECUTIONS_PER_WAKE)
@@ -204,7 +204,7 @@ def execution_of(txn: Transaction) -> Execution:
 
 
 def finishing_execution(decided: Decided, kind: Kind) -> int:
-    """Return the execution to finish: the decided one on commit, or all on rollback."""
+    """Return which execution to finish: the decided one for a commit, or all for a rollback."""
     return decided.execution if kind is Kind.COMMIT else ALL_EXECUTIONS
 
 

@@ -11,7 +11,8 @@ from enum import Enum
 from raytx.orchestrator.wire.messages import Inquiry
 
 UNKNOWN_MAX = 10_000
-# This exceeds any message delay. A participant repeats its inquiry at least once a minute.
+# This delay is longer than any message can be delayed. A participant repeats its inquiry at least
+# once a minute.
 ALARM_AFTER_MS = 120_000
 
 
@@ -28,9 +29,10 @@ def ownership_of(
 ) -> Ownership:
     """Compare a shard's claim to a partition with the log's (shard, epoch, incarnation).
 
-    The epoch matters as well as the incarnation. A request to take the partition may arrive late or
-    twice, from this process or from its dead predecessor, and each one that changes the owner
-    raises the epoch. So the log can name this very incarnation under a higher epoch.
+    The epoch must be compared as well as the incarnation. A request to take the partition may
+    arrive late or twice, from this process or from its dead predecessor. Every request that changes
+    the owner raises the epoch. The log can therefore name this same incarnation under a higher
+    epoch.
     """
     owning_shard, owning_epoch, owning_incarnation = owner
     # After a database failover the partition has no owner, and this shard's successor must take it.
@@ -42,11 +44,12 @@ def ownership_of(
 
 
 class UnknownTransactions:
-    """Detects prepared rows unknown to the log, a sign that it lost data or is the wrong log.
+    """Detects prepared rows that the log does not know, which suggest a damaged or wrong log.
 
-    A single such inquiry proves nothing, because retention may have purged the ended transaction
-    between the inquiry and the log's reply. In that case the row is settled too. The participant
-    reads the row before each inquiry, so it does not ask again.
+    A single inquiry about an unknown transaction proves nothing, because retention may have purged
+    the ended transaction between the inquiry and the log's reply. In that case the participant's
+    row has been settled too. The participant reads the row before each inquiry, so it will not ask
+    again.
     """
 
     def __init__(self, after_ms: int = ALARM_AFTER_MS) -> None:
@@ -54,7 +57,7 @@ class UnknownTransactions:
         self._first_ms: dict[tuple[str, str], int] = {}
 
     def still_unknown(self, inquiry: Inquiry, now_ms: int) -> bool:
-        """Whether the same inquiry came at least `after_ms` ago."""
+        """Return whether the same inquiry was already received at least `after_ms` ago."""
         key = (inquiry.transaction, inquiry.step)
         first_ms = self._first_ms.get(key)
         if first_ms is not None:

@@ -62,15 +62,16 @@ class Finishing:
         self.apply_wait_ms = apply_wait_ms
         self._service_limits = delivery.service_limits
         self.counts = Counts()
-        # `Recovery` sets this callback, which is called when a decided suspect has a request to
-        # build.
+        # `Recovery` sets this callback. It is called when a suspect transaction that is already
+        # decided needs to build a request.
         self.request_trial: Callable[[Transaction], None]
 
     def finish(self, txn: Transaction) -> None:
         """Send whichever commits, rollbacks and performs are ready, and report the outcome."""
         assert txn.decided is not None
         commit = txn.state is _COMMITTING
-        # A flow's COMMIT names its steps; every other step is rolled back, even one that refused.
+        # A flow's COMMIT names the steps to commit. Every other step is rolled back, even if it was
+        # refused.
         named = None if txn.decided.commits is None else set(txn.decided.commits)
         for progress in txn.steps.values():
             if progress.phase >= _FINISHING or progress.step.is_performed:
@@ -139,9 +140,9 @@ class Finishing:
     ) -> None:
         """Send each perform whose inputs are known, once the decision is durable.
 
-        Steps after an abort wait for the rollbacks. A step is parked if it reads the result of a
-        step that an operator resolved, because that result stays unknown. Pass `acknowledged` if
-        only that step has changed.
+        The `after_abort` steps wait for the rollbacks. A step is parked if it reads the result of a
+        step that an operator resolved, because that result stays unknown. If only one step has
+        changed since the last call, pass that step as `acknowledged`.
         """
         if not txn.performs_waiting or txn.state is _PREPARING:
             return
@@ -232,8 +233,8 @@ class Finishing:
         policy = progress.step.finish_retry
         progress.error_code, progress.error_message = reply.code, reply.message
         self._delivery.log_step(txn, "retry", progress, reply)
-        # Only a perform or a commit at an external provider can be refused, and that needs an
-        # operator.
+        # Only a perform, or a commit at an external provider, can be refused. Such a refusal needs
+        # an operator.
         refused = reply.status is Status.NO
         if refused or policy.exhausted(progress.attempt - progress.polls):
             self._park(txn, progress, reply.code, reply.message)
@@ -283,7 +284,8 @@ class Finishing:
             txn.apply_until_ms = 0
         self.report_outcome(txn)
         if progress.kind is _ROLLBACK:
-            # Earlier rollbacks and the steps after an abort do not wait for a parked rollback.
+            # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps
+            # wait for a parked rollback.
             self.finish(txn)
 
     def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
@@ -296,7 +298,7 @@ class Finishing:
     def _rollback_in_order(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the rollback, unless the saga's order asks for another step's rollback first.
 
-        Locks are released at once, because releasing them runs no app code.
+        A locking step is rolled back at once, because releasing locks runs no app code.
         """
         if (
             not txn.rolls_back_in_reverse
@@ -350,6 +352,6 @@ def _performs_to_try(
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:
     """Whether a commit that was resent only to fetch its result found no committed row.
 
-    That happens if the step was added to the saga after the transaction had ended.
+    The row is missing if the step was added to the saga after the transaction had ended.
     """
     return txn.ended and reply.status is Status.VIOLATION and not progress.resolved

@@ -1,6 +1,7 @@
 """Answers to services that hold a prepared step or a lock row and have heard no decision.
 
-A service never releases a hold or lock on its own. If it gets no answer, it asks again later.
+A service never releases a hold or lock on its own. If an inquiry gets no answer, the service asks
+again later.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
 def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
     """Answer an inquiry about a transaction that exists only in the log."""
     if stored.flow is not None and stored.flow.wake_ms is not None:
-        # A sleeper needs no locks. If it is cancelled, its holds are rolled back when it wakes.
+        # A sleeper needs no locks. The holds of a cancelled sleeper are rolled back when the
+        # sleeper wakes.
         is_over = inquiry.execution or _may_roll_back(stored.flow, inquiry.step)
         return _release(inquiry, epoch) if is_over else None
     return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
@@ -59,7 +61,7 @@ def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command |
 
 
 def is_asleep(stored: StoredTransaction) -> bool:
-    """Whether services may stop asking about a flow's holds, since its wake will finish them."""
+    """Whether services may stop asking about a flow's holds, because the flow is asleep."""
     return stored.decided is None and stored.flow is not None and stored.flow.wake_ms is not None
 
 
@@ -85,9 +87,9 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
 def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """Whether to drop a lock row of an earlier execution.
 
-    Such a row is normally kept, so that the new execution reads the same values after a crash. It
-    must be dropped if its transaction is idle, or is waiting for a lock and so may be part of a
-    deadlock.
+    Such a row is normally kept, so that the new execution reads the same values after a crash. The
+    row must be dropped if its transaction is idle. It must also be dropped if the transaction is
+    waiting for a lock, because the row may then be part of a deadlock.
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
@@ -98,7 +100,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
 
 
 def _may_roll_back(records: FlowRecords, step: str) -> bool:
-    """Whether a sleeper has abandoned this step, and no other must be rolled back first."""
+    """Whether a sleeper has abandoned this step, and no other step must be rolled back first."""
     abandoned = records.abandoned()
     if step not in abandoned:
         return False

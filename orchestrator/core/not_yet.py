@@ -11,9 +11,11 @@ from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import StepProgress, Transaction, Wait
 from raytx.orchestrator.wire.records import Parked, StoredTransaction
 
-# A wait is recorded only after this time, because a shorter one is not worth two records.
+# A wait is recorded only after it has lasted this long, because a shorter wait is not worth two log
+# records.
 RECORD_AFTER_MS = 1_000
-# A reason that keeps changing, such as a position in a queue, must not fill the log.
+# A wait is recorded again at most this often, so that a changing reason, such as a position in a
+# queue, cannot fill the log.
 RECORD_EVERY_MS = 60_000
 NO_REASON = "no reason given"
 _ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
@@ -39,7 +41,8 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
     """Drop the waits that are over, and return the records that bring the log up to date.
 
     The log treats any record as progress. A wait is therefore recorded only while the transaction
-    is doing nothing else, or the record could hide a request builder that crashes the shard.
+    is doing nothing else. Otherwise the record could hide the fact that a request builder keeps
+    crashing the shard.
     """
     records = []
     for name, wait in list(txn.waits.items()):
@@ -64,7 +67,7 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
 
 
 def is_confirmed(txn: Transaction) -> bool:
-    """Whether the transaction is only waiting, as its services have confirmed to this process."""
+    """Whether the transaction is only waiting, and this process has seen its `NotYet` replies."""
     return txn.is_waiting and all(txn.steps[name].polls for name in txn.waits)
 
 

@@ -12,8 +12,9 @@ PARKED_PER_SLOT = 8
 class OpenTransactions:
     """The open transactions of a shard by id and by key, and the epochs of its partitions.
 
-    The length is the number of slots that admission counts. A parked or waiting transaction takes
-    an eighth of a slot: it must not keep new transactions out, and memory stays bounded.
+    The length of this collection is the number of slots in use, which admission checks. A parked or
+    waiting transaction takes an eighth of a slot. Such transactions therefore rarely keep new ones
+    out, while memory use stays bounded.
 
     Attributes:
         waiting: ids of the waiting transactions, by saga.
@@ -60,7 +61,7 @@ class OpenTransactions:
         return transaction in self._idle
 
     def crowding(self, slots_max: int) -> dict[str, int]:
-        """If waiting transactions fill `slots_max`, return the sagas with at least the average."""
+        """If waiting transactions fill `slots_max`, return sagas with at least an even share."""
         counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
         total = sum(counts.values())
         if total < slots_max * PARKED_PER_SLOT:
@@ -68,7 +69,7 @@ class OpenTransactions:
         return {saga: count for saga, count in counts.items() if count * len(counts) >= total}
 
     def find(self, key: str, transaction: str) -> Transaction | None:
-        """The transaction with this id or, if the id is empty, with this key."""
+        """Return the open transaction with the given id or, if no id is given, the given key."""
         return self.by_id.get(transaction) if transaction else self.by_key.get(key)
 
     def holds(self, transaction: str) -> bool:

@@ -1,10 +1,10 @@
 """Operator actions on a single transaction: retry, cancel and resolve.
 
 An action is performed only after its record (who, when, why) is durable, so every action has a
-record. *Retry* only brings the next attempt forward, and *cancel* proposes ABORT, as any caller
-may. *Resolve* declares that a parked step has reached the state that the durable decision requires.
-A resolve is validated here, and again by the log, which checks its stored decision and parked steps
-inside the append's transaction.
+record. *Retry* only brings the next attempt forward. *Cancel* proposes ABORT, which any caller may
+also do. *Resolve* declares that a parked step has reached the state that the durable decision
+requires. A resolve is validated both here and by the log, which checks the stored decision and
+parked steps inside the append's transaction.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class OperatorActions:
         self._callers: dict[Act | Resolved, list[ReplyTo]] = {}
 
     def act(self, caller: ReplyTo, request: ActRequest) -> None:
-        """Validate an action and append its record; the action runs once that is durable."""
+        """Validate an action and append its record. The action runs once the record is durable."""
         txn = self._open.by_id.get(request.transaction)
         if (problem := _problem_of(request)) is not None:
             self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
@@ -98,7 +98,7 @@ class OperatorActions:
             self._report([caller], request.transaction, 0, why)
 
     def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
-        """Perform an action once the log has answered its record, and report to its callers."""
+        """Perform an action once the log has stored its record, and answer the action's callers."""
         callers = self._callers.pop(record, [])
         txn = self._open.by_id.get(record.transaction)
         if result.status is AppendStatus.REFUSED and isinstance(record, Resolved):

@@ -46,7 +46,7 @@ class FlowDriver(Protocol):
     """Chooses the steps of flows, and proposes their decisions; see `FlowStages`."""
 
     def start(self, txn: Transaction) -> None:
-        """Run the function from its first line, also for a new execution."""
+        """Run the flow's function from its first line, at first and for each new execution."""
 
     def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """Handle a step that has voted or failed."""
@@ -77,7 +77,7 @@ class Prepares:
         self.flows: FlowDriver
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
-        """Send a step's first prepare, unless the breaker of its service holds it back."""
+        """Send a step's first prepare, unless the service's circuit breaker is open."""
         if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
@@ -155,7 +155,8 @@ class Prepares:
         """Abort a transaction whose deadline has passed, or that has held locks for too long."""
         # Find the steps that were sent or are being held back.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
-        # The rollback of an abandoned step is to blame only if a prepare has waited for it.
+        # Blame the timeout on an abandoned step's rollback only if a prepare was waiting for that
+        # rollback.
         pending = [p for p in pending if p.phase is not Phase.FINISHING] or pending
         if self._call.now_ms < txn.deadline_ms:
             why = describe_hold(txn)
@@ -172,7 +173,7 @@ class Prepares:
         self._decisions.decide_abort(txn, ErrorCode.TIMEOUT, why + waits, first)
 
     def _on_yes(self, txn: Transaction, progress: StepProgress) -> None:
-        """Decide COMMIT if this is a saga's last vote, else prepare the steps that follow it."""
+        """Decide COMMIT if all of a saga's steps have voted; otherwise prepare the next steps."""
         if txn.flow is not None:
             answer = StepAnswer(progress.step.name, progress.result or b"")
             self.flows.on_answer(txn, progress, answer)
@@ -198,10 +199,10 @@ class Prepares:
                 self.send(txn, txn.steps[step.name])
 
     def _fail_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        """Abort the transaction, unless it is a flow, which may go on without the step.
+        """Abort the transaction because a step failed, or let a flow continue without the step.
 
-        A flow cannot do without a locking step: a refusal keeps no read locks, so a fallback that
-        is based on it would not be serializable.
+        A flow cannot continue without a locking step. A refused step keeps no read locks, so a
+        fallback that is based on the refusal would not be serializable.
         """
         txn.move_step(progress, StepEvent.FAIL)
         if code in _MISFITS and parks_on_fault(txn):

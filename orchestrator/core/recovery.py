@@ -1,27 +1,32 @@
-"""Loads transactions from the log: open ones after a restart, and others on a caller's request.
+"""Loads open transactions from the log after a restart, and any transaction on request.
 
-**Pace.** After a restart a shard may find 100,000 open transactions. Resuming all at once would
-block its event loop, flood the services, and make all retries due at the same time. So `Recovery`
-restores all of them at once, and `RecoveryQueue` gives them out for resumption a batch at a time,
-with a limit on how many are active. One that makes no progress (its service is down) stops counting
-after a while, so that it does not hold up the others.
+**Pace.** After a restart a shard may find 100,000 open transactions. Resuming them all at once
+would block the event loop, flood the services, and make all retries due at the same time.
+`Recovery` therefore only restores them to memory. `RecoveryQueue` then releases them for resumption
+a batch at a time, and limits how many are active. A transaction that makes no progress, for example
+because its service is down, stops counting as active after a while, so that it does not hold up the
+others.
 
 **Quarantine.** A transaction becomes a suspect if it was open during `quarantine_after` consecutive
-crashes without writing a new record. It may be crashing its shard, or may merely have been open at
-the same time as the culprit. Suspects are tried one at a time: each is marked in the log and then
-resumed while the others wait. If it does no harm, its mark is cleared. A shard that finds a mark
-after a crash quarantines that transaction, and runs no more user code for it. After a stop or a
-deploy, the shard repeats the trial instead. Commits and rollbacks need no user code in the shard,
-so they do not wait for a trial. A committed suspect is tried only when it has a request to build.
+crashes without writing a new record. A suspect may be crashing its shard, or may merely have been
+open at the same time as the culprit. Suspects are tried one at a time: each is marked in the log
+and then resumed while the others wait. If the suspect does no harm, its mark is cleared. A shard
+that finds a mark after a crash quarantines the marked transaction, and runs no more user code for
+it. After a stop or a deploy, the shard repeats the trial instead. Commits and rollbacks need no
+user code in the shard, so they do not wait for a trial. A committed suspect is tried only when it
+has a request to build.
 
-**Lost decisions.** After a failover that may have lost commits, an undecided transaction may have
-been decided before. The ledgers have lost as much as the log, but other systems have not: a payment
-may be captured. So a transaction with external steps is parked. An operator's retry prepares it
-again with a new deadline; a refusal, a timeout or a restart before its commit parks it once more.
+**Lost decisions.** After a database failover that may have lost commits, a transaction that looks
+undecided may already have been decided. The ledgers have lost the same commits as the log, but
+external systems have not; for example, a payment may have been captured. A transaction with
+external steps is therefore parked. An operator's retry prepares the transaction again with a new
+deadline. If a refusal, a timeout or a restart occurs before the commit, the transaction is parked
+again.
 
-**Results.** Only the ledgers store results. To report a commit that has ended, the shard sends its
-commits again, to the steps that the decision names: the saga may have been edited or removed since.
-A flow's results are in its records, which also name its steps, so it is finished without its code.
+**Results.** Only the ledgers store a saga's results. To report the outcome of a committed
+transaction that has ended, the shard sends the commits again. It sends them to the steps that the
+decision names, because the saga may have been edited or removed since. A flow's records contain its
+results and name its steps, so a flow can be finished without its code.
 """
 
 from __future__ import annotations
@@ -63,7 +68,8 @@ TRIAL_MS = 2_000
 # One batch is resumed per interval, which gives 6,400 transactions per second.
 INTERVAL_MS = 20
 BATCH_MAX = 128
-# Limits the resumed transactions that have not ended. Each counts for at most `ACTIVE_MS`.
+# The maximum number of resumed transactions that have not ended. A transaction counts towards this
+# limit for at most `ACTIVE_MS`.
 ACTIVE_MAX = 4_096
 ACTIVE_MS = 1_000
 # A flow parked with one of these codes runs again after a restart, in case a fix was deployed.
@@ -99,12 +105,13 @@ class Recovery:
         protocol.finishing.request_trial = self._request_trial
         # The suspects by id, in the order of their trials.
         self._suspects: dict[str, _Suspect] = {}
-        # The suspect on trial, and the end of its trial. The end is 0 until its mark is durable.
+        # The suspect on trial, and the time at which the trial ends. That time is 0 until the
+        # suspect's mark is durable.
         self._trial: _Suspect | None = None
         self._trial_ends_ms = 0
 
     def take_over(self, transactions: Iterable[StoredTransaction]) -> int:
-        """Restore new partitions' open transactions, queue them to resume, and count them."""
+        """Restore and queue the open transactions of new partitions, and return their number."""
         restored = [self._restore(stored) for stored in transactions]
         self._queue.add(pending for pending in restored if pending.may_resume)
         self._resume_next()
@@ -134,7 +141,7 @@ class Recovery:
             self.join(txn or self.restore_now(stored), fitting)
 
     def join(self, txn: Transaction, subscribers: Iterable[Subscriber]) -> None:
-        """Report the outcome to more callers, and propose ABORT if one of them cancels."""
+        """Add callers that wait for the outcome, and propose ABORT if one of them cancels."""
         for subscriber in subscribers:
             if subscriber.until_accepted:
                 self._call.accept(subscriber.caller, txn.id)
@@ -153,7 +160,7 @@ class Recovery:
         self._protocol.finishing.report_outcome(txn)
 
     def retry_held(self, txn: Transaction) -> None:
-        """Resume a transaction that is parked before its decision."""
+        """Resume an undecided transaction that is parked."""
         if not self._release(txn):
             return
         txn.deadline_ms = self._call.now_ms + txn.duration_ms
@@ -191,7 +198,7 @@ class Recovery:
         return subscriber.fits(input_fingerprint(saga.name, saga.encode_again(begun.input)))
 
     def on_parked(self, record: Parked) -> None:
-        """Resume the suspect on trial once the Parked record that marks it is durable."""
+        """Resume the suspect on trial once its mark, a Parked record, is durable."""
         if (
             self._trial is None
             or record.code != ErrorCode.SUSPECT
@@ -237,7 +244,7 @@ class Recovery:
     def restore_now(self, stored: StoredTransaction, run: FlowRun | None = None) -> Transaction:
         """Restore a stored transaction and resume it at once, unless it waits for a trial.
 
-        `run` is the function of a flow that has stayed open while it slept.
+        `run` is the flow's function, if the function stayed open while the flow slept.
         """
         pending = self._restore(stored)
         if pending.txn.flow is not None:
@@ -249,8 +256,9 @@ class Recovery:
     def fitting(
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
     ) -> list[Subscriber]:
-        """Return the subscribers that match this transaction, and answer the others at once."""
-        # The input of a quarantined transaction may crash its validators.
+        """Return the subscribers whose input matches this transaction, and refuse the others."""
+        # Do not decode the input of a quarantined transaction, because its validators may crash the
+        # shard.
         is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
         found = []
         for subscriber in subscribers:
@@ -299,7 +307,8 @@ class Recovery:
         # If the flow was parked during its trial, the parking mark has replaced the trial's mark.
         if self._is_open(txn) and txn.run_state is not RunState.HELD:
             if txn.flow is not None and txn.flow.is_marked:
-                # Keep the flow marked, or recovery would apply the deadline of its last wake.
+                # Keep the flow marked, because recovery would otherwise apply the deadline of the
+                # flow's last wake.
                 code, why = ErrorCode.FLOW_FAILED, "the flow is running again after a fault"
                 self._call.append(
                     Parked.park(
@@ -312,7 +321,7 @@ class Recovery:
         self._start_trial()
 
     def _restore(self, stored: StoredTransaction) -> PendingRecovery:
-        """Open a stored transaction, and quarantine it if its shard crashed during its trial."""
+        """Open a stored transaction, and quarantine it if the shard crashed during the trial."""
         txn = self._transaction_of(stored)
         self._open.add(txn)
         restore_waits(txn, stored, self._call.wall_ms)
@@ -325,9 +334,11 @@ class Recovery:
             txn.decision_may_be_lost = True
             self._protocol.decisions.hold_lost_decision(txn)
             return PendingRecovery(txn, stored)
-        # After an operator's retry, the flow may commit but not abort, even if it has slept again.
+        # After an operator's retry, the flow may commit but must not abort, even if the flow has
+        # slept again since.
         txn.decision_may_be_lost = stored.retried_after_loss and stored.decided is None
-        # The mark is a record, so `recoveries` counts the crashes since the trial began.
+        # Every record resets `recoveries`, including the mark, so the value is the number of
+        # crashes since the trial began.
         is_interrupted = mark == ErrorCode.SUSPECT and not stored.recoveries
         if mark in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:
             txn.trust = Trust.QUARANTINED
@@ -362,7 +373,7 @@ class Recovery:
         )
 
     def _definition_of(self, stored: StoredTransaction) -> Saga | None:
-        """Return the deployed saga or, for an ended commit, a stand-in with its logged steps."""
+        """Return the deployed saga, or a stand-in with the logged steps of an ended commit."""
         begun = stored.begun
         saga = self._sagas.get((begun.saga, begun.version))
         if isinstance(saga, Flow) is not begun.is_flow:
@@ -438,7 +449,7 @@ class Recovery:
             self._protocol.start(txn)
 
     def _load_input(self, txn: Transaction) -> DefiniteError | None:
-        """Decode the stored input; returns the error if it no longer fits its model."""
+        """Decode the stored input, and return an error if the input no longer fits its model."""
         assert txn.saga is not None
         try:
             txn.input = txn.saga.decode_input(txn.begun.input)
@@ -474,8 +485,9 @@ class Recovery:
     def _has_final_outcome(self, stored: StoredTransaction, watermark_ms: int) -> bool:
         """Whether the outcome can be reported without asking the services for results.
 
-        A committed saga has results, which only the ledgers store. Below the watermark the ledgers
-        may have purged them, and the outcome then reports them as missing.
+        A committed saga has results, which only the ledgers store. For a transaction below the
+        watermark, the ledgers may have purged the results, and the outcome then reports them as
+        missing.
         """
         if stored.state is TransactionState.COMMITTED and stored.flow is None:
             is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
@@ -502,7 +514,7 @@ class PendingRecovery(NamedTuple):
 
     @property
     def may_resume(self) -> bool:
-        """Whether the transaction can resume without a trial, as a decided suspect can."""
+        """Whether the transaction can resume without a trial. Even a suspect can, once decided."""
         if self.txn.run_state is RunState.HELD:
             return False
         return self.txn.trust is not Trust.SUSPECT or self.stored.decided is not None
@@ -513,7 +525,7 @@ class _NoInput(BaseModel):
 
 
 class _Suspect(NamedTuple):
-    """A transaction to try alone. `stored` is None if it has committed and already resumed."""
+    """A transaction that must be tried alone. `stored` is None for a resumed, committed one."""
 
     txn: Transaction
     stored: StoredTransaction | None
@@ -570,12 +582,12 @@ def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
 
 
 def _mark_of(stored: StoredTransaction) -> str:
-    """The code with which the whole transaction is parked; "" if it is not."""
+    """Return the code with which the whole transaction is parked, or "" if it is not parked."""
     return next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
 
 
 def _deadline_of(stored: StoredTransaction, wall_ms: int) -> int:
-    """Return the deadline in Unix ms. It restarts at each wake and is suspended while parked."""
+    """Return the deadline in Unix ms, which restarts at each wake and is suspended by parking."""
     if stored.flow is None or not stored.flow.wakes:
         return stored.begun.deadline_ms
     return (wall_ms if _mark_of(stored) else stored.flow.wakes[-1].at_ms) + WAKE_DEADLINE_MS

@@ -35,7 +35,7 @@ def must_wait(txn: Transaction, step: Step | StagedStep, *, has_locks: bool) -> 
 
 
 def steps_before(txn: Transaction, step: Step | StagedStep, *, has_locks: bool) -> Iterable[str]:
-    """The steps that may have waited for the rollback of this one."""
+    """Return the steps whose rollbacks may have been waiting for this step's rollback."""
     # `_stage_to_roll_back` skips parked steps, which are still unsent after a restart.
     if isinstance(step, StagedStep) and txn.flow is not None and not txn.may_be_parked:
         stage = _stage_to_roll_back(txn)

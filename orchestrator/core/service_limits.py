@@ -125,7 +125,7 @@ class ServiceLimits:
     def on_transient(
         self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
     ) -> None:
-        """Record a transient error. After a failed external call, the step still awaits one."""
+        """Record a transient error; a failed external call still counts as an external wait."""
         load = self._load_of(progress)
         self._report_to_breaker(load, progress, now_ms)
         if progress.waits:

@@ -33,17 +33,18 @@ TRANSITIONS: dict[tuple[TransactionState, StateEvent], TransactionState] = {
 class RunState(IntEnum):
     """This shard's activity on a transaction; only a running transaction can be decided."""
 
-    # The Begun record is being appended, and the key may still turn out to belong to another
+    # The Begun record is being appended. The log may still report that the key belongs to another
     # transaction.
     NEW = 0
-    # The transaction was submitted to this process, which therefore knows every prepare sent.
+    # The transaction was submitted to this process, so the process knows which prepares have been
+    # sent.
     RUNNING = 1
     # The transaction was restored from the log, and is waiting to be resumed or tried alone.
     QUEUED = 2
     # The transaction is running again, and any of its prepares may have been sent before.
     RESUMED = 3
-    # The transaction is parked until it is retried or cancelled. Either its decision may have been
-    # lost, or it is a flow that has slept and then hit a fault in the app's code.
+    # The transaction is parked until it is retried or cancelled. Either the log may have lost its
+    # decision, or the transaction is a flow that has slept and then hit a fault in the app's code.
     HELD = 4
 
 
@@ -61,7 +62,7 @@ RUN_TRANSITIONS: dict[tuple[RunState, RunEvent], RunState] = {
     (RunState.QUEUED, RunEvent.RESUME): RunState.RESUMED,
     (RunState.QUEUED, RunEvent.HOLD): RunState.HELD,
     (RunState.RESUMED, RunEvent.HOLD): RunState.HELD,
-    # A released transaction is queued for its retry or trial.
+    # A transaction that is no longer parked is queued for its retry or trial.
     (RunState.RESUMED, RunEvent.QUEUE): RunState.QUEUED,
     (RunState.HELD, RunEvent.RELEASE): RunState.RESUMED,
 }
@@ -90,8 +91,8 @@ class Phase(IntEnum):
     YES = 2
     # The step was refused, has timed out, or is no longer awaited.
     REFUSED = 3
-    # A rollback was sent because the execution restarts. The step is replaced once it is
-    # acknowledged.
+    # A rollback was sent because the execution is restarting. The step is replaced once the
+    # rollback is acknowledged.
     RELEASING = 4
     # The commit, rollback or perform was sent. Before the decision, only abandoned steps get here.
     FINISHING = 5
@@ -111,7 +112,7 @@ class StepEvent(StrEnum):
 
 STEP_TRANSITIONS: dict[tuple[Phase, StepEvent], Phase] = {
     (Phase.WAITING, StepEvent.SEND_PREPARE): Phase.SENT,
-    # The step timed out while it was being held back.
+    # The step timed out before it could be sent, because a pause or a circuit breaker held it back.
     (Phase.WAITING, StepEvent.FAIL): Phase.REFUSED,
     # The step is a perform, or an earlier process may have prepared it.
     (Phase.WAITING, StepEvent.SEND_FINISH): Phase.FINISHING,

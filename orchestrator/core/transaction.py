@@ -75,8 +75,8 @@ _EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
 class Transaction(msgspec.Struct, eq=False):
     """One open transaction.
 
-    `deciding` is set from when a Decided record is sent until the log replies, and no other
-    decision is proposed meanwhile. See `check` for the other invariants.
+    `deciding` is set while a Decided record is on its way to the log. No other decision is proposed
+    during that time. See `check` for the other invariants.
     """
 
     begun: Begun
@@ -95,9 +95,9 @@ class Transaction(msgspec.Struct, eq=False):
     state: TransactionState = TransactionState.PREPARING
     run_state: RunState = RunState.NEW
     trust: Trust = Trust.TRUSTED
-    # If true, other systems may have acted on a decision that the log has lost, so only an operator
-    # may abort the transaction. Any other abort stays in `deciding` without being sent, and the run
-    # state becomes HELD.
+    # If true, external systems may have acted on a decision that the log has lost, so only an
+    # operator may abort the transaction. An abort from any other source stays in `deciding` without
+    # being sent to the log, and the run state becomes HELD.
     decision_may_be_lost: bool = False
     decided: Decided | None = None
     deciding: Decided | None = None
@@ -120,7 +120,7 @@ class Transaction(msgspec.Struct, eq=False):
     # Whether `plan_finish` has run; recovery runs it at once for a stored decision.
     is_finish_planned: bool = False
     # The next four counters are derived from `steps` (see `_counted`), and cached because every
-    # message needs them. The first counts the preparing steps that have no result yet.
+    # message needs them. `votes_missing` counts the preparing steps that have no result yet.
     votes_missing: int = 0
     # The number of performs that have not been sent yet.
     performs_waiting: int = 0
@@ -130,8 +130,8 @@ class Transaction(msgspec.Struct, eq=False):
     unapplied: int = 0
     # The outcome waits for unapplied steps until this time, on the shard's clock.
     apply_until_ms: int = 0
-    # Used when `steps` is empty because the saga is unknown. Maps each resolved step to whether its
-    # ledger has yet to agree.
+    # For each step that an operator resolved, whether the service's ledger still disagrees. This is
+    # used when `steps` is empty because the saga is not deployed.
     resolved_steps: dict[str, bool] = {}
     # The waits on `NotYet`, by step; see `not_yet`.
     waits: dict[str, Wait] = {}
@@ -200,7 +200,7 @@ class Transaction(msgspec.Struct, eq=False):
         self._uncount(self.steps.pop(name))
 
     def start_over(self) -> None:
-        """Release a held transaction, and forget all its votes and attempts, as a restart does."""
+        """Unpark a held transaction, and forget all its votes and attempts, as a restart does."""
         self.move_run(RunEvent.RELEASE)
         self.deciding, self.results = None, {}
         self._reset_steps()
@@ -276,7 +276,7 @@ class Transaction(msgspec.Struct, eq=False):
         self.unapplied -= unapplied
 
     def stop_preparing(self) -> None:
-        """Stop the timers of all prepares, their waits for locks, and a flow's function."""
+        """Stop the timers and lock waits of all prepares, and close a flow's function."""
         for progress in self.steps.values():
             # The rollback of an abandoned step must continue.
             if progress.phase is not _FINISHING:
@@ -315,8 +315,8 @@ class Transaction(msgspec.Struct, eq=False):
     def resolve(self, progress: StepProgress) -> None:
         """Count a parked step as acknowledged, since an operator resolved it.
 
-        The step's commit or rollback is still retried until its ledger agrees. A perform holds
-        nothing, so it is not resent.
+        The step's commit or rollback is still retried until the service's ledger agrees with the
+        decision. A perform holds nothing, so a resolved perform is not resent.
         """
         progress.resolved = progress.parked = self.may_be_parked = True
         if progress.step.is_performed:
@@ -326,7 +326,8 @@ class Transaction(msgspec.Struct, eq=False):
     def may_finish(self, step: str) -> bool:
         """Whether a step of a decided transaction has been sent its commit or rollback.
 
-        If it has not, another step must be rolled back first.
+        A step that has not been sent either message is waiting for another step to be rolled back
+        first.
         """
         progress = self.steps.get(step)
         return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
@@ -344,7 +345,7 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the ledger of a step that an operator has resolved does not agree yet."""
+        """Whether an operator has resolved a step that is still unfinished in its ledger."""
         return self.may_be_parked and (
             any(self.resolved_steps.values())
             or any(p.resolved and p.phase is not _DONE for p in self.steps.values())
@@ -361,17 +362,17 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def expires_ms(self) -> int:
-        """When to abort the transaction: at its deadline, or once it has held locks too long."""
+        """The time of the forced abort: the deadline, or earlier if locks are held for too long."""
         return min(self.deadline_ms, self.execution.expires_ms if self.execution else NEVER_MS)
 
     @property
     def recovered(self) -> bool:
-        """Whether this was restored from the log, so any prepare may have been sent already."""
+        """Whether the transaction was restored from the log, so any prepare may have been sent."""
         return self.run_state >= _QUEUED
 
     @property
     def is_undefined(self) -> bool:
-        """Whether the missing saga blocks progress; a flow can be finished from its records."""
+        """Whether the transaction is blocked because its saga is not deployed."""
         return self.saga is None and (self.flow is None or self.decided is None)
 
     @property
@@ -448,7 +449,7 @@ class StepProgress(msgspec.Struct, eq=False):
     # The execution of that message; 0 for a compensating step.
     execution: int = 0
     attempt: int = 0
-    # The newest attempt with an answer that was not final.
+    # The number of the latest attempt that received a non-final answer.
     answered_attempt: int = 0
     # When to retry the current attempt.
     due_ms: int = NEVER_MS
@@ -462,8 +463,8 @@ class StepProgress(msgspec.Struct, eq=False):
     error_code: str = ""
     error_message: str = ""
     parked: bool = False
-    # Whether an operator resolved the step, so that it counts as acknowledged before its ledger
-    # agrees.
+    # Whether an operator has resolved the step. A resolved step counts as acknowledged even before
+    # the service's ledger agrees.
     resolved: bool = False
     first_sent_ms: int = 0
     # Whether `ServiceLimits` counts the step as waiting for its service.
@@ -474,7 +475,7 @@ class StepProgress(msgspec.Struct, eq=False):
     working: bool = False
     # The number of external calls that the service has made for this step since its last reply.
     outside_calls: int = 0
-    # The number of tries before the current external calls.
+    # The number of tries that were made before the current external calls began.
     earlier_tries: int = 0
     # Whether the service's latest reply was `NotYet`.
     waits: bool = False
@@ -513,7 +514,7 @@ class Execution(msgspec.Struct, eq=False):
 
 
 class ServiceLoad:
-    """What one shard knows about one service; `ServiceLimits` maintains it."""
+    """A shard's measurements of one service's load, maintained by `ServiceLimits`."""
 
     __slots__ = (
         "answer_ms",
@@ -643,8 +644,9 @@ def is_ready(txn: Transaction, step: Step) -> bool:
 def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
     """Return the decision (commit or rollback) that applies to a preparing step.
 
-    A flow's COMMIT names the steps that commit. Lock rows follow the decision's execution instead,
-    because the rollback of one step would drop the rows that commit too.
+    A flow's COMMIT names the steps that commit. Locking steps instead all commit if they belong to
+    the decided execution, because rolling back one of them would also drop the lock rows of the
+    others.
     """
     if decided.decision is _ABORT:
         return Kind.ROLLBACK
@@ -654,18 +656,18 @@ def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
 
 
 def pending_kind(progress: StepProgress) -> Kind:
-    """The kind of the step's unanswered message, or else of its next message."""
+    """Return the kind of the step's unanswered message, or of its next message if none is out."""
     return Kind.PERFORM if progress.step.is_performed else progress.kind
 
 
 def unknown_results(txn: Transaction, step: Step | StagedStep) -> list[str]:
-    """The steps whose results this one reads and that are not known yet."""
+    """Return the steps whose results the given step needs but that are not known yet."""
     if not step.after:
         return []
     assert txn.saga is not None
     names = []
-    # Normally only direct predecessors need checking, because their own predecessors' results were
-    # known when they were sent.
+    # Normally only direct predecessors need checking, because a predecessor was sent only after the
+    # results of its own predecessors were known.
     for name in txn.saga.ancestors[step.name] if txn.recovered or txn.may_be_parked else step.after:
         progress = txn.steps[name]
         known = progress.phase is _DONE or progress.result is not None

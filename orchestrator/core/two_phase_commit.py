@@ -74,8 +74,8 @@ class TwoPhaseCommit:
         for step in txn.saga.roots:
             if txn.deciding is None:
                 self.prepares.send(txn, txn.steps[step.name])
-        # Arm the deadline after the prepares. Their timers are usually earlier, so one timer
-        # suffices.
+        # Arm the deadline after sending the prepares. Their timers are usually due earlier, in
+        # which case the deadline needs no timer of its own yet.
         self._delivery.arm(txn, txn.deadline_ms)
 
     def on_reply(self, txn: Transaction, reply: Reply) -> None:
@@ -99,7 +99,7 @@ class TwoPhaseCommit:
             self.attempts.review_waits(txn)
 
     def on_due(self, txn: Transaction) -> None:
-        """Handle a transaction's due timer: its deadline, step retries, or the outcome's wait."""
+        """Handle whichever is due: a transaction's deadline, step retries, or delayed outcome."""
         now_ms = self._call.now_ms
         if txn.flow is not None and 0 < txn.flow.due_ms <= now_ms:
             self.prepares.flows.on_due(txn)
@@ -124,7 +124,7 @@ class TwoPhaseCommit:
     def retry_step(
         self, txn: Transaction, progress: StepProgress, *, by_operator: bool = False
     ) -> None:
-        """Send a step's message again, or for the first time if it was held back.
+        """Resend a step's message, or send the message for the first time if it was held back.
 
         When an operator requests the retry, the previous attempt does not count as a timeout or as
         the final attempt.

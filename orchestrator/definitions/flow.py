@@ -37,10 +37,10 @@ class FlowService(Protocol):
 class Flow(Saga, Generic[InputT, ValueT]):
     """A saga written as a deterministic `async def` function, which can loop, branch and wait.
 
-    If the function returns, its successful steps commit. If it raises `Abort`, they roll back.
-    Commits and rollbacks never run the function. A flow also takes the `version`, `deadline_ms`,
-    `business_key`, `rollback_order` and `example` of a `Saga`; the deadline applies until its first
-    wait.
+    If the function returns, its successful steps commit. If the function raises `Abort`, the steps
+    are rolled back. Commits and rollbacks never run the function. A flow also takes the `version`,
+    `deadline_ms`, `business_key`, `rollback_order` and `example` arguments of a `Saga`. The
+    deadline applies until the flow's first wait.
 
     Args:
         name: lower-case letters, digits and _.
@@ -48,10 +48,10 @@ class Flow(Saga, Generic[InputT, ValueT]):
         run: `async def run(tx: Tx, input)`. Its return annotation is the type of `Outcome.value`.
         services: the services that its steps may use.
         events: the events that it may wait for.
-        steps: only steps with `after_abort=True`.
+        steps: fixed steps to perform after an abort; each must have `after_abort=True`.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION, naming the flow and what to write.
+        DefiniteError: E_SAGA_DEFINITION; the message names the flow and says how to fix it.
     """
 
     is_flow: ClassVar[Literal[True]] = True  # type: ignore[assignment]
@@ -89,10 +89,10 @@ class Flow(Saga, Generic[InputT, ValueT]):
         return self.by_event[name]
 
     def encode_value(self, value: Any) -> bytes:
-        """Encode what the function returned.
+        """Encode the return value of the flow's function.
 
         Raises:
-            ValueError: it cannot be stored, or does not fit the return annotation.
+            ValueError: the value cannot be stored, or does not fit the return annotation.
         """
         try:
             if value is None:
@@ -107,7 +107,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
             raise ValueError(f"it cannot be stored: {error}") from None
 
     def read_value(self, payload: bytes) -> ValueT:
-        """Decode what the function returned; raises `ValidationError` if it no longer fits."""
+        """Decode the flow's return value; raise `ValidationError` if it no longer fits its type."""
         value: ValueT = (self.value_codec.decode if self.value_codec else decode_with_types)(
             payload
         )
@@ -159,7 +159,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
         return by_name
 
     def _return_annotation(self) -> Any:
-        """Resolve only the return annotation; the others may use `TYPE_CHECKING` imports."""
+        """Resolve only the return annotation, since other annotations may need `TYPE_CHECKING`."""
         annotation = signature_of(self.run).return_annotation
         if annotation is inspect.Signature.empty:
             return Any

@@ -10,9 +10,11 @@ class BreakerPolicy:
     """When a breaker opens, and how often it probes.
 
     Args:
-        failures: how many different transactions must have failed; 0 = it never opens.
-        silent_ms: how long the service must stay silent after the first timeout. This plus the
-            timeout of an attempt (1 s or more) must exceed the latency of a slow reply.
+        failures: how many different transactions must fail before the breaker opens; 0 disables the
+            breaker.
+        silent_ms: how long the service must stay silent after the first timeout before the breaker
+            opens. The sum of this value and an attempt's timeout (1 s or more) must exceed the
+            latency of a slow reply.
         probe_ms: an open breaker allows a few probes per interval of this length.
     """
 

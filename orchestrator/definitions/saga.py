@@ -75,7 +75,7 @@ if TYPE_CHECKING:
 
 
 class RollbackOrder(Enum):
-    """The order of rollbacks; parallel is suitable if prepares only reserve something."""
+    """The order of rollbacks. Use parallel rollbacks if the prepares only make reservations."""
 
     PARALLEL = "parallel"
     REVERSED = "reversed"
@@ -98,7 +98,7 @@ class AbortReason(msgspec.Struct, frozen=True):
 
 
 class Context(msgspec.Struct, Generic[InputT], frozen=True):
-    """The argument of a request builder, which must be a pure function of it.
+    """The argument of a request builder. The builder must be a pure function of this context.
 
     Write `Context[Order]` to give `input` its type.
 
@@ -135,7 +135,8 @@ class Step:
         name: unique in its saga.
         service: the service that runs it.
         operation: the service's operation; defaults to the step's name.
-        request: builds the request (plain data or a pydantic model) from a `Context`; pure.
+        request: a pure function that builds the request (plain data or a pydantic model) from a
+            `Context`.
         after: names of the steps that must be prepared first; the request can use their results.
         compensation: the name of this step's rollback (release, refund, cancel). `App` requires it
             for a step that prepares, except at a `SerializableService`.
@@ -164,7 +165,8 @@ class Step:
     is_performed: bool = field(init=False, repr=False)
     # The step's label in metrics.
     label: str = field(init=False, repr=False)
-    # The request models of the step's handler. Each `App` that contains the step adds its own.
+    # The request models of the step's handler. Each `App` that contains the step adds the model of
+    # its own handler.
     targets: set[Codec] = field(init=False, repr=False, compare=False, default_factory=set)
 
     def __post_init__(self) -> None:
@@ -229,13 +231,13 @@ class Saga:
         input: pydantic model of the input.
         steps: in any order; each one's `after` says which steps come before it.
         deadline_ms: default time allowed for the decision, 1 ms to 24 h; may be a `timedelta`.
-        business_key: extracts a string from the input, by which `raytx list --key` can find the
-            transaction.
+        business_key: a function that extracts a string from the input. `raytx list --key` finds the
+            transaction by that string.
         rollback_order: parallel, or the reverse of the order of the prepares.
         example: a function that returns the nth sample input (from 0), as plain data or the model.
             The samples must all differ, and any data that they need must be seeded by
-            `App.opening`. `raytx test` and `raytx load` submit them, and they show what an input
-            looks like.
+            `App.opening`. `raytx test` and `raytx load` submit the samples, which also show users
+            what an input looks like.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION, naming the saga and the step.
@@ -244,8 +246,8 @@ class Saga:
     name: str
     input: type[BaseModel]
     steps: Sequence[Step]
-    # This lets type checkers distinguish a saga from a flow, whose input and return value they
-    # check.
+    # This attribute lets type checkers tell a saga from a flow, so that they can check a flow's
+    # input and return value.
     is_flow: ClassVar[Literal[False]] = False
     version: int = 1
     if TYPE_CHECKING:
@@ -271,12 +273,12 @@ class Saga:
     roots: tuple[Step, ...] = field(init=False)
     # The steps that are performed after the commit.
     performs: tuple[Step, ...] = field(init=False)
-    # The steps that are performed after an abort, and then all the other steps.
+    # The steps that are performed after an abort. The next field holds all the other steps.
     abort_performs: tuple[Step, ...] = field(init=False)
     commit_steps: tuple[Step, ...] = field(init=False)
-    # The preparing steps that name a step in `after`.
+    # For each step, the preparing steps that list it in `after`.
     dependents: Mapping[str, tuple[Step, ...]] = field(init=False)
-    # The after_commit steps that name a step in `after`.
+    # For each step, the after_commit steps that list it in `after`.
     followers: Mapping[str, tuple[Step, ...]] = field(init=False)
     # The preparing steps and their services, stored with every commit; see `steps_of`.
     outline: str = field(init=False)
@@ -360,8 +362,8 @@ class Saga:
     def encode_input(self, data: Any) -> bytes:
         """Validate and encode the input as msgpack.
 
-        This also calls the business key function, as the shard will. If that function hangs or
-        exits the process, it then affects the caller instead of the shard.
+        This method also calls the business key function, which the shard will call later. A
+        function that hangs or exits the process thus harms the caller instead of the shard.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
@@ -438,7 +440,7 @@ class Saga:
         return model
 
     def encode_again(self, payload: bytes) -> bytes:
-        """Re-encode a stored input with the current model, or return it as is if that fails."""
+        """Re-encode a stored input with the current model, or return it unchanged on failure."""
         try:
             return fresh_context().run(codec_of(self.input).encode, self.decode_input(payload))[0]
         except Exception:  # noqa: BLE001 - a user's validator may raise anything
@@ -467,7 +469,7 @@ def in_ms(duration: int | timedelta) -> int:
 
 
 def steps_of(outline: str) -> list[Step]:
-    """The steps of a `Saga.outline`: enough to retry their commits, but not to prepare them."""
+    """Build steps from a `Saga.outline`. They can be committed again, but not prepared."""
     return [
         Step(name=name, service=service, request=lambda _: None)
         for name, _, service in (item.partition("@") for item in outline.split())

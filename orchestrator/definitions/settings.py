@@ -1,4 +1,4 @@
-"""The settings of a deployment; every actor gets them as msgpack."""
+"""The settings of a deployment, which every actor receives as msgpack."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ class Settings(_Strict):
         )
         return ServiceLimitsPolicy(self.repeats_per_s, self.repeats_percent, breaker)
 
-    # The name that earlier releases offered.
+    # Earlier releases used this name for `service_limits`.
     flow_control = service_limits
 
     def pack(self) -> bytes:

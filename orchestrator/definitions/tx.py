@@ -1,7 +1,8 @@
 """The API of a flow's function: `Tx`, its events and its exceptions.
 
-Awaiting a step or a wait suspends the function with an `Ask`. `FlowRun` gets the answers from the
-services or from the log, stores them in the objects asked for, and resumes the function.
+Awaiting a step or a wait suspends the flow's function with an `Ask`. `FlowRun` gets the answers
+from the services or from the log, stores each answer in its `FlowStep` or `WaitFor`, and resumes
+the function.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ Pending = Coroutine[object, None, T]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
-# A function that has caught this many `FlowError`s is in a loop that will not end.
+# A function that has caught this many `FlowError`s is assumed to be in an endless loop.
 _MISUSES_MAX = 100
 
 
@@ -93,7 +94,7 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
 
 
 class StepFailed(Abort):
-    """A step was refused or timed out. Unless the flow catches this, it aborts with the code.
+    """A step was refused or timed out. If uncaught, this error aborts the flow with its code.
 
     Attributes:
         code: the code of the service's refusal, or an `ErrorCode`.
@@ -108,7 +109,7 @@ class StepFailed(Abort):
 
 
 class WaitTimeout(Abort):
-    """An event did not arrive in time. Unless the flow catches this, it aborts.
+    """An event did not arrive in time. If uncaught, this error aborts the flow.
 
     Attributes:
         event: the event's name.
@@ -122,10 +123,10 @@ class WaitTimeout(Abort):
 
 
 class FlowError(BaseException):
-    """The function broke a rule of flows. Catching it does not help: the flow has failed.
+    """The flow's function broke a rule of flows. The flow fails even if the error is caught.
 
-    It does not derive from `Exception`, so that a retry loop cannot keep catching it without ever
-    yielding.
+    This class does not derive from `Exception`, so that a retry loop cannot keep catching the error
+    without ever yielding.
     """
 
 
@@ -186,7 +187,7 @@ class Event(Generic[BodyT]):
 
 
 def encode_again(event: Event[Any], payload: bytes) -> bytes:
-    """Like `Event.encode`, for a body that its sender has encoded."""
+    """Like `Event.encode`, but for a body that the sender has already encoded."""
     validate = partial(codec_of(event.model).decode, is_new=True)
     return event._encoded(validate, payload)  # noqa: SLF001 - a class of this module
 
@@ -245,7 +246,7 @@ class Ask(msgspec.Struct):
 
 
 class Asked:
-    """The requests of one execution of a function, and the first rule that it broke."""
+    """The steps and waits that one run of a flow requested, and the run's first broken rule."""
 
     __slots__ = (
         "_counts",
@@ -274,13 +275,15 @@ class Asked:
         self.performs: list[FlowStep] = []
         # Every coroutine that `Tx` has returned or must close, mapped to its call site or step.
         self.awaitables: dict[Coroutine[Any, Any, Any], CallSite | FlowStep] = {}
-        # The steps started by each `gather` that is currently running a branch.
+        # For each `gather` that is currently running a branch, the steps that the `gather` has
+        # started.
         self.gathers: list[list[FlowStep]] = []
         # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow.
         self.fatal: FlowError | None = None
-        # The site of a `gather` that raised after its locking steps had run, which forces an abort.
+        # The call site of a `gather` that raised after its locking steps had run. Such a failure
+        # forces the flow to abort.
         self.failed_gather: CallSite | None = None
         # Whether the function is running now, and is not being closed.
         self.is_running = False
@@ -294,7 +297,7 @@ class Asked:
         self._misuses = 0
 
     def checked(self) -> Asked:
-        """Return self if called from its own function; otherwise fail only the caller."""
+        """Return self if the owning flow is the caller; otherwise fail only the calling flow."""
         if not self.is_running:
             self._count_misuse()
             raise FlowError(
@@ -318,7 +321,7 @@ class Asked:
         branches: Collection[tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
         site: CallSite,
     ) -> None:
-        """Close each branch in its context; if one raises, the rest close with the function."""
+        """Close each branch in its context; after an error, the flow closes the other branches."""
         for branch, _ in branches:
             self.awaitables.setdefault(branch, site)
         was_closing, self.is_closing_branches = self.is_closing_branches, True
@@ -426,8 +429,8 @@ class Asked:
         try:
             payload = encode_request(request, (target.request,))
             if self.has_waited and not self.is_replaying:
-                # Validate here, because a refusal by the service would abort the flow, and a bad
-                # release must only park it.
+                # Validate the request here. A refusal by the service would abort the flow, whereas
+                # a bad release must only park the flow.
                 target.request.decode(payload)
         except ValidationError as error:
             problem = f"the request does not fit {_spelled(target)}: {describe(error)}"
@@ -542,11 +545,11 @@ class Tx:
     def gather(self, *branches: Any) -> Pending[tuple[Any, ...]]:
         """Run steps, or coroutines that await steps, in parallel.
 
-        Branches advance in lockstep: none sends its next step until the current steps of all have
-        been answered. Each has its own context variables and decimal context.
+        Branches advance in lockstep: no branch sends its next step until the current steps of all
+        branches have been answered. Each branch has its own context variables and decimal context.
 
         If a branch raises, `gather` raises the same exception, and the steps of all branches are
-        rolled back at once. If one of them was a locking step, the flow must abort.
+        rolled back at once. If any of those steps was a locking step, the flow must abort.
 
         Returns:
             An awaitable of the branches' results, in the order of the arguments.
@@ -607,7 +610,7 @@ class Tx:
     def wait(
         self, event: Event[BodyT], *, timeout: timedelta | None = None, item: str = ""
     ) -> Pending[BodyT]:
-        """Sleep until an event arrives. The steps so far keep their holds.
+        """Sleep until an event arrives. Earlier steps keep their holds meanwhile.
 
         An event that was sent before the wait began is not lost. Each event satisfies one wait, so
         give each wait for the same kind of event its own `item`.
@@ -636,7 +639,7 @@ class Tx:
         """Sleep until a time, such as `tx.now + timedelta(days=1)`.
 
         Args:
-            when: with a time zone, and at most 90 days after `now`.
+            when: the time to wake. It must have a time zone and be at most 90 days after `now`.
         """
         asked, site = self._asked.checked(), caller_site()
         if not isinstance(when, datetime) or when.utcoffset() is None:
@@ -730,7 +733,7 @@ class Tx:
 
 
 def cause_of(error: BaseException) -> BaseException:
-    """Return the bugs in an exception group from `except*`, or else its first `Abort`."""
+    """Return the errors in an exception group that are bugs, or else the group's first `Abort`."""
     if not isinstance(error, BaseExceptionGroup):
         return error
     return error.split(Abort)[1] or cause_of(error.exceptions[0])

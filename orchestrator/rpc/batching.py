@@ -1,4 +1,4 @@
-"""Batches operations between a client and a server, since a call costs more than an operation.
+"""Batches operations between a client and a server, to spread the cost of each call.
 
 A client sends its queued operations in one call, and queues new ones until that call returns. It
 starts a second call only when a full batch is waiting, or when the first call is slow or merely
@@ -10,8 +10,8 @@ answer comes from a new session (the server restarted, or forgot this client), t
 outstanding operations is unknown. They are idempotent, so the client resends them.
 
 A call that the client has abandoned may still reach the server and take results that nobody
-receives. The server therefore counts the results of a session, and a client that has received fewer
-also resends everything.
+receives. The server therefore reports how many results it has sent in the session. A client that
+has received fewer results resends all outstanding operations.
 """
 
 import asyncio
@@ -50,13 +50,13 @@ Item = TypeVar("Item")
 
 
 class Channel(ABC, Generic[Op, Result]):
-    """The messages that a `BatchingClient` exchanges with its server, and their receiver."""
+    """Defines the messages between a `BatchingClient` and its server, and receives the results."""
 
     # The longest time for which new operations are queued behind a call that is in flight.
     gather_s_max = GATHER_S_MAX
     # Returns the key that identifies an operation and its results. A newer operation replaces an
-    # older one with the same key. This is an `attrgetter`, which is faster than calling a method
-    # for every message.
+    # older one with the same key. An `attrgetter` is used because it is faster than calling a
+    # method for every message.
     key: Callable[[Op | Result], Hashable]
 
     @abstractmethod
@@ -85,7 +85,8 @@ class Channel(ABC, Generic[Op, Result]):
     def finishes(self, _operation: Op, /) -> bool:
         """Return whether an operation finishes existing work rather than starting new work.
 
-        Unless urgent, it may be deferred briefly. It has priority when a batch overflows.
+        Such an operation may be deferred briefly unless it is urgent, and has priority when a batch
+        overflows.
         """
         return False
 
@@ -119,9 +120,9 @@ class BatchingClient(Generic[Op, Result]):
         self._carrying: dict[int, list[Op]] = {}
         # A moving average of the duration of calls that carry operations.
         self._round_s = GATHER_S_MIN
-        # The batch of a call that now only collects results. The server answers its oldest call
-        # first, so an earlier collecting call has already taken this batch's results. New
-        # operations do not wait for this call.
+        # The batch of a call that is now only collecting results. The server answers a client's
+        # oldest call first, so an earlier collecting call has already taken this batch's results.
+        # New operations do not wait for this batch's call.
         self._collector: list[Op] | None = None
         # Whether a caller is waiting for an operation that has not been sent yet.
         self._urgent = False
@@ -197,7 +198,7 @@ class BatchingClient(Generic[Op, Result]):
         self._pump()
 
     def _send_beside(self) -> None:
-        """Start a second call for operations that have waited long enough behind the first."""
+        """Start a second call for operations that have waited too long for the first call."""
         self._gathered = None
         is_usable = not self._closed and not self._broken
         if self._unsent and is_usable and len(self._calls) < CALLS_IN_FLIGHT:
@@ -231,8 +232,8 @@ class BatchingClient(Generic[Op, Result]):
     def _ended(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
         tally = self._tally
-        # Results count as lost only when no call is in flight, since its answer may still contain
-        # them.
+        # Results count as lost only when no call is in flight, because the answer to such a call
+        # may still contain them.
         if tally.received < tally.sent and not self._calls:
             tally.received = tally.sent
             self._send_again()
@@ -283,8 +284,8 @@ class BatchingClient(Generic[Op, Result]):
                 if self._unsent:
                     self._unsent.pop(key, None)
         if session_id and session_id != self._session_id:
-            # A new session knows only this call. Other calls in flight will report their own
-            # session when they return.
+            # A new session knows only the operations of this call. Other calls in flight will
+            # report their own session when they return.
             if self._session_id:
                 self._send_again(but=itertools.chain(batch, *self._carrying.values()))
             self._session_id = session_id
@@ -306,8 +307,8 @@ class BatchingClient(Generic[Op, Result]):
     async def _reconnect(self, error: IndefiniteError) -> None:
         """Probe until the server answers, then resend all outstanding operations.
 
-        Only one of the failed calls does this. A probe that does not fail promptly was accepted,
-        and is being held because its operation is slow.
+        If several calls have failed, only one of them reconnects. A probe that does not fail
+        promptly counts as accepted, because the server holds a call while its operation is slow.
         """
         if self._broken:
             return
@@ -353,9 +354,10 @@ class _Peer(Generic[Result]):
 class BatchingServer(Generic[Result]):
     """Holds each client's ready results and waiting calls, on one event loop.
 
-    A session lasts from a client's first call until the server forgets the client. Answers name the
-    session, so the client notices when its earlier operations are forgotten. While `busy`, a batch
-    is being made durable; results are imminent, so a newer call does not release an older one.
+    A session lasts from a client's first call until the server forgets the client. Every answer
+    names the session, so the client notices when the server has forgotten its earlier operations.
+    `busy` is true while a batch is being made durable. Results are imminent then, so a newer call
+    does not make an older call return.
     """
 
     def __init__(
@@ -368,7 +370,7 @@ class BatchingServer(Generic[Result]):
         self._peers: dict[str, _Peer[Result]] = {}
 
     def open(self, peer_name: str) -> None:
-        """Register a client before its operations are handled, so that early refusals reach it."""
+        """Register a client before handling its operations, so that it receives early refusals."""
         if peer_name not in self._peers:
             now_s = asyncio.get_running_loop().time()
             self._drop_idle(now_s)
@@ -387,8 +389,8 @@ class BatchingServer(Generic[Result]):
     async def collect(self, peer_name: str, *, empty: bool = False) -> list[Result]:
         """Return a client's results as soon as there are any.
 
-        Returns nothing if the client makes a newer call, after `HOLD_S_MAX`, or at once if this is
-        its first call and is `empty` of operations.
+        The result is empty if the client makes a newer call, or if `HOLD_S_MAX` passes. A client's
+        first call returns at once if it has no operations (`empty`).
         """
         loop = asyncio.get_running_loop()
         self.open(peer_name)
@@ -420,7 +422,7 @@ class BatchingServer(Generic[Result]):
                 waiter.set_result(self._portion(peer))
 
     def idle(self) -> None:
-        """End the batch, and release older calls without results so that their clients can send."""
+        """End the batch, and let older calls return empty, so that their clients can send again."""
         self.busy = False
         for peer in self._peers.values():
             self._release_older(peer)

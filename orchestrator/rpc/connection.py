@@ -50,8 +50,9 @@ class FallbackPort(ActorPort, Protocol):
 class SocketTransport:
     """The connections of one event loop to the actors of one deployment.
 
-    `fallback` makes ports that look up an actor's address and carry calls that cannot use a socket.
-    `refused` counts, by reason, the connections closed because of an invalid answer.
+    `fallback` creates the ports that look up an actor's address and that carry the calls that
+    cannot use a socket. `refused` counts, by reason, the connections closed because of an invalid
+    answer.
     """
 
     def __init__(
@@ -80,12 +81,12 @@ class SocketTransport:
 
 
 class SocketPort:
-    """Calls one method over a socket or through the fallback, whose timeout applies to both."""
+    """Calls one method over a socket or the fallback port, with the fallback port's timeout."""
 
     def __init__(self, connection: _ActorConnection, name: str, fallback: FallbackPort) -> None:
         self._connection, self._name, self._fallback = connection, name, fallback
-        # Calls use the fallback until this time, which is set when an answer is too long for a
-        # frame.
+        # Calls use the fallback port until this time. The time is set when an answer is too long
+        # for a frame.
         self._fallback_until_s = 0.0
 
     def __repr__(self) -> str:
@@ -107,14 +108,14 @@ class SocketPort:
             self._fallback_until_s = time.monotonic() + FALLBACK_S
             raise
         except TimeoutError:
-            # The process may be suspended and have been replaced elsewhere, so ask Ray for the
-            # address again.
+            # The actor's process may be suspended, and a replacement may be running elsewhere, so
+            # ask Ray for the address again.
             session.end()
             raise _unreachable(self._connection.actor, "did not answer in time") from None
 
 
 class _TooLongError(IndefiniteError):
-    """The call was executed, but no frame can hold its answer."""
+    """The call was executed, but its answer is too long for a frame."""
 
 
 class _ActorConnection:
@@ -165,7 +166,7 @@ class _ActorConnection:
 
 
 class Session(asyncio.Protocol):
-    """One connection and its pending calls; `ended` is called once, when it closes."""
+    """One connection and its pending calls; `ended` is called once, when the connection closes."""
 
     def __init__(
         self,
@@ -182,7 +183,7 @@ class Session(asyncio.Protocol):
         self.open = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Accept calls from now on, unless another user's process listens there."""
+        """Accept calls from now on, unless the peer is another user's process."""
         # uvloop's transports do not inherit from asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         _SESSIONS.add(self)
@@ -237,7 +238,7 @@ class Session(asyncio.Protocol):
         self._transport.abort()
 
     def leave_to_parent(self) -> None:
-        """After a fork, release the child's socket, so that the parent can still close it."""
+        """Release a forked child's copy of the socket, so the parent can end the connection."""
         number = self._transport.get_extra_info("socket").fileno()
         if self.open and number >= 0:
             nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)

@@ -35,7 +35,7 @@ class FrameError(Exception):
 
 
 class Handshake(msgspec.Struct, frozen=True, array_like=True):
-    """Names the actor's incarnation; the token proves that the address came through Ray."""
+    """The first frame, with the actor's incarnation and a token that was obtained through Ray."""
 
     schema: int
     incarnation: str
@@ -62,7 +62,7 @@ class Response(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrameBuffer:
-    """Splits incoming bytes into frames, rejecting a frame over `bytes_max` before reading it."""
+    """Splits incoming bytes into frames, and rejects a frame whose length exceeds `bytes_max`."""
 
     __slots__ = ("_data", "bytes_max")
 
@@ -71,7 +71,7 @@ class FrameBuffer:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yield the bodies of the complete frames; `bytes_max` may change between them."""
+        """Yield the bodies of the complete frames; `bytes_max` may change between frames."""
         # Usually the data is exactly one frame.
         if not self._data and self._length(data) == len(data):
             yield data[_LENGTH_BYTES:]
@@ -99,7 +99,7 @@ class FrameBuffer:
 
 
 def detect_lost_host(transport: asyncio.Transport) -> None:
-    """Notice within seconds that a host is gone; TCP alone takes a quarter of an hour."""
+    """Make a socket detect a lost host within seconds, instead of TCP's usual 15 minutes."""
     sock = transport.get_extra_info("socket")
     if sock.family == socket.AF_UNIX:
         return

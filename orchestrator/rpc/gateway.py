@@ -22,8 +22,8 @@ from raytx.orchestrator.wire.address import ActorAddress
 # The gateway allows larger frames, because it carries payloads that are too long for a connection
 # between actors.
 FRAME_BYTES_MAX = 2**31 - 1
-# If the program that started an embedded deployment has not connected within this time, it is
-# assumed to have died.
+# The program that started an embedded deployment is assumed to have died if it has not connected
+# within this time.
 FIRST_USER_S_MAX = 30.0
 
 
@@ -36,12 +36,12 @@ class ForwardedCall(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Gateway:
-    """Serves clients on its own thread.
+    """Serves a deployment's clients on a dedicated thread.
 
     A user is a client that has called `stay` and is still connected. `unused` is called when the
-    last user leaves, or if none arrives; later users are refused. `statuses` and `scrape` take a
-    timeout in seconds. With `for_any_host` it listens on the node's address instead of a Unix
-    socket.
+    last user leaves, or if no user arrives in time. New users are refused after that. `statuses`
+    and `scrape` take a timeout in seconds. If `for_any_host` is true, the gateway listens on the
+    node's address instead of a Unix socket.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class Gateway:
         return b""
 
     async def _leave(self, _pid: int) -> bytes:
-        """Return whether this user's leaving stops the deployment; if so, refuse new users."""
+        """Return whether the deployment stops when this user leaves; if so, refuse new users."""
         ends = self._unused is not None and self._users.total() <= 1
         if ends:
             self._end()

@@ -63,7 +63,7 @@ class UnknownEffectError(IndefiniteError):
 
 
 class HttpAnswer(NamedTuple):
-    """An answer, decompressed. Content over `RESULT_BYTES_MAX` is cut off soon after that limit."""
+    """A decompressed HTTP response, whose content is truncated soon after `RESULT_BYTES_MAX`."""
 
     status: int
     headers: Mapping[str, str]
@@ -84,7 +84,7 @@ class HttpAnswer(NamedTuple):
 
     @property
     def is_replay(self) -> bool:
-        """Whether the server says that it stored this answer for the request's idempotency key."""
+        """Whether the server marked this answer as the stored reply to an idempotent request."""
         return self.headers.get("Idempotent-Replayed", "").lower() == "true"
 
     def json_object(self) -> dict[str, Any]:
@@ -109,10 +109,10 @@ class HttpAnswer(NamedTuple):
 
 
 class Connections:
-    """Reusable connections to one URL; a user and password in it become Basic authentication.
+    """Reusable connections to one URL. Credentials in the URL are sent as Basic authentication.
 
-    This uses the transport of httpx2 without its client, so there are no cookies, redirects,
-    passwords from `.netrc` or logged URLs. A given `transport` also replaces the proxy setting.
+    This class uses the transport of httpx2 without its client, so there are no cookies, redirects,
+    passwords from `.netrc` or logged URLs. If `transport` is given, the proxy setting is ignored.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Connections:
 
     @property
     def origin(self) -> str:
-        """Scheme, host and port, for messages: the rest of the URL may contain secrets."""
+        """The scheme, host and port. Messages omit the rest of the URL, which may hold secrets."""
         parts = urlsplit(self._url)
         return f"{parts.scheme}://{parts.netloc}"
 
@@ -197,7 +197,8 @@ class Connections:
 class Signer:
     """Signs messages as Standard Webhooks specifies (https://www.standardwebhooks.com).
 
-    The secret is `whsec_` and at least 24 random bytes in base64; any other raises E_CONFIG.
+    The secret must be `whsec_` followed by at least 24 random bytes in base64. Any other value
+    raises E_CONFIG.
     """
 
     def __init__(self, secret: str) -> None:
@@ -307,7 +308,7 @@ async def _exchange(transport: httpx2.AsyncBaseTransport, request: httpx2.Reques
 
 
 def _decompressed(content: bytes) -> bytes:
-    """Decompress the content. Damaged content becomes empty, since the status may be enough."""
+    """Decompress the content. Damaged content yields b"", since the status may still suffice."""
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
             return file.read(RESULT_BYTES_MAX + 1)

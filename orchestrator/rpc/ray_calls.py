@@ -18,9 +18,10 @@ from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort, SharedCall
 
 
 class RayPort:
-    """Calls one method of a named actor, which is looked up again after every failure.
+    """Calls one method of a named actor, and looks the actor up again after every failure.
 
-    After `timeout_s` the outcome counts as unknown; with None, the other side sets the limit.
+    A call's outcome counts as unknown after `timeout_s`. If `timeout_s` is None, the called actor
+    sets the time limit.
     """
 
     def __init__(

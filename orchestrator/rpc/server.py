@@ -45,14 +45,15 @@ _CREDENTIALS = struct.Struct("3i")
 
 
 class Endpoint:
-    """Listens for one incarnation of an actor, starting when its address is first requested.
+    """The listener of one actor incarnation. It starts when its address is first requested.
 
     The address and token are handed out through Ray, so only processes that Ray admitted can
     connect. Each incarnation has its own token. Within a host, the peer's user is checked too.
 
-    Each of `methods` takes bytes or a number, and returns bytes. A request over `frame_bytes_max`
-    closes the connection, and a longer answer is refused. `refused` counts, by reason, the actor's
-    incoming and outgoing connections that were closed for a protocol violation.
+    Each of `methods` takes bytes or a number, and returns bytes. A request longer than
+    `frame_bytes_max` closes the connection, and an answer longer than that limit is refused.
+    `refused` counts, by reason, the actor's incoming and outgoing connections that were closed for
+    a protocol violation.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class Endpoint:
         self.incarnation, self.token = uuid.uuid4().hex, secrets.token_bytes(32)
         self.unauthenticated, self.closed = 0, False
         self.sessions: set[_Session] = set()
-        # There is one server for this host and one for other hosts.
+        # There is one server for callers on this host, and one for callers on other hosts.
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}
 
     async def address(self, host: str) -> bytes:
@@ -105,7 +106,8 @@ class Endpoint:
             with contextlib.suppress(OSError):
                 server = await listening
                 # asyncio leaks an accepted socket if the server closes before the socket's
-                # transport exists, so stop accepting a few loop iterations earlier.
+                # transport exists. Therefore stop accepting connections a few loop iterations
+                # before closing the server.
                 for listener in server.sockets:
                     asyncio.get_running_loop().remove_reader(listener.fileno())
                 for _ in range(3):
@@ -131,8 +133,8 @@ class Endpoint:
 
     @property
     def _path(self) -> str:
-        # Use an abstract address rather than a file. It disappears with the process, and is visible
-        # only in its network namespace.
+        # Use an abstract address rather than a file, because an abstract address disappears with
+        # the process and is visible only in the process's network namespace.
         return f"\0raytx-{self.incarnation}"
 
     async def _listen(self, *, same_host: bool) -> asyncio.Server:
@@ -178,7 +180,7 @@ class _Session(asyncio.Protocol):
             self._refuse(error.reason)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Cancel the calls of this connection: their answers cannot be sent."""
+        """Cancel the calls of this connection, because their answers can no longer be sent."""
         self._end_handshake()
         self._endpoint.sessions.discard(self)
         for call in self._calls:

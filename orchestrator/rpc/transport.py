@@ -69,7 +69,7 @@ class MakePort(Protocol):
 
 
 class SharedCall(Generic[T]):
-    """Shares one call among all concurrent callers, none of which can cancel it."""
+    """Shares one call among all concurrent callers. No caller can cancel the shared call."""
 
     def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
         self._call = call
@@ -109,7 +109,7 @@ class RemoteLog:
         self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
 
     async def append(self, request: AppendRequest) -> AppendReply:
-        """Append a batch; after a failure it may be durable, so retry the same batch."""
+        """Append a batch. A failed append may still be durable, so retry with the same batch."""
         return _APPEND.decode(await self._append.call(encode(request)))
 
     async def take(self, request: TakeRequest) -> TakeReply:
@@ -133,7 +133,7 @@ class RemoteLog:
         return await self._load_in_parts(LoadRequest([], transactions, sleepers_by_id=True))
 
     async def _load_in_parts(self, request: LoadRequest) -> list[Any]:
-        """Load in parts, halving each request whose answer the log reports as too large."""
+        """Load transactions in parts, halving a request whenever its answer would be too large."""
         found: list[Any] | None = _LOADED.decode(await self._load.call(encode(request)))
         if found is not None:
             return found
@@ -173,8 +173,8 @@ class RemoteOwners:
     async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Ask the owning shards what to do with rows that are in doubt.
 
-        A shard that does not answer delays the others by at most `INQUIRE_S_MAX`, and the service
-        asks again later. This raises only if no shard answers.
+        A shard that does not answer delays the other shards' answers by at most `INQUIRE_S_MAX`,
+        and the service asks that shard again later. An error is raised only if no shard answers.
         """
         answers, silent = await self._ask(inquiries, self._shard_of)
         if silent and not answers:
@@ -190,7 +190,7 @@ class RemoteOwners:
         return answers
 
     async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
-        """Like `ask`, for the holders of contended locks, which is routine and frequent.
+        """Like `ask`, but for the frequent, routine inquiries about holders of contended locks.
 
         Owners are looked up only once, and a missing answer causes no error or warning. If an owner
         has changed, `ask` finds out when the holder's row becomes overdue.
@@ -198,7 +198,7 @@ class RemoteOwners:
         return (await self._ask(inquiries, self._known_shard_of))[0]
 
     async def position(self) -> Position:
-        """Return the log's present position; raises `IndefiniteError` if it does not answer."""
+        """Return the log's current position; raise `IndefiniteError` if the log does not answer."""
         return msgspec.msgpack.decode(await self._position.call(b""), type=Position)
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:

@@ -28,7 +28,7 @@ from raytx.orchestrator.telemetry.watchdog import Watchdog
 # Python's default thresholds suit small programs, and would trigger hundreds of collections per
 # second here.
 GC_THRESHOLDS = (100_000, 50, 100)
-# How often an actor whose data is on a server confirms that it is still the owner.
+# How often an actor whose store is on a database server confirms that it still owns the store.
 CONFIRM_EVERY_S = 2.0
 OPEN_RETRY_S = 1.0
 
@@ -80,9 +80,9 @@ class Process:
 class Actor:
     """An asynchronous Ray actor that opens its store in the background, and then serves.
 
-    Its state is "recovering", then "serving", or "refused" if it cannot use its data. `deployment`
-    is the Ray namespace, `settings` comes from `Settings.pack`, and `methods` are those that other
-    processes may call over a socket.
+    The actor's state is "recovering" at first. The state then becomes "serving", or "refused" if
+    the actor cannot use its data. `deployment` is the Ray namespace. `settings` comes from
+    `Settings.pack`. `methods` lists the methods that other processes may call over a socket.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class Actor:
             self._spawn(export(self._name, self._deployment, self._metrics, every_ms))
 
     async def _serves(self) -> bool:
-        """Wait until the actor has opened its store, but no longer than a call may be held."""
+        """Wait until the actor has opened its store, up to the time limit for holding a call."""
         try:
             await asyncio.wait_for(self._opened.wait(), HOLD_S_MAX)
         except TimeoutError:
@@ -145,7 +145,7 @@ class Actor:
         return self._state == "serving"
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a background task; if it fails, the actor fails too."""
+        """Run a background task whose failure also fails the actor."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -172,7 +172,7 @@ class Actor:
         self._detail = f"the database is temporarily unavailable: {failure}"
 
     async def _confirm_regularly(self, confirm: Callable[[], Awaitable[object]]) -> None:
-        """Check ownership even when idle, since a successor or a failover may have ended it."""
+        """Check ownership even when idle, in case a successor took over or a failover occurred."""
         while True:
             await asyncio.sleep(CONFIRM_EVERY_S)
             await confirm()
@@ -181,7 +181,7 @@ class Actor:
         self._exit(error)
 
     def _exit(self, error: BaseException) -> None:
-        """Exit the process: its memory may be inconsistent, but the durable state is not."""
+        """Exit the process, whose memory may be inconsistent. The durable state stays valid."""
         try:
             self._log_failure(f"{type(error).__name__}: {error}", error)
         finally:

@@ -37,7 +37,8 @@ class App:
             (saga name, input). `raytx.testing` and `raytx load --workload MODULE:SAGA` run them.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION, naming saga, step and service.
+        DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the saga, step
+            and service.
     """
 
     services: Sequence[Participant]
@@ -152,7 +153,7 @@ class App:
             step.targets.add(operation.request_codec)
 
     def _check_locks(self, saga: Saga) -> None:
-        """Refuse a saga in which a restart would have to undo a compensating step."""
+        """Refuse a saga in which a restart after a wound would have to undo a compensating step."""
         plan = lock_plan(saga, self.serializable)
         for step in saga.prepares:
             if step.name in plan.locking and (between := plan.gated & saga.ancestors[step.name]):
@@ -210,8 +211,8 @@ def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
 def load_app(path: str) -> App:
     """Import an app by `package.module:attribute`.
 
-    From now on, handlers, builders and validators run under the decimal context that its module
-    has set.
+    From now on, handlers, builders and validators run under the decimal context that the app's
+    module has set.
 
     Raises:
         DefiniteError: E_CONFIG, saying what could not be found.

@@ -1,9 +1,9 @@
-"""The event loop to which an app's asyncio clients bind, and on which its handlers later run.
+"""The event loop that an app's asyncio clients bind to, and that later runs the app's handlers.
 
-An app is imported like any Python module, with no loop running, so it may call `asyncio.run`.
-Meanwhile this loop is the thread's current one, which is enough for clients such as grpc.aio.
-Others, such as aiohttp, insist on a running loop. Code that fails for this reason is run a second
-time, with the loop marked as running.
+An app is imported like any Python module, with no loop running, so the app may call `asyncio.run`.
+During the import, the app loop is the thread's current loop, which is enough for clients such as
+grpc.aio. Other clients, such as aiohttp, require a running loop. Code that fails for lack of a
+running loop is run a second time, with the app loop marked as running.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ T = TypeVar("T")
 _lock = threading.RLock()
 # This list holds at most one loop.
 _loops: list[asyncio.AbstractEventLoop] = []
-# The loops inherited from parent processes. Closing one would also unregister its sockets in the
-# parent.
+# The loops inherited from parent processes. They are kept open, because closing an inherited loop
+# would also unregister its sockets in the parent.
 _inherited: list[asyncio.AbstractEventLoop] = []
 
 
 def call_with_app_loop(work: Callable[[], T]) -> T:
-    """Call an app's setup code; a loop that is running in this thread is hidden from it."""
+    """Call an app's setup code, hiding any event loop that is running in this thread."""
     with _as_current(), as_running(None):
         try:
             return work()
@@ -40,7 +40,7 @@ def call_with_app_loop(work: Callable[[], T]) -> T:
 
 
 def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a constructor; if a loop is running already, its clients bind to that one."""
+    """Decorate a constructor so that its clients bind to the app loop, unless a loop is running."""
 
     @wraps(constructor)
     def construct(*args: Any, **kwargs: Any) -> None:
@@ -51,13 +51,13 @@ def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
 
 
 def run_on_app_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to completion; like `asyncio.run`, not within a running loop."""
+    """Run a coroutine to completion. Like `asyncio.run`, this cannot be used in a running loop."""
     with _lock:
         return _app_loop().run_until_complete(work)
 
 
 def take_app_loop() -> asyncio.AbstractEventLoop:
-    """Hand the loop over to the caller, who runs and closes it."""
+    """Hand the app loop over to the caller, which must run and close the loop."""
     with _lock:
         _app_loop()
         return _loops.pop()
@@ -73,12 +73,13 @@ def _app_loop() -> asyncio.AbstractEventLoop:
 
 @contextmanager
 def _as_current() -> Iterator[None]:
-    """Make a loop current. It stays current if none was, as setting None stops loop creation."""
+    """Make the app loop current, and afterwards restore the previous loop if there was one."""
     before, loop = _current_loop(), _app_loop()
     asyncio.set_event_loop(loop)
     try:
         yield
     finally:
+        # Do not restore None, because that would keep asyncio from creating a loop on demand.
         if before not in (None, loop):
             asyncio.set_event_loop(before)
 
@@ -111,7 +112,7 @@ def as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
 
 
 def _replace_after_fork() -> None:
-    """Replace the inherited loop, or the processes would consume each other's wake-ups."""
+    """Replace the inherited loop, so that parent and child do not consume each other's wake-ups."""
     if _loops:
         _inherited.append(_loops.pop())
         # Newer Pythons have already forgotten the parent's current loop.

@@ -1,7 +1,7 @@
 """Compares the fields of a saga's input in this process with those in the deployment.
 
-The app may have been edited after one of the two imported it. pydantic ignores fields that a model
-does not have, so such a field would be lost silently.
+The two may differ if the app was edited after one side imported it. pydantic ignores fields that a
+model does not have, so a field that only one side knows would be lost silently.
 """
 
 import dataclasses
@@ -17,14 +17,14 @@ from raytx.orchestrator.errors import DefiniteError, invalid_input
 # Maps each model or dict in an input to its fields, and each field to the models or dicts that it
 # may hold. This is a graph, because mutually recursive models have too many paths to list.
 Shape = dict[str, dict[str, list[str]]]
-# The name of the entry that holds the input itself, and of its only field.
+# The name of the shape's entry for the input as a whole, and the name of that entry's only field.
 _ROOT = ""
 # This field name matches every key of a dict.
 _ANY_KEY = "*"
 
 
 def shape_of(saga: Saga) -> Shape:
-    """Return the shape of the input, with fields by name and by alias; empty without a schema."""
+    """Return the input's shape, with field names and aliases; empty if the model has no schema."""
     try:
         schemas = [saga.input.model_json_schema(by_alias=by_alias) for by_alias in (True, False)]
     except Exception:  # noqa: BLE001 - a type of the user's without a schema
@@ -45,7 +45,7 @@ class FieldCheck:
         return bool(self._ours and self._theirs) and self._ours != self._theirs
 
     def check(self, data: BaseModel | Mapping[str, Any]) -> None:
-        """Raise E_INVALID_INPUT if one side would drop a field of the input."""
+        """Raise E_INVALID_INPUT if this process or the deployment would drop an input field."""
         # If the input contains itself, validation reports that later.
         with suppress(RecursionError):
             self._check(data, (), self._ours[_ROOT][_ROOT], self._theirs[_ROOT][_ROOT])
@@ -80,7 +80,7 @@ class FieldCheck:
 
 
 def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:
-    """Yield each member's name and value, and a flag that is False if it has its default."""
+    """Yield each member's name, its value, and a flag that is False for a default value."""
     if isinstance(data, BaseModel):
         for name, value in BaseModel.__iter__(data):
             yield name, value, name in data.model_fields_set
@@ -91,7 +91,7 @@ def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:
 
 
 def _held(shape: Shape, models: list[str], key: str) -> list[str] | None:
-    """Return the models that a field may hold, or None if none of these models has the field."""
+    """Return the models that a field may hold, or None if no given model has the field."""
     found = (shape[model].get(key, shape[model].get(_ANY_KEY)) for model in models)
     known = [held for held in found if held is not None]
     return list({name for held in known for name in held}) if known else None
@@ -120,7 +120,7 @@ def _fields(schema: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 def _objects(
     schema: Any, name: str, unvisited: dict[str, Any]
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the possible object types of a value or its items; unnamed ones are called `name`."""
+    """Yield the possible object types of a value or its items, using `name` for unnamed types."""
     if not isinstance(schema, dict):
         return
     model = str(schema.get("$ref", "")).rpartition("/")[2]

@@ -1,4 +1,4 @@
-"""Remembers which deployment this actor belongs to, for clients that its handlers open."""
+"""Remembers which deployment this actor belongs to, so that handlers can open clients to it."""
 
 _namespace = ""
 

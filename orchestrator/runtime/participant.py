@@ -77,7 +77,7 @@ class LockedStep(msgspec.Struct, frozen=True):
     # The step in the form of a PREPARED ledger row.
     row: LedgerRow
     execution: int
-    # The order in which this step ran, among the transaction's steps at this service.
+    # The position of this step among the steps that the transaction ran at this service.
     position: int
     # Maps each key to "shared", "exclusive" or "insert". None stands for the set of all keys.
     locks: dict[str | None, str]
@@ -114,7 +114,7 @@ class LedgerReader(Protocol):
         """
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
-        """Yield all lock rows, or one transaction's, in id order; `rows` does not have them."""
+        """Yield all lock rows, or one transaction's, in id order. `rows` omits lock rows."""
 
     def audit(self) -> ServiceAudit:
         """Run the service's own checks over state and ledger of this snapshot."""
@@ -134,10 +134,10 @@ class Participant(Protocol):
     is_serializable: bool
 
     def operations(self) -> Mapping[str, bool]:
-        """Return the operations by name: True for those that prepare, False for performs.
+        """Map each operation's name to True if the operation prepares, or False if it is a perform.
 
-        An operation that prepares has a commit and a rollback too, unless the service is
-        serializable: its `transact_x` operations are all True.
+        An operation that prepares also has a commit and a rollback handler. The exception is a
+        serializable service, whose `transact_x` operations map to True but have neither handler.
         """
 
     def external_operations(self) -> set[str]:
@@ -166,7 +166,7 @@ class Participant(Protocol):
 
 
 def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None:
-    """Refuse a `SqlService` in a setting where its tables cannot exist.
+    """Refuse a `SqlService` in an environment where the service's own tables cannot exist.
 
     Raises:
         DefiniteError: E_CONFIG, naming the service; the message ends with the consequence.
@@ -198,7 +198,7 @@ class ParticipantSpec(msgspec.Struct, frozen=True):
 
 
 class Mail(NamedTuple):
-    """An encoded `ReplyBatch` that one call of `turn` sends to one peer."""
+    """An encoded `ReplyBatch` that one call of `LocalParticipant.turn` sends to one peer."""
 
     peer: str
     payload: bytes
@@ -231,8 +231,8 @@ Watch = Callable[[HandlerCall, Callable[[], Any]], Any]
 class LocalParticipant(Protocol):
     """A service running in this process on a journal, with the real handlers, ledger and rules.
 
-    It has no threads: the test calls `turn` while it is `busy`, and `answer` for every key in
-    `asked`.
+    The service has no threads. Instead, the test calls `turn` while `busy` is true, and calls
+    `answer` for every key in `asked`.
     """
 
     @property
@@ -262,7 +262,7 @@ class LocalParticipant(Protocol):
         """Receive an encoded `CommandBatch`."""
 
     def turn(self, wall_ms: int, now_ms: int) -> list[Mail]:
-        """Handle the waiting messages as one batch; everything that it returns is durable.
+        """Handle the waiting messages as one batch, and return replies that are already durable.
 
         Args:
             wall_ms: Unix ms.
@@ -274,4 +274,4 @@ class LocalParticipant(Protocol):
         """
 
     def answer(self, key: tuple[str, str]) -> None:
-        """Let an external call return, and handle the messages that were waiting for it."""
+        """Let an external call return, and handle the messages that were waiting for that call."""

@@ -1,6 +1,7 @@
 """A shard: runs a coordinator as a Ray actor.
 
-All rules are in `raytx.orchestrator.core`. This file moves bytes, waits for the log and keeps time.
+All protocol rules are in `raytx.orchestrator.core`. This module only passes messages, waits for the
+log, and supplies the time.
 """
 
 # ruff: noqa: SLF001 - `ServiceChannel` is a part of the shard
@@ -75,8 +76,8 @@ if TYPE_CHECKING:
 
 # How often the shard checks whether the database is back, while it is refusing submits.
 DATABASE_POLL_S = 0.2
-# If a wounded transaction is not in memory, it is looked up only when the wound is repeated after
-# this delay.
+# If a wounded transaction is not in memory, the shard looks it up in the log only when the wound is
+# repeated after this delay.
 WOUND_REPEAT_MS = 100
 # The maximum number of lock waits that the status lists.
 LOCK_WAITS_MAX = 1_024
@@ -106,7 +107,7 @@ class ShardSpec(msgspec.Struct, frozen=True):
 
 
 class Shard(Actor):
-    """The shard's actor. Its constructor starts recovery, so a restart needs no outside help."""
+    """The shard's actor. The constructor starts recovery, so a restart needs no extra call."""
 
     def __init__(self, spec: ShardSpec, process: Process | None = None) -> None:
         methods = {"exchange": self.exchange, "inquire": self.inquire}
@@ -123,7 +124,8 @@ class Shard(Actor):
         )
         self._services: dict[str, BatchingClient[Command, Reply]] = {}
         self._exempt: list[str] = []
-        # The highest log sequence that this shard has seen, and the history that it belongs to.
+        # The highest log sequence that this shard has seen, and the database history of that
+        # sequence.
         self._stamp, self._history = 0, ""
         self._clock_base_ms = self._process.wall_ms() - round(self._process.monotonic_s() * 1_000)
         self._timer: asyncio.TimerHandle | None = None
@@ -144,7 +146,7 @@ class Shard(Actor):
         return f"Orchestrator(shard={self._spec.index})"
 
     async def exchange(self, payload: bytes) -> bytes:
-        """Handle a client's requests: msgpack of `ClientBatch` to msgpack of `OutcomeBatch`."""
+        """Take a client's `ClientBatch` and return an `OutcomeBatch`, both encoded as msgpack."""
         batch = _CLIENT_BATCH.decode(payload)
         self._clients.open(batch.client)
         if self._state != "serving" and not await self._serves():
@@ -164,8 +166,8 @@ class Shard(Actor):
     async def inquire(self, payload: bytes) -> bytes:
         """Answer a service's inquiries with a commit or rollback for each decided row.
 
-        The answer is a `CommandBatch`. It has no command for undecided rows, so the service asks
-        about them again.
+        The answer is a `CommandBatch`. The batch has no command for undecided rows, so the service
+        asks about those rows again.
         """
         if self._state != "serving":
             return encode(CommandBatch(SCHEMA_VERSION, "", "", []))
@@ -179,8 +181,8 @@ class Shard(Actor):
         if any(inquiry.execution for inquiry in mine):
             self._apply(self._core.wound(mine, self._now_ms()))
         commands, absent = self._core.inquire(mine)
-        # A wound for a transaction that is not in memory has usually just raced with its commit, so
-        # wait until the wound is repeated.
+        # If a wounded transaction is not in memory, it has usually just committed. Look it up only
+        # if the wound is repeated.
         absent = [
             i for i in absent if not i.wound or self._wounded.still_unknown(i, self._now_ms())
         ]
@@ -202,7 +204,7 @@ class Shard(Actor):
         """Stop admitting new transactions for a while.
 
         Args:
-            lease_ms: for how long; 0 to admit transactions again.
+            lease_ms: how long to refuse new transactions; 0 admits them again at once.
 
         Returns:
             The number of open transactions as msgpack, or nil if this shard is not serving yet.
@@ -403,8 +405,8 @@ class Shard(Actor):
         for reply_to, outcome in outcomes:
             by_peer.setdefault(reply_to.peer, []).append(outcome)
             if outcome.status is _REJECTED:
-                # Keep only the messages of temporary refusals, because others may quote the
-                # caller's input.
+                # Keep a refusal's message only if the refusal is temporary, because other messages
+                # may quote the caller's input.
                 why = outcome.message if outcome.retry_after_ms else ""
                 self._meter.rejected(outcome.code, why)
             if debug:
@@ -446,7 +448,8 @@ class Shard(Actor):
     def _loaded(self, found: Sequence[Found]) -> None:
         effects, now_ms = Effects(), self._now_ms()
         for lookup, stored in found:
-            # A transaction that is restored from this copy sends its commits under this stamp.
+            # Raise the shard's stamp, because a transaction restored from this stored copy sends
+            # its commits under that stamp.
             self._stamp = max(self._stamp, stored.stamp if stored else 0)
             effects.include(self._core.loaded(lookup, stored, now_ms))
         self._apply(effects)
@@ -471,7 +474,8 @@ class Shard(Actor):
     ) -> list[str]:
         """Answer inquiries from the log's records, and return the flows that are asleep."""
         ids = list(dict.fromkeys(inquiry.transaction for inquiry in inquiries))
-        # A sleeper's lock row is an orphan, and building its release requires the flow's records.
+        # A sleeper's lock row is an orphan that must be released. Building the release command
+        # requires the flow's records.
         has_locks = any(inquiry.execution for inquiry in inquiries)
         try:
             answer = await (
@@ -483,7 +487,8 @@ class Shard(Actor):
         found = [one for one in answer if not isinstance(one, str)]
         # A replaced shard may read decisions that are newer than any of its own appends.
         self._stamp = max(self._stamp, 0, *(stored.stamp for stored in found))
-        # The core's watermark rises only with appends, and an idle shard makes none.
+        # Compute the retention limit here, because the core's watermark rises only with appends and
+        # an idle shard appends nothing.
         retained_ms = self._process.wall_ms() - self._settings.retention_ms
         watermark_ms = max(self._core.watermark_ms, retained_ms)
         by_id = {stored.begun.transaction: stored for stored in found}
@@ -493,15 +498,16 @@ class Shard(Actor):
                 commands.append(command)
             elif stored is None:
                 self._report_unknown(inquiry)
-        # The service must go on asking about an abandoned step in case its rollback fails.
+        # The service must keep asking about an abandoned step, in case the step's rollback fails.
         releasing = {command.transaction for command in commands if not command.execution}
         sleepers = (one for one, stored in by_id.items() if is_asleep(stored))
         return [*asleep, *(one for one in sleepers if one not in releasing)]
 
     def _report_unknown(self, inquiry: Inquiry) -> None:
         if self._unknown.still_unknown(inquiry, self._now_ms()):
-            # Begun is durable before any prepare is sent, so this log has lost the record or
-            # belongs to other services. Never assume that the row can be rolled back.
+            # Begun is durable before any prepare is sent, so the log has either lost that record or
+            # belongs to another deployment's services. Never assume that the row can be rolled
+            # back.
             log_event(
                 "unknown_to_log",
                 level="CRITICAL",
@@ -518,12 +524,12 @@ class Shard(Actor):
             self._spawn(self._ask_owner(partition))
 
     async def _confirm(self) -> None:
-        """Exit after a failover even when idle: transactions that had ended may be open again."""
+        """Exit after a failover even when idle, because ended transactions may be open again."""
         if self._core.epochs:
             await self._ask_owner(min(self._core.epochs), refused=False)
 
     async def _watch_database(self) -> None:
-        """Stop admitting transactions once the log twice in a row reports a database outage."""
+        """Stop admitting transactions after two consecutive reports of a database outage."""
         before = ""
         while True:
             await asyncio.sleep(DATABASE_POLL_S if self._log_waits_for else CONFIRM_EVERY_S)
@@ -532,10 +538,10 @@ class Shard(Actor):
             before = now
 
     async def _ask_owner(self, partition: int, *, refused: bool = True) -> None:
-        """Ask the log who owns a partition now, as after a refusal of this shard's epoch.
+        """Ask the log who owns a partition now, for example after this shard's epoch was refused.
 
-        If another shard owns the partition, drop it. If another process has replaced this shard,
-        exit.
+        Drop the partition if another shard owns it. Exit if another process has replaced this
+        shard.
         """
         owner = await call_until_answered(lambda: self._log.owner(partition))
         self._checking.discard(partition)
@@ -590,7 +596,7 @@ class Shard(Actor):
             self._failed(error)
 
     def _failed(self, error: BaseException) -> None:
-        """Exit the process, except for errors of Ray calls and cancelled tasks."""
+        """Exit the process after an error, unless it came from a Ray call or a cancelled task."""
         if not isinstance(error, RayError | asyncio.CancelledError):
             self._exit(error)
 
@@ -642,7 +648,7 @@ class ServiceChannel(Channel[Command, Reply]):
 
         A vote or acknowledgement settles every attempt of its execution, while a transient reply
         settles only its own attempt. A command that the service is working on stays outstanding, so
-        that it is resent on the next connection if the service dies.
+        that the command is resent on the next connection if the service dies.
         """
         if result.kind is not operation.kind or result.status is _WORKING:
             return False

@@ -1,4 +1,4 @@
-"""Batches a shard's appends to the log: while one is in flight, records queue for the next."""
+"""Batches a shard's log appends. Records are queued while the previous append is in flight."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from raytx.orchestrator.wire.records import (
     Staged,
 )
 
-# How long Ended records wait to be batched with others. Losing one only repeats idempotent
-# messages.
+# How long Ended records wait to be batched with other records. The delay is safe, because losing an
+# Ended record only causes idempotent messages to be resent.
 DELAY_S = 0.05
 RETRY_S_MIN = 0.02
 RETRY_S_MAX = 0.5
-# Limits the inputs, results and events in one append. A larger record is sent alone.
+# The size limit for the inputs, results and events in one append. A larger record is sent alone.
 BATCH_BYTES_MAX = 32 * 1024 * 1024
 
 
@@ -48,14 +48,16 @@ class AppendPort(Protocol):
 class Appender:
     """Appends records in order.
 
-    While the outcome of an append is unknown, the same batch is sent again and nothing else.
+    While the outcome of an append is unknown, the appender resends that batch and sends no other
+    records.
 
     Args:
         port: the log.
         shard: index of the shard.
         incarnation: the shard's incarnation. Sequence numbers are counted per incarnation, so that
             the log can drop late duplicates.
-        epochs: the epoch under which this shard holds each partition; it changes while this runs.
+        epochs: the epoch under which this shard holds each partition. The mapping changes while the
+            appender runs.
         deliver: receives the results of every durable batch, and the log's reply.
 
     Attributes:
@@ -122,7 +124,7 @@ class Appender:
 
     async def _append(self) -> None:
         count = _count_that_fits(self._queue)
-        # Send records that end work before records that begin work. The sort is otherwise stable.
+        # Send records that end work before records that begin work, and otherwise keep their order.
         if count < len(self._queue):
             self._queue.sort(key=_begins)
             count = _count_that_fits(self._queue)
@@ -137,8 +139,8 @@ class Appender:
                 records.append(EpochRecord(epoch, record))
         reply = await self._durable(records)
         sent = [one.record for one in records]
-        # Requeue the rest, because the log answers only the first records if the reply would be too
-        # large.
+        # Requeue the unanswered records. The log answers only the first records of a batch if a
+        # full reply would be too large.
         self._queue[:0] = sent[len(reply.results) :]
         answered = zip(sent[: len(reply.results)], reply.results, strict=True)
         self._deliver([*answered, *fenced], reply)

@@ -1,4 +1,4 @@
-"""Batches a shard's lookups in the log: while one load is in flight, others queue for the next."""
+"""Batches a shard's log lookups. Lookups are queued while the previous load is in flight."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class LoadPort(Protocol):
     async def load(
         self, keys: list[str], transactions: list[str], *, is_brief: bool
     ) -> list[StoredTransaction]:
-        """Return the transactions with these keys or ids that the log has.
+        """Return the stored transactions that match these keys or ids.
 
         Raises:
             IndefiniteError: the log did not answer.
@@ -52,7 +52,7 @@ class Loader:
         self._running: asyncio.Task[None] | None = None
 
     def add(self, lookups: Sequence[Lookup]) -> Sequence[Lookup]:
-        """Queue lookups; returns those for which there is no room."""
+        """Queue lookups, and return the lookups that did not fit into the queue."""
         room = max(0, self._waiting_max - len(self._waiting))
         self._waiting.extend(lookups[:room])
         self._start()

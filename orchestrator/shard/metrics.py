@@ -21,11 +21,11 @@ COMMITTED, ABORTED = "committed", "aborted"
 
 
 class Outstanding(Protocol):
-    """The client of one service."""
+    """The part of a service's client that the metrics read."""
 
     @property
     def outstanding(self) -> int:
-        """How many messages are queued, or not answered."""
+        """The number of messages that are queued or unanswered."""
 
 
 class ShardMeter:
@@ -36,8 +36,8 @@ class ShardMeter:
 
     Attributes:
         fenced: how often a service or the log refused this shard's epoch.
-        refusals: by code, how many requests were refused, and the time (Unix ms) and message of the
-            last one.
+        refusals: for each code, the number of refused requests, and the time (Unix ms) and message
+            of the latest refusal.
     """
 
     def __init__(self, refused: Mapping[str, int]) -> None:

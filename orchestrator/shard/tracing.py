@@ -3,8 +3,8 @@
 The spans are derived from the core's inputs and outputs. The process that ends a transaction writes
 the spans of the transaction and its steps, under ids derived from the transaction id. A shard crash
 therefore leaves no span without its parent. If the shard crashes after writing the spans but before
-`Ended` is durable, its successor writes them again under the same ids. A sleeping flow is
-forgotten, and its spans are rebuilt from its records when it wakes.
+`Ended` is durable, its successor writes the spans again under the same ids. A sleeping flow is
+dropped from memory, and its spans are rebuilt from its records when the flow wakes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
 
-# Limits the events of one open span, because a parked step is retried forever.
+# The maximum number of events in one open span. A limit is needed because a parked step is retried
+# forever.
 EVENTS_MAX = 64
 UNANSWERED = "UNANSWERED"
 _FAILED = frozenset({Status.ERROR.name, Status.VIOLATION.name, Status.FENCED.name, UNANSWERED})
@@ -135,7 +136,7 @@ class _Traced:
 def _stops_tracing_on_error(
     method: Callable[Concatenate[ShardSpans, P], None],
 ) -> Callable[Concatenate[ShardSpans, P], None]:
-    """Stop tracing after any error of a span processor: it must not harm a transaction."""
+    """Stop tracing after any error of a span processor, so that no transaction is harmed."""
 
     @wraps(method)
     def guarded(self: ShardSpans, /, *args: P.args, **named: P.kwargs) -> None:
@@ -165,7 +166,7 @@ class ShardSpans:
         self.broken = False
 
     def rooted(self, submits: Sequence[SubmitRequest]) -> Sequence[SubmitRequest]:
-        """Start a new trace for each request that is not part of one.
+        """Start a new trace for each request that does not already belong to a trace.
 
         The sampling decision is thus stored durably with the transaction.
         """
@@ -182,7 +183,7 @@ class ShardSpans:
 
     @_stops_tracing_on_error
     def adopted(self, transactions: Iterable[StoredTransaction]) -> None:
-        """Continue the spans of open transactions that an earlier incarnation of the shard had."""
+        """Continue the spans of transactions left open by an earlier incarnation of the shard."""
         now_ns = self._clock_ns()
         for stored in transactions:
             if (traced := self._continue(stored)) is not None:
@@ -192,7 +193,7 @@ class ShardSpans:
 
     @_stops_tracing_on_error
     def applied(self, effects: Effects) -> None:
-        """Trace the core's effects, and attach the trace context to its commands."""
+        """Trace the core's effects, and attach the trace context to the outgoing commands."""
         now_ns = self._clock_ns()
         for record in effects.records:
             if isinstance(record, Begun):
@@ -211,7 +212,7 @@ class ShardSpans:
 
     @_stops_tracing_on_error
     def received(self, replies: Iterable[Reply]) -> None:
-        """Handle a service's replies, before the core does."""
+        """Trace a service's replies before the core handles them."""
         if not self.open:
             return
         for reply in replies:
@@ -221,7 +222,7 @@ class ShardSpans:
 
     @_stops_tracing_on_error
     def appended(self, results: Iterable[tuple[Record, AppendResult]]) -> None:
-        """Handle the log's replies, before the core does."""
+        """Trace the log's replies before the core handles them."""
         for record, result in results:
             traced = self.open.get(record.transaction)
             if traced is None:

@@ -1,4 +1,4 @@
-"""Durable storage: a small port, and the engines that implement it.
+"""Durable storage: a small interface (the port), and the engines that implement it.
 
 Start with `place.py` (the location of a deployment's stores) and `tables.py` (the operations of a
 store). The engines are `sqlite/` with `data_directory.py`, `postgres/`, and `memory/` for

@@ -1,6 +1,6 @@
 """The contents of a store, table by table, in a form that any engine can load.
 
-They do not include the store's owner or its number of commits.
+The contents do not include the store's owner or the store's number of commits.
 """
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
@@ -85,7 +85,7 @@ def meta_of(snapshot: StoreSnapshot) -> dict[str, Any]:
 
 
 def digest_of(kind: str, snapshot: StoreSnapshot) -> bytes:
-    """A digest of the whole content: the same for a store and its copy in any engine."""
+    """Return a digest of a store's contents, which is the same for a copy in any engine."""
     digest = hashlib.blake2b(msgspec.msgpack.encode(meta_of(snapshot)))
     for table, chunk in chunks_of(kind, snapshot):
         digest.update(msgspec.msgpack.encode((table.name, chunk)))

@@ -11,8 +11,8 @@ from raytx.orchestrator.storage.postgres.url import find_url
 def place_at(data: Path | str) -> Place:
     """Return the data location that a path or a URL names, without opening anything.
 
-    `Place.data` and `Place.path` both name the same location again. Raises E_DATA_DIR for an
-    invalid URL, and E_CONFIG if the driver is not installed.
+    Passing the result's `Place.data` or `Place.path` to this function gives the same location
+    again. Raises E_DATA_DIR for an invalid URL, and E_CONFIG if the driver is not installed.
     """
     url = find_url(data)
     if url is None:

@@ -1,7 +1,8 @@
 """The encoding of the transaction log's rows, and the queries that read them.
 
-The table `records` holds every fact of the log, and the other tables index it. The exception is
-`acts`: it holds operator actions, numbered without gaps, and outlives their transactions.
+The table `records` holds every fact of the log, and the other tables are indexes over `records`.
+The exception is `acts`, which holds operator actions. The actions are numbered without gaps, and
+are kept after their transactions have been purged.
 """
 
 # ruff: noqa: S608 - queries are made of constants
@@ -87,7 +88,7 @@ def encode_record(sequence: int, at_ms: int, record: Record) -> tuple[int, int, 
 
 
 def decode_record(data: bytes) -> Envelope:
-    """Raises ValueError if the data is not a record, or has a newer schema."""
+    """Decode a record; raise ValueError if the data is not a record or has a newer schema."""
     if type(data) is not bytes:
         raise ValueError(f"it is a {type(data).__name__}, not bytes")
     envelope = _DECODER.decode(data)
@@ -105,7 +106,7 @@ def is_whole(sequence: int, crc: object, data: object) -> bool:
 
 
 def crc_of(sequence: int, data: bytes) -> int:
-    """The checksum covers the sequence too, so that a misplaced record is detected."""
+    """Return a checksum that covers the sequence too, so that a misplaced record is detected."""
     return zlib.crc32(data, sequence & 0xFFFFFFFF)
 
 
@@ -128,7 +129,7 @@ def load_stored(
     transactions: Sequence[str],
     flow_records: Callable[[Sql, Sequence[str]], dict[str, FlowRecords]] = all_flow_records,
 ) -> list[StoredTransaction]:
-    """The transactions with these ids that the log knows, in no particular order."""
+    """Return the stored transactions with these ids, in no particular order."""
     rows = [(_begun(begun), *rest) for begun, *rest in sql.rows_in(_STORED, transactions)]
     flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.is_flow])
     for txn, wake_ms in sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", list(flows)):
@@ -148,8 +149,9 @@ def load_stored(
             recoveries,
             resolved.get(begun.transaction, []),
             waits_in(history),
-            # A retry unparks the transaction, but in a copy of the data this record is the only
-            # evidence of the loss.
+            # Look at the whole history, not only the current mark. A retry unparks the transaction,
+            # and in a copy of the data the Parked record is then the only evidence of a lossy
+            # failover.
             any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
             flows.get(begun.transaction),
         )
@@ -197,7 +199,7 @@ def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
 
 
 def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
-    """Return the sleepers that keep all their holds: not cancelled, and no step abandoned."""
+    """Return the sleepers that keep all their holds, as nothing was cancelled or abandoned."""
     query = f"SELECT txn FROM sleepers WHERE wake_ms <> {WAKE_CANCELLED} AND txn IN"
     found = [txn for (txn,) in sql.rows_in(query, transactions)]
     query = f"SELECT txn FROM flow_records WHERE kind = {ABANDONING} AND txn IN"
@@ -269,7 +271,7 @@ def stored_act(number: int, data: bytes) -> StoredAct:
 
 
 class LogLookups(Protocol):
-    """The reads that answer a shard's lookups, all on one state of the log.
+    """The reads that answer a shard's lookups. All of them see the same state of the log.
 
     With `brief`, the stages, wakes and events of flows are left out.
     """
@@ -289,7 +291,7 @@ class LogLookups(Protocol):
 
 
 class SqlLookups:
-    """`LogLookups` on a snapshot of a database, which it closes."""
+    """Implements `LogLookups` on a database snapshot, and closes the snapshot when done."""
 
     def __init__(self, snapshot: StoreSnapshot) -> None:
         self._sql, self.last_record = snapshot, snapshot.meta["last_record"]
@@ -316,8 +318,8 @@ class TimeIndex:
 
     One row per transaction would slow down every append. Instead, there is one row for each term
     ("saga shop", "code E_TIMEOUT") and each 256 ms bucket in which any transaction has that term.
-    An instance remembers the rows that it has returned, so replace it after a failed commit or a
-    purge.
+    An instance remembers which rows it has returned, so create a new instance after a failed commit
+    or a purge.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The log's cache of the records of long flows, so that an event does not read all earlier ones.
+"""Caches the records of long flows, so that the log need not reread them for every event.
 
 A flow's records are append-only, so the cache needs no invalidation: each read fetches the records
 after the last cached one.

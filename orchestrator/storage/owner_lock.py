@@ -1,9 +1,10 @@
 """The lock file that gives a database one owner: an flock, and a record of its holder.
 
 The kernel frees the flock when its holder exits. The record is only used to kill a holder that is
-still alive. Ray can start an actor's successor while the old process is still running behind a
-stopped raylet, and the successor must not wait forever. It kills the recorded holder only if the
-boot id, pid namespace and start time prove that the pid still refers to that process.
+still alive. This is needed because Ray can start an actor's successor while the old process is
+still running behind a stopped raylet, and the successor must not wait forever. The successor kills
+the recorded holder only if the boot id, pid namespace and start time prove that the pid still
+refers to the holder.
 
 A holder removes its record before it releases the lock, so a recorded process either holds the lock
 or is dead.
@@ -22,7 +23,8 @@ from raytx.orchestrator.storage.processes import ProcessId, boot_id, end_process
 ACQUIRE_S_MAX = 10.0
 _RECORD_BYTES = 512
 _UNRECORDED = "an unidentified process"
-# The polling interval, and the time that a holder gets to release the lock before it is killed.
+# The polling interval, and how long to wait for a holder to release the lock before killing the
+# holder.
 _POLL_S = 0.02
 
 
@@ -33,7 +35,7 @@ class HeldError(Exception):
 class OwnerLock:
     """An exclusive lock on a file (created 0600), held until `release` or process exit.
 
-    Raises `HeldError` if another process holds it and cannot be killed from here.
+    Raises `HeldError` if the lock is held by a process that cannot be killed from here.
     """
 
     def __init__(self, path: Path) -> None:
@@ -47,7 +49,7 @@ class OwnerLock:
             raise
 
     def release(self) -> None:
-        """Remove this process's record, so that no successor kills it, then release the lock."""
+        """Remove the holder record, so no successor kills this process, and release the lock."""
         with contextlib.suppress(OSError):
             os.ftruncate(self._fd, 0)
         os.close(self._fd)

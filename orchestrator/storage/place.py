@@ -24,7 +24,8 @@ from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSna
 from raytx.orchestrator.wire.address import ActorAddress
 
 DIRECTORY_SCHEMA = 1
-# How long to wait for the lock, because a process that only checks it also holds it briefly.
+# How long to wait for the directory's lock. A process that merely checks whether the lock is taken
+# also holds it briefly.
 LOOK_S_MAX = 0.1
 # The file that records which outcomes `raytx serve` has sent.
 WEBHOOKS = "webhooks.json"
@@ -50,8 +51,8 @@ class Loss(NamedTuple):
 
     The loss was noticed at `at_ms`, and the last surviving commit is from `kept_ms` (both Unix ms).
     `turns` counts the lost commits of the log and the services. `decisions` counts the decisions in
-    them, whose outcomes callers may have received. If `is_counted` is false, the log's actor did
-    not survive to count the commits, so more may have been lost.
+    those commits; callers may already have received their outcomes. If `is_counted` is false, the
+    log's actor did not survive to count the commits, so more may have been lost.
     """
 
     at_ms: int
@@ -67,8 +68,8 @@ class Loss(NamedTuple):
 class StepDefinition(msgspec.Struct, frozen=True):
     """The parts of a step that must not change while its saga's version has open transactions.
 
-    `after` is sorted. `kind` is "after_commit", "after_abort" or the kind of its handlers. Both are
-    None if an earlier release deployed the step.
+    `after` is sorted. `kind` is "after_commit", "after_abort" or the kind of the step's handlers.
+    `after` and `kind` are None if an earlier release deployed the step.
     """
 
     service: str
@@ -80,7 +81,8 @@ class StepDefinition(msgspec.Struct, frozen=True):
 class SagaDefinition(msgspec.Struct, frozen=True):
     """One version of a saga: its steps by name, and the order of their rollbacks, if known.
 
-    For a flow, `operations` has the kind of handlers of every "service.operation" that it may call.
+    For a flow, `operations` maps every "service.operation" that the flow may call to the kind of
+    its handlers.
     """
 
     steps: dict[str, StepDefinition]
@@ -91,8 +93,8 @@ class SagaDefinition(msgspec.Struct, frozen=True):
 class Definitions(msgspec.Struct, frozen=True):
     """The sagas of an app by `name version`, and the identity of the code that defines them.
 
-    `code` names the app's copy ("" without one). `source` is a digest of the packages that define
-    the app, or None if an earlier release deployed it.
+    `code` names the copy of the app's code, or is "" if there is no copy. `source` is a digest of
+    the packages that define the app, or None if an earlier release deployed the app.
     """
 
     app: str
@@ -104,7 +106,8 @@ class Definitions(msgspec.Struct, frozen=True):
 class DeploymentRecord(msgspec.Struct, frozen=True):
     """`deployment.json`, which describes the directory's current or most recent deployment.
 
-    Other processes need it to attach to the deployment, or to clean up after it.
+    Other processes need this record to attach to the deployment, or to clean up after the
+    deployment has stopped.
     """
 
     schema: int
@@ -127,7 +130,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     shards: int
     # The address of Ray's GCS.
     address: str = ""
-    # Whether raytx started the Ray head, which `temp_dir`, `processes` and `servers` describe.
+    # Whether raytx started the Ray head. If so, `temp_dir`, `processes` and `servers` describe that
+    # head.
     own_head: bool = False
     # The file with Ray's authentication token. If empty, the environment determines the token.
     token_path: str = ""
@@ -143,14 +147,15 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     code: str = ""
     reload_error: str = ""
     host: str = ""
-    # If true, the deployment outlives its owner: any supervisor on its Ray cluster keeps it running
-    # until `raytx down`.
+    # If true, the deployment outlives its owner. Any supervisor on the same Ray cluster keeps the
+    # deployment running until `raytx down`.
     on_cluster: bool = False
     # On a cluster: the fallback copy to run if `code` fails to start, and the nodes that were
     # usable at the start.
     code_before: str = ""
     nodes: int = 0
-    # The definitions of the last run that served, under which transactions may have begun.
+    # The saga definitions of the last run that reached the serving state. Open transactions may
+    # have begun under these definitions.
     definitions: Definitions | None = None
     # Newer settings are kept out of `settings`, because clients of earlier releases refuse unknown
     # names there.
@@ -162,7 +167,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
 
 
 def split_settings(settings: Settings) -> dict[str, Any]:
-    """The fields `settings` and `later_settings` of a record."""
+    """Split settings into the record's `settings` and `later_settings` fields."""
     earlier = settings.model_dump(mode="json")
     return {"settings": earlier, "later_settings": {"apply_wait_ms": earlier.pop("apply_wait_ms")}}
 
@@ -184,7 +189,7 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
 
 
 def of_copy(record: DeploymentRecord) -> DeploymentRecord:
-    """The record for a copy of the data, which must not use or stop the original's actors."""
+    """Return a record for a copy of the data, with no references to the original's actors."""
     return msgspec.structs.replace(stopped(record), namespace="")
 
 
@@ -195,10 +200,10 @@ def starting_again(record: DeploymentRecord) -> DeploymentRecord:
 class Place(ABC):
     """Where a deployment keeps its data; `place_at` creates one from `--data`.
 
-    `data` is the value for `--data` on any machine that can reach it, and never contains a
-    password. `path` is its directory on this machine, with the lock, the event logs and
-    `deployment.json`; it need not exist. If `is_shared`, the stores are on a server, so actors may
-    run on any machine.
+    `data` is the value for `--data` on any machine that can reach the location, and never contains
+    a password. `path` is the location's directory on this machine, which need not exist yet. That
+    directory holds the lock, the event logs and `deployment.json`. If `is_shared` is true, the
+    stores are on a database server, so actors may run on any machine.
 
     Methods raise E_DATA_DIR if the directory is unusable, E_STORE_REFUSED if a store is missing,
     damaged or replaced, and E_UNREACHABLE if the server does not answer.
@@ -230,9 +235,9 @@ class Place(ABC):
     def create_stores(
         self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
     ) -> Manifest:
-        """Create the missing stores of the log and these services, and check the others.
+        """Create the missing stores of the log and these services, and check existing stores.
 
-        Call it under the lock. The returned manifest is durable.
+        The caller must hold the directory's lock. The returned manifest is durable.
         """
 
     @abstractmethod
@@ -286,8 +291,9 @@ class Place(ABC):
     def hold(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
         """Keep other machines from starting a deployment here until `release`.
 
-        Call it under the lock; it raises E_DATA_DIR_IN_USE. Another thread calls `must_stop` when
-        another machine stops the deployment.
+        The caller must hold the directory's lock. Raises E_DATA_DIR_IN_USE if another machine holds
+        the location. `must_stop` is called from another thread when another machine stops the
+        deployment.
         """
 
     def release(self) -> None:  # noqa: B027 - as above
@@ -304,7 +310,7 @@ class Place(ABC):
         return []
 
     def check_location(self) -> list[str]:
-        """Return warnings about the location; raises if new stores would not be safe there."""
+        """Return warnings about the location, or raise an error if it is unsafe for new stores."""
         return []
 
     def without_reserve(self, services: Iterable[str]) -> list[str]:  # noqa: ARG002 - for engines that reserve space
@@ -332,7 +338,7 @@ class Place(ABC):
             ) from None
 
     def lock(self, passed_on: int | None = None) -> DirectoryLock:
-        """Lock the directory, or raise E_DATA_DIR_IN_USE with the process that holds it.
+        """Lock the directory, or raise an E_DATA_DIR_IN_USE error that names the lock's holder.
 
         `passed_on` is a file descriptor from `DirectoryLock.pass_on` that already holds the lock.
         """
@@ -356,7 +362,7 @@ class Place(ABC):
         return {name: value for name, value in found.items() if name in known}
 
     def running(self) -> DeploymentRecord | None:
-        """The record of the deployment starting or serving here; None if its owner has exited."""
+        """Return the record of a starting or serving deployment; None if its owner has exited."""
         record = self.record()
         if record is None or record.state == "stopped" or not is_alive(record.owner):
             return None

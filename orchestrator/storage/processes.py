@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-# Python wraps these system calls only if it was built with recent kernel headers, which
-# conda-forge's builds are not. The numbers are the same on x86-64 and Arm.
+# Python wraps these system calls only if it was built with recent kernel headers, and conda-forge's
+# builds were not. The numbers are the same on x86-64 and Arm.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -35,7 +35,7 @@ def this_process() -> ProcessId:
 
 
 def identify(pid: int) -> ProcessId | None:
-    """Return the process that now has this pid; None if there is none or it is a zombie."""
+    """Return the process that now has this pid, or None if the pid is unused or a zombie's."""
     state, started = _state_and_start(pid)
     return None if state in "ZX" else ProcessId(boot_id(), _pid_namespace(), pid, started)
 
@@ -69,8 +69,8 @@ def wait_for_exit(
     with suppress(ProcessLookupError), ExitStack() as stack:
         pidfd = open_pidfd(process.pid)
         stack.callback(os.close, pidfd)
-        # Check the identity after opening, because the descriptor stays with one process even if
-        # the pid is reused.
+        # Check the process's identity after opening the descriptor, because the descriptor keeps
+        # referring to the same process even if the pid is reused.
         if is_local(process) and _state_and_start(process.pid)[1] == process.started:
             if not still():
                 return False
@@ -146,7 +146,7 @@ def _state_and_start(pid: int) -> tuple[str, int]:
     """Return a process's state and start time (ticks after boot), or "" and 0 if it is gone.
 
     These are fields 3 and 22 of proc_pid_stat(5). psutil's `create_time` cannot be compared with a
-    stored start time, because it adds the boot time, which changes when the wall clock is set.
+    stored start time. It includes the boot time, which changes when the wall clock is set.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")

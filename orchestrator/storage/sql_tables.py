@@ -135,8 +135,8 @@ class SqlLogTables(LogTables):
     def recover(self) -> LogMemory:
         sql, self._long_flows = self.sql, LongFlows()
         try:
-            # Use two queries, because with a join PostgreSQL may scan all transactions to find
-            # these few.
+            # Use two queries, because with a join PostgreSQL may scan all transactions to find the
+            # few unsettled ones.
             unsettled = sorted({txn for (txn,) in sql.rows(UNSETTLED)})
             return LogMemory(
                 self._held(sql.rows(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0")),
@@ -191,7 +191,7 @@ class SqlLogTables(LogTables):
         return [stored_act(*row).act for row in rows]
 
     def _check_tail(self) -> None:
-        """Check that the newest records are complete and undamaged; the audit checks the others."""
+        """Check that the newest records are complete and undamaged; the audit checks older ones."""
         for name in _NUMBERS:
             if type(self.meta(name)) is not int:
                 raise self.damaged(f"it is damaged: its meta value {name!r} is {self.meta(name)!r}")

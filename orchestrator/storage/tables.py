@@ -1,8 +1,8 @@
-"""The port between the logic of the log and services, and the engine that stores their data.
+"""The interface (port) through which the log and the services use a storage engine.
 
-A *store* is the data of the log or of one service. One process owns it, and writes it in *write
-transactions*: `begin`, reads, one `write` with all changes, and `commit`. Any process may read a
-`StoreSnapshot` of it.
+A *store* is the data of the log or of one service. One process owns each store, and changes it in
+*write transactions*. A write transaction consists of `begin`, any reads, one `write` with all
+changes, and `commit`. Any process may read a `StoreSnapshot` of a store.
 """
 
 from __future__ import annotations
@@ -57,15 +57,15 @@ ADDED_TABLES: Final = {
 }
 # The states in which a ledger row may hold something: PREPARED and ASKED.
 OPEN_STATES: Final = (0, 5)
-# This meta value records that ledger rows were purged, so the remaining rows no longer add up to
-# the state.
+# This meta value records that ledger rows were purged, after which the remaining rows no longer
+# account for the service's state.
 PURGED: Final = "purged"
-# This meta value of the log lists (history, last record before it) for recent failovers and
-# restarts.
+# This meta value of the log has one pair for each recent failover or restart: the history that
+# began then, and the sequence of the last record before that history.
 CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
-# The `ended_sequence` of a sleeper. It keeps sleepers out of the index of open transactions, so
-# that they do not slow down recovery, drains and reports.
+# The `ended_sequence` of a sleeper. This value keeps sleepers out of the index of open
+# transactions, so that sleepers do not slow down recovery, drains and reports.
 ASLEEP: Final = -1
 ALL_ROWS: Final = 1 << 62
 _BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
@@ -85,7 +85,7 @@ class StoreFullError(StoreError):
 
 
 class StoreUnavailableError(StoreError):
-    """A store cannot be opened because its server does not answer; retry."""
+    """A store cannot be opened because its server does not answer. Opening can be retried."""
 
 
 class SupersededError(Exception):
@@ -97,7 +97,7 @@ def service_kind(service: str) -> str:
 
 
 def service_of(kind: str) -> str:
-    """The service whose store has this kind; "" for the log."""
+    """Return the name of the service that a store kind belongs to, or "" for the log's kind."""
     return kind.partition("/")[2]
 
 
@@ -118,7 +118,7 @@ def is_whole_lock(row: Columns) -> bool:
 
 
 def key_range(prefix: str, after: str | None) -> tuple[str, str | None]:
-    """The inclusive start and the exclusive end of a scan; None if it has no end."""
+    """Return a scan's inclusive start and exclusive end; the end is None if it is unbounded."""
     start = prefix if after is None else max(prefix, after + "\0")
     stem = prefix.rstrip(chr(sys.maxunicode))
     if not stem:
@@ -131,8 +131,8 @@ class Tables(ABC):
     """A store, open for its owner; use it from one thread at a time.
 
     Every method may raise `StoreError` and `SupersededError`. The `uuid` never changes, `epoch`
-    rises at every opening, and `restarts` counts the earlier openings in this run. If `is_remote`,
-    each call is a round trip, and waits for the server if that is unavailable.
+    rises at every opening, and `restarts` counts the earlier openings in this run. If `is_remote`
+    is true, each call is a round trip to the server, and blocks while the server is unavailable.
     """
 
     name: str
@@ -160,14 +160,14 @@ class Tables(ABC):
 
     @abstractmethod
     def damaged(self, reason: str) -> DefiniteError:
-        """E_STORE_REFUSED for damaged content, with the remedy."""
+        """Build the E_STORE_REFUSED error for damaged content, including the remedy."""
 
     @abstractmethod
     def close(self) -> None:
         """Discard an open write transaction, and release the store."""
 
     def confirm(self) -> None:  # noqa: B027 - a local owner learns of its successor in `begin`
-        """Check that this process still owns the store, before it replies without a commit."""
+        """Check that this process still owns the store, before a reply that needs no commit."""
 
     def has_room(self, now_ms: int) -> bool:  # noqa: ARG002 - for engines that reserve space
         """Whether new work may begin; `now_ms` may come from any clock."""
@@ -179,7 +179,7 @@ class Tables(ABC):
 
     @property
     def sequence(self) -> int:
-        """The number of commits, or 0 if this store cannot be replaced alone by an older copy."""
+        """The number of commits; 0 for a store that cannot be restored separately from others."""
         return 0
 
     @property
@@ -247,7 +247,7 @@ class ServiceTables(Tables):
 
     @abstractmethod
     def write(self, changes: ServiceChanges) -> None:
-        """Add the changes to the write transaction; call it once, after the reads."""
+        """Add the changes to the write transaction. Call this once, after the reads."""
 
     @abstractmethod
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
@@ -291,8 +291,8 @@ class ServiceTables(Tables):
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         """Delete some ledger rows that began before the watermark and are not open or exempt.
 
-        Call this at the start of every write transaction. The rows stay until that transaction is
-        durable. Returns whether the purge needs a commit.
+        Call this at the start of every write transaction. The rows stay until the write transaction
+        is durable. Returns whether the purge needs a commit.
         """
 
 
@@ -318,7 +318,7 @@ class LogChanges(msgspec.Struct):
     # Index entries for Parked, Resolved and Act records.
     parkings: Annotated[Rows, Write("insert", "parkings", "txn, sequence")] = []
     resolutions: Annotated[Rows, Write("upsert", "resolutions", _RESOLUTION, _STEP)] = []
-    # Resolutions with which the ledger now agrees.
+    # The resolutions whose steps the service's ledger has now finished too.
     settled: Annotated[Rows, _delete("resolutions", _STEP)] = []
     acts: Annotated[Rows, Write("insert", "acts", "number, txn, at_ms, crc, data")] = []
     # New rows of the time index; see `TimeIndex`.
@@ -354,9 +354,10 @@ class ShardProgress(NamedTuple):
 class OpenTransaction(msgspec.Struct, eq=False):
     """The log's in-memory state of a transaction that has not ended.
 
-    `parked` and `resolved` hold records by step; a resolution stays until its ledger agrees.
-    `recoveries` counts consecutive takeovers without a new record, and `taken_sequence` is the
-    log's last record at the latest takeover. `stages` and `has_slept` describe a flow.
+    `parked` and `resolved` hold records by step. A resolution stays until the service's ledger
+    agrees with it. `recoveries` counts consecutive takeovers without a new record, and
+    `taken_sequence` is the log's last record at the latest takeover. `stages` and `has_slept`
+    describe a flow.
     """
 
     partition: int
@@ -388,9 +389,9 @@ class OpenTransaction(msgspec.Struct, eq=False):
 class LogMemory(NamedTuple):
     """The in-memory state of the log's owner.
 
-    `open` has the transactions that have not ended and do not sleep. `unsettled` has those that
-    have ended while a ledger has yet to agree with a resolution. `stores` has the uuid and the
-    number of commits of each service.
+    `open` has the transactions that have not ended and are not asleep. `unsettled` has the ended
+    transactions with a resolution that a ledger does not agree with yet. `stores` has the uuid and
+    the number of commits of each service's store.
     """
 
     open: dict[str, OpenTransaction]
@@ -405,16 +406,17 @@ class LogMemory(NamedTuple):
 class LogTables(Tables):
     """The records of the transaction log, and the indexes over them."""
 
-    # Describes the last failover or restore that may have lost commits: an epoch above all epochs
-    # issued before it, and when it was noticed (Unix ms).
+    # These fields describe the last failover or restore that may have lost commits. `loss_epoch` is
+    # higher than every epoch issued before the loss, and `loss_ms` is when the loss was noticed
+    # (Unix ms).
     loss_epoch = loss_ms = 0
-    # The history changes whenever the database may have lost commits, after which sequence numbers
-    # can be reused.
+    # The history changes whenever the database may have lost commits. Sequence numbers can be
+    # reused after such a change.
     history = ""
 
     @abstractmethod
     def write(self, changes: LogChanges) -> None:
-        """Add the changes to the write transaction; call it once, after the reads."""
+        """Add the changes to the write transaction. Call this once, after the reads."""
 
     @abstractmethod
     def recover(self) -> LogMemory:
@@ -426,7 +428,7 @@ class LogTables(Tables):
 
     @abstractmethod
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
-        """The transactions with these ids that the log knows, in any order."""
+        """Return the stored transactions with these ids, in any order."""
 
     @abstractmethod
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
@@ -434,11 +436,11 @@ class LogTables(Tables):
 
     @abstractmethod
     def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
-        """(txn, stage) of the first sleepers that were cancelled, by id."""
+        """Return (txn, stage) for the first cancelled sleepers, in the order of their ids."""
 
     @abstractmethod
     def due_sagas(self, now_ms: int) -> list[str]:
-        """The sagas that have a due sleeper, at a cost that does not grow with the sleepers."""
+        """Return the sagas that have a due sleeper, without reading every sleeper."""
 
     @abstractmethod
     def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
@@ -450,7 +452,7 @@ class LogTables(Tables):
 
     @abstractmethod
     def count_sleepers(self) -> dict[tuple[str, int], int]:
-        """Count the sleepers by saga and version; this reads all of them."""
+        """Count the sleepers by saga and version, which requires reading every sleeper."""
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
@@ -460,9 +462,9 @@ class LogTables(Tables):
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         """Delete some expired data, in a write transaction that changes no transaction.
 
-        A transaction expires if it began and ended before the durable watermark and is not
-        unsettled. Operator actions before `acts_before_ms` expire too, except the newest. Returns 0
-        if nothing was deleted, and `limit` if more may be left.
+        A transaction expires if it began and ended before the durable watermark and has no
+        unsettled resolution. Operator actions before `acts_before_ms` expire too, except the newest
+        action. Returns 0 if nothing was deleted, and `limit` if more expired data may be left.
         """
 
 
@@ -505,14 +507,14 @@ class StoreSnapshot(Sql):
 
     @abstractmethod
     def damaged(self, reason: str) -> DefiniteError:
-        """E_STORE_REFUSED for damaged content, with the remedy."""
+        """Build the E_STORE_REFUSED error for damaged content, including the remedy."""
 
     @abstractmethod
     def close(self) -> None:
         """Release the snapshot; calling this again has no effect."""
 
     def _note_missing(self, tables: Collection[str]) -> None:
-        """Read these tables as empty: a later migration adds them, and readers never migrate."""
+        """Treat as empty the tables that a later migration adds, because readers never migrate."""
         empty = []
         for table in sorted(tables):
             nulls = (f"CAST(NULL AS {type_of(one)})" for one in ADDED_TABLES[table].split(", "))

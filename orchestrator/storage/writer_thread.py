@@ -39,9 +39,9 @@ class Job(NamedTuple):
 class Writer:
     """Runs jobs in order, one at a time, for the event loop that creates it.
 
-    `failed` receives any exception raised by a job or by its `done`. It is called where the
-    exception was raised, in the thread or on the loop. A failed job's `done` is skipped, but later
-    jobs still run. `jobs` counts progress for the watchdog.
+    `failed` receives any exception raised by a job or by the job's `done` callback. `failed` is
+    called where the exception was raised, in the thread or on the loop. A failed job's `done` is
+    skipped, but later jobs still run. `jobs` counts progress for the watchdog.
     """
 
     def __init__(self, name: str, failed: Callable[[BaseException], None]) -> None:
@@ -67,7 +67,7 @@ class Writer:
         short: bool = False,
         writes: bool = True,
     ) -> None:
-        """Queue `work`, which never runs during this call; `done` gets its result on the loop.
+        """Queue `work` to run after this call returns; `done` receives the result on the loop.
 
         A `short` job (see `SHORT_MAX`) may run on the loop. Only jobs with `writes` set count as
         evidence of the disk's speed.
@@ -77,7 +77,7 @@ class Writer:
             self._start_next()
 
     async def result(self, work: Callable[[], T]) -> T:
-        """Run a job. If it fails, this never returns, and the process exits or stops serving."""
+        """Run a job and return its result. On failure, the process exits or stops serving."""
         future: asyncio.Future[T] = self._loop.create_future()
         self.run(work, lambda value: None if future.done() else future.set_result(value))
         return await future
@@ -92,7 +92,7 @@ class Writer:
         self._thread.join()
 
     def _start_thread(self, name: str) -> Callable[[Job | None], None]:
-        """Start the thread; return a function that hands it a job, or None to stop it."""
+        """Start the thread, and return a function that submits a job; None stops the thread."""
         queue: SimpleQueue[Job | None] = SimpleQueue()
         self._thread = threading.Thread(
             target=self._run_in_thread, args=(queue,), name=name, daemon=True
@@ -108,7 +108,7 @@ class Writer:
         job = self._waiting.popleft()
         self._on_loop = job.short and self._quick_in_a_row >= QUICK_JOBS
         if self._on_loop:
-            # Defer the job, because the caller of `run` is not ready for its result yet.
+            # Defer the job, because the caller of `run` is not ready for the job's result yet.
             self._loop.call_soon(self._run_on_loop, job)
         else:
             self._hand_over(job)
@@ -145,7 +145,7 @@ class Writer:
                 self._quick_in_a_row = self._quick_in_a_row + 1 if is_quick else 0
 
     def _finish(self, job: Job, value: Any) -> None:
-        # Start the next job first, so that it does not wait for this job's callback.
+        # Start the next job first, so that the next job does not wait for this job's callback.
         self._start_next()
         try:
             job.done(value)

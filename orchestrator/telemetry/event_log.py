@@ -1,7 +1,8 @@
 """The event log: one JSON line per event in `DIR/logs/<role>-<pid>.jsonl`, and one on stderr.
 
-Each raytx process configures it at startup, never at import. An event below the configured level
-costs one comparison. All text passes through `redact`, so that secrets are not written.
+Each raytx process configures the event log at startup, never at import. An event below the
+configured level costs one comparison. All text passes through `redact`, so that secrets are not
+written.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
 
 FILE_BYTES_MAX = 50 * 1024 * 1024
 FILES_KEPT = 5
-# A search for tracebacks reads at most this many bytes from the end of each file, and in total.
+# A search for tracebacks reads at most this many bytes from the end of each file. The next constant
+# limits the total.
 FILE_READ_BYTES_MAX = 16 * 1024 * 1024
 READ_BYTES_MAX = 64 * 1024 * 1024
 _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
@@ -131,7 +133,7 @@ class _Sinks:
 def configure_logging(
     role: str, data_dir: Path | None, level: LogLevel, *, stderr: bool = True
 ) -> None:
-    """Send this process's events to stderr and, given a `data_dir`, to its file (mode 0600).
+    """Send this process's events to stderr and, if given, to a file (mode 0600) in `data_dir`.
 
     A second call replaces the first. Raises OSError if the file cannot be created.
     """
@@ -147,7 +149,7 @@ def configure_logging(
 
 
 def redact_user_lines() -> None:
-    """Write redacted log lines of user code to stderr, but no events.
+    """Redact the log lines of user code and write them to stderr, without raytx's own events.
 
     Commands such as `raytx test` run handlers in their own process, and handlers may use loguru.
     """
@@ -254,7 +256,7 @@ def _add_file(role: str, directory: Path, level: LogLevel) -> int:
 
 
 def _drop_old(role: str, directory: Path) -> None:
-    """Delete the oldest files of a role's exited processes; every restart starts a new file."""
+    """Delete the oldest files of a role's exited processes, as every restart starts a new file."""
     own = re.compile(rf"{re.escape(role)}-(\d+)(?:\..+)?\.jsonl")
     old = []
     for path in directory.iterdir():
@@ -275,7 +277,7 @@ def _iso(time: datetime) -> str:
 
 
 class Traceback(NamedTuple):
-    """The last failure of a step; the log has redacted the text."""
+    """The last failure of a step, with the text as redacted by the event log."""
 
     step: str
     attempt: int

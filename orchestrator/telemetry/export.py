@@ -1,11 +1,11 @@
-"""Exports an actor's metrics to Ray's agent at intervals, where Prometheus scrapes them.
+"""Periodically exports an actor's metrics to Ray's agent, from which Prometheus scrapes them.
 
 A histogram is exported as counters (one per bucket with the label `le`, plus `_sum` and `_count`),
 which `histogram_quantile` reads as usual. Ray's own Histogram would cost one call per value, both
 in the actor and in the agent.
 
-Counters are incremented by the change since the last export, because Ray's agent keeps their totals
-when an actor restarts.
+Counters are incremented by the change since the last export, because Ray's agent keeps a counter's
+total when an actor restarts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from raytx.orchestrator.telemetry.metric_names import (
 
 # The exporter yields to the event loop after this many series.
 SERIES_AT_ONCE = 32
-# Only every second histogram bucket is exported, because each one is a series in Ray's agent.
+# Only every second histogram bucket is exported, because each bucket is a separate series in Ray's
+# agent.
 BUCKET_STEP = 2
 Labels = dict[str, str]
 
@@ -40,9 +41,11 @@ async def export(
 ) -> None:
     """Export an actor's metrics forever; return at once if `every_ms` is 0 or Ray is absent.
 
-    The actor's `namespace` is passed in because Ray's runtime context has the job's instead.
+    The actor's `namespace` is passed in because Ray's runtime context reports the job's namespace
+    instead.
     """
-    # Importing Ray takes a second, so use it only if it is already imported, as it is in an actor.
+    # Importing Ray takes a second, so export only if Ray is already imported. In an actor, it
+    # always is.
     ray = sys.modules.get("ray")
     if not every_ms or ray is None or not ray.is_initialized():
         return
@@ -117,7 +120,8 @@ class RaySink:
 
     def _metric(self, kind: str, name: str) -> Any:
         if name not in self._metrics:
-            # Commands import this module too, and should not wait for Ray's import.
+            # Import Ray late, because CLI commands import this module too and should not wait for
+            # Ray to load.
             from ray.util import metrics  # noqa: PLC0415
 
             about, labels = described(name.removeprefix(PREFIX))

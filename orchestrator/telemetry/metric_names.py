@@ -23,7 +23,7 @@ class Type(StrEnum):
 
 
 class Metric(NamedTuple):
-    """A metric; its name ends with its unit."""
+    """The definition of a metric. A metric's name ends with its unit."""
 
     name: str
     type: Type

@@ -32,7 +32,7 @@ _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) -> str:
-    """Fetch raytx's metrics from all agents (host:port); a comment names each one that fails.
+    """Fetch raytx's metrics from all agents (host:port), noting each failed agent in a comment.
 
     `headers` carry Ray's authentication token, which agents require since Ray 2.61.
     """
@@ -49,7 +49,8 @@ def of_deployment(scraped: str, namespace: str) -> str:
         if name is None:
             silent.append(line)
         elif line.startswith("#") or label in line:
-            # Every agent repeats the comments, but Prometheus's format allows each only once.
+            # Every agent repeats the comment lines, but Prometheus's format allows each comment
+            # only once.
             families.setdefault(name[0], {})[line] = None
     return "".join([*silent, *filter(has_samples, map("".join, families.values()))])
 

@@ -49,10 +49,10 @@ class WholeSpan(NamedTuple):
 
 
 def open_tracer(path: str, actor: str, data_dir: Path) -> Tracer | None:
-    """Create an actor's tracer. If the user's function fails, log that and return None.
+    """Create an actor's tracer. If the user's function fails, log the error and return None.
 
-    The function at `path` receives the actor's name and the data directory. It returns a provider,
-    or installs a global one and returns None.
+    The function at `path` receives the actor's name and the data directory. The function either
+    returns a tracer provider, or installs a global provider and returns None.
     """
     try:
         provider = load(path)(actor, data_dir)
@@ -120,7 +120,7 @@ class Tracer:
         self._tracer.sampler = _DecidedRoots(self._sampler, ALWAYS_ON)
 
     def new_trace(self, name: str, attributes: Attributes) -> TraceParent:
-        """Start a trace for a transaction that has none; the provider decides whether to sample."""
+        """Start a trace for an untraced transaction; the provider decides whether to sample it."""
         trace_id = self._ids.generate_trace_id()
         result = self._sampler.should_sample(
             None, trace_id, name, SpanKind.INTERNAL, dict(attributes), ()
@@ -162,7 +162,7 @@ class Tracer:
 
 
 class _ChosenIds:
-    """An id generator that returns a chosen id once, and otherwise delegates to the original."""
+    """An id generator that returns a chosen id once, and otherwise uses the default generator."""
 
     def __init__(self, own: Any) -> None:
         self._own = own
@@ -198,7 +198,7 @@ class _DecidedRoots:
 
 
 def _context(under: TraceParent) -> Context:
-    """Return a context with only the parent; the process's current span is unrelated."""
+    """Return a context with only the parent span, since the process's current span is unrelated."""
     if under.is_root:
         return Context()
     parent = SpanContext(

@@ -1,8 +1,9 @@
 """Terminates a process that is alive but makes no progress, so that Ray starts a new one.
 
 From outside, a process stuck in a handler or request builder looks healthy. A separate thread
-therefore checks at intervals whether the same work is still running. It counts checks rather than
-time: a late check means that the process or machine was suspended, and is ignored.
+therefore checks at intervals whether the same work is still running. The thread counts checks
+rather than elapsed time. A late check is ignored, because it means that the process or machine was
+suspended.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _STDERR = 2
 
 
 class Watchdog:
-    """Watches the event loop that creates it, and any work added with `watch`.
+    """Watches the event loop on which it is created, and any work added with `watch`.
 
     `stuck_after_ms` must be far above the slowest disk commit. `end` receives the name of the stuck
     work, the duration and the thread's stack, and must terminate the process.
@@ -79,7 +80,7 @@ class Watchdog:
                 self._end(watched.what, self._stuck_after_ms, _stack(watched.thread()))
 
     def _loop_progress(self) -> object:
-        """Return None while the loop runs callbacks. Progress in work on the loop also counts."""
+        """Return None if the loop is responsive, or else the progress of the work on the loop."""
         sent = self._probe.progress()
         on_loop = [work for work in self._watched if work.thread() == self._loop_thread]
         return None if sent is None else (sent, *(work.progress() for work in on_loop))
@@ -146,7 +147,7 @@ class _Watched:
     checks: int = 0
 
     def check(self, *, counts: bool) -> int:
-        """Return the number of consecutive checks without progress; late ones are not counted."""
+        """Return the number of consecutive checks without progress, not counting late checks."""
         found = self.progress()
         if found is None or found != self.seen:
             self.seen, self.checks = found, 0
@@ -158,9 +159,9 @@ class _Watched:
 class _Guard:
     """Terminates the process if C code holds the GIL, so that no Python thread can run.
 
-    A regular expression that backtracks forever is an example. The kernel counts the process's CPU
-    time, which does not advance while it is stopped. SIGPROF then dumps all stacks to stderr and
-    kills the process.
+    A regular expression that backtracks forever is an example of such code. The guard uses a kernel
+    timer on the process's CPU time, which does not advance while the process is stopped. When the
+    timer expires, SIGPROF dumps all stacks to stderr and kills the process.
     """
 
     def __init__(self, cpu_s: float) -> None:
@@ -175,7 +176,8 @@ class _Guard:
 
 
 def _stack(thread: int) -> str:
-    # This function is documented, and is the only way to get another thread's stack.
+    # Despite its underscore, this function is documented. It is the only way to get another
+    # thread's stack.
     frame = sys._current_frames().get(thread)  # noqa: SLF001
     return "" if frame is None else "".join(traceback.format_stack(frame))
 

@@ -1,4 +1,4 @@
-"""The transaction log's Ray actor: it decodes requests for its one writer and its readers."""
+"""The transaction log's Ray actor, which decodes requests for the log's writer and readers."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ class LogProcess(Process):
         return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
 
     def read_log(self, spec: LogSpec) -> LogLookups:
-        """Take a snapshot, which also shows the writes of a successor."""
+        """Take a snapshot of the log, which includes any writes of this process's successor."""
         return SqlLookups(place_at(spec.data_dir).read_log())
 
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str] | None:
-        """Load transactions; return None if the reply is too large, so the shard asks for fewer."""
+        """Load transactions, or return None if the shard must ask for fewer to fit one reply."""
         with closing(self.read_log(spec)) as log:
             asleep = log.undecided_sleepers(request.transactions) if request.sleepers_by_id else []
             ids = sorted({*request.transactions, *log.bound_to(request.keys).values()} - {*asleep})
@@ -92,13 +92,13 @@ class LogProcess(Process):
 class TransactionLog(Actor):
     """Makes decisions durable and records the partitions' owners; an asynchronous Ray actor.
 
-    The actor opens its database in a separate task, and calls wait until it is open. If the
-    database is refused, the actor stays up, reports the refusal in its status, and answers other
-    calls with E_STORE_REFUSED. After an error with an unknown outcome, the process exits and Ray
-    starts a successor.
+    The actor opens its database in a separate task, and calls wait until the database is open. If
+    the database is refused, the actor stays up, reports the refusal in its status, and answers
+    other calls with E_STORE_REFUSED. After an error with an unknown outcome, the process exits and
+    Ray starts a successor.
 
-    Payloads and replies are msgpack. After a `DefiniteError` nothing was stored; after an
-    `IndefiniteError` the caller sends the same request again.
+    Payloads and replies are msgpack. A `DefiniteError` means that nothing was stored. After an
+    `IndefiniteError`, the caller must send the same request again.
     """
 
     _process: LogProcess
@@ -174,7 +174,7 @@ class TransactionLog(Actor):
         return msgspec.msgpack.encode(await (await self._serving()).call(LogStore.position))
 
     async def owner(self, partition: int) -> bytes:
-        """The owner of a partition, msgpack of {shard, epoch, incarnation}; shard -1 = none yet."""
+        """Return a partition's {shard, epoch, incarnation} as msgpack; shard is -1 if unowned."""
         await self._serving()
         owner = self._store.owner(partition)
         return msgspec.msgpack.encode(
@@ -182,7 +182,7 @@ class TransactionLog(Actor):
         )
 
     async def register_store(self, payload: bytes) -> bytes:
-        """Store a `_Registration`; the reply is the reason for a refusal as text, or empty."""
+        """Store a `_Registration`, and reply with the reason for a refusal, or with b""."""
         report = _REGISTRATION.decode(payload)
         reason = await (await self._serving()).call(
             lambda store: store.register_store(report.name, report.uuid, report.sequence)
@@ -198,7 +198,7 @@ class TransactionLog(Actor):
         return reason.encode()
 
     async def pause(self, payload: bytes) -> bytes:
-        """Store an `Act` that pauses or resumes; the reply says whether anything changed."""
+        """Store an `Act` that pauses or resumes work, and reply whether anything changed."""
         act = _ACT.decode(payload)
         if act.kind not in (ActKind.PAUSE, ActKind.RESUME) or bool(act.saga) is bool(act.service):
             raise invalid_input("specify either a saga or a service to pause or resume")
@@ -221,7 +221,7 @@ class TransactionLog(Actor):
         return msgspec.msgpack.encode(self._store.pauses)
 
     async def waiting_for(self, _payload: bytes = b"") -> bytes:
-        """Return why the log is waiting for its database; this works in every state."""
+        """Return why the log is waiting for its database, even if the actor is not serving."""
         return self._waiting_for().encode()
 
     async def load(self, payload: bytes) -> bytes:
@@ -231,7 +231,7 @@ class TransactionLog(Actor):
         return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)
 
     async def status(self) -> bytes:
-        """Return the log's part of `raytx status`; this works in every state."""
+        """Return the log's part of `raytx status`, even if the actor is not serving."""
         serving = self._state == "serving"
         return self._status(
             "log",
@@ -318,7 +318,7 @@ class TransactionLog(Actor):
             self._watchdog.start()
 
     async def _open(self) -> LogStore | None:
-        """Open the log; None while its disk is full or its server does not answer."""
+        """Open the log, or return None if the disk is full or the server does not answer."""
         try:
             return await asyncio.to_thread(
                 self._process.open_log, self._spec, self._settings.retention_ms
@@ -333,14 +333,14 @@ class TransactionLog(Actor):
         return None
 
     def _progress(self) -> int | None:
-        """Report progress to the watchdog; None in a server outage, as no restart would help."""
+        """Report progress to the watchdog, except in a server outage, which no restart fixes."""
         return None if self._store.tables.waiting_for else self._writer.jobs.progress()
 
     async def _confirm(self) -> None:
         await self._writer.call(lambda store: store.tables.confirm())
 
     async def _read_losses(self) -> None:
-        """Read the losses once, which suffices because a new loss makes this process exit."""
+        """Read the recorded data losses. Once is enough, as a new loss makes this process exit."""
         self._losses = await call_until_answered(
             lambda: asyncio.to_thread(place_at(self._spec.data_dir).losses), OPEN_RETRY_S
         )

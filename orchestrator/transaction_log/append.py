@@ -1,13 +1,14 @@
 """Apply the log's rules to each appended record, and collect the changes of a whole batch.
 
-The rules do not access the store:
+The rules are applied in memory, without accessing the store:
 
 - A record under a stale epoch is not stored (fenced).
 - A key is bound once.
 - The first decision wins.
 - A flow's stages are stored once, in order, and before its decision.
-- Only a Woken record ends a wait, and the log chooses between event and timeout when it stores it.
-- The first event of a name and item wins.
+- Only a Woken record ends a wait. When the log stores that record, it chooses between the event and
+  the timeout.
+- Of several events with the same name and item, the first wins.
 - An event that was sent after a wait's timeout never satisfies that wait.
 - Later records of a batch see the earlier ones.
 """
@@ -77,7 +78,7 @@ BETWEEN_WAITS = AppendResult(AppendStatus.BETWEEN_WAITS)
 
 # How far a shard's clock may be behind the log's.
 LAG_MS_MAX = 60_000
-# A wake may load all events of its flow, so their number is limited as well as their size.
+# A wake may load all events of its flow, so the number of events is limited as well as their size.
 EVENTS_MAX = 1_024
 # The resulting state, by decision and by whether the transaction has ended.
 _STATES: Final = {
@@ -91,9 +92,10 @@ _STATES: Final = {
 class Known(NamedTuple):
     """The stored data of the keys and transactions that a batch names.
 
-    `bound` maps keys to ids. `stored` has the transactions of those keys, the named transactions
-    that are not open, and the flows that get a wait, a wake or an event. `acts` has the earlier
-    operator actions on each transaction that gets a new action.
+    `bound` maps keys to ids. `stored` has three groups of transactions: those bound to the keys,
+    those that the batch names but that are not open, and the flows for which the batch has a wait,
+    a wake or an event. `acts` has the earlier operator actions on each transaction that gets a new
+    action.
     """
 
     bound: dict[str, str]
@@ -104,8 +106,8 @@ class Known(NamedTuple):
 class AppendBatch:
     """Applies append requests in order, and collects their changes.
 
-    It modifies `memory` and `known` in place. `changes` is complete after `finish`, and
-    `last_record` then includes the batch's records.
+    The batch modifies `memory` and `known` in place. After `finish`, `changes` is complete and
+    `last_record` includes the batch's records.
     """
 
     def __init__(
@@ -130,7 +132,8 @@ class AppendBatch:
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
         self._ended: dict[str, tuple[OpenTransaction, int]] = {}
-        # The final values of the batch: the number of parked steps, and each resolution.
+        # The values at the end of the batch: each transaction's number of parked steps, and each
+        # resolution.
         self._parked: dict[str, int] = {}
         self._resolutions: dict[tuple[str, str], tuple[int, bool] | None] = {}
         # The batch's final changes to flows: new sleepers, earlier wake times, removed sleepers,
@@ -178,13 +181,14 @@ class AppendBatch:
         changes.slept = list(self._slept.values())
         changes.due = [(wake_ms, txn) for txn, wake_ms in self._due.items()]
         changes.flow_states = [(*state, txn) for txn, state in self._flow_states.items()]
-        # A sleeper leaves memory, so it neither holds back the watermark nor is exempt from it.
+        # A sleeper is dropped from the log's memory, so it neither holds back the watermark nor
+        # appears in the watermark's exempt list.
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
                 del self._open[txn]
 
     def _begun(self, record: Begun) -> AppendResult:
-        """Begin a transaction, unless its key is bound to another one."""
+        """Begin a transaction, unless its key is bound to another transaction."""
         bound = self._bound.get(record.key)
         if bound == record.transaction:
             return STORED
@@ -198,7 +202,7 @@ class AppendBatch:
         return STORED
 
     def _cancel_key(self, record: CancelledKey) -> AppendResult:
-        """Bind an unused key to an aborted transaction, whose outcome later submits will get."""
+        """Bind an unused key to an aborted transaction, so later submits get that outcome."""
         bound = self._bound.get(record.key)
         if bound is not None and bound != record.transaction:
             return AppendResult(AppendStatus.BOUND, stored=self._load(bound))
@@ -224,7 +228,7 @@ class AppendBatch:
         return AppendResult(AppendStatus.STORED, decided=self._ended_decision(record.transaction))
 
     def _decided(self, record: Decided) -> AppendResult:
-        """Store the first decision; answer any later one with the stored decision."""
+        """Store the first decision, and answer any later decision with the stored one."""
         transaction = self._open.get(record.transaction)
         if transaction is None:
             stored = self._ended_decision(record.transaction)
@@ -259,7 +263,7 @@ class AppendBatch:
         return STORED
 
     def _park(self, record: Parked) -> AppendResult:
-        """Park a step, unpark it if the record has no code, or note that it is waiting."""
+        """Record that a step is parked, is waiting, or (without a code) is no longer parked."""
         transaction = self._open.get(record.transaction)
         if record.is_wait and transaction is not None:
             self._store_parking(transaction, record)
@@ -287,7 +291,7 @@ class AppendBatch:
         return STORED
 
     def _resolve(self, record: Resolved) -> AppendResult:
-        """Store an operator's resolution of a parked step, if the stored decision requires it."""
+        """Store an operator's resolution of a parked step, if it matches the stored decision."""
         transaction = self._open.get(record.transaction)
         known = transaction or self._unsettled.get(record.transaction)
         if known is None:
@@ -325,7 +329,7 @@ class AppendBatch:
         return STORED
 
     def _resolved_step(self, transaction: OpenTransaction, record: Parked) -> AppendResult:
-        """Never park a resolved step again; an empty code means that its ledger now agrees."""
+        """Handle a Parked record for a resolved step; an empty code means the ledger now agrees."""
         assert transaction.resolved is not None
         if record.code:
             return STORED
@@ -387,7 +391,8 @@ class AppendBatch:
         if transaction is None or flow is None:
             return self._not_open(txn) if transaction is None else REFUSED
         if flow.wake_ms is None or flow.wait is None:
-            # The reply to the first Woken may have been lost, and only a reply resumes the flow.
+            # Answer a repeated Woken like the first. The first reply may have been lost, and only a
+            # reply resumes the flow.
             is_repeat = bool(flow.wakes) and flow.wakes[-1].stage == record.stage
             return self._woken_result(record) if is_repeat else REFUSED
         if record.stage != transaction.stages - 1 or record.at_ms < flow.wake_ms:
@@ -431,8 +436,8 @@ class AppendBatch:
         if flow is None or transaction.decided is not None:
             return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
         if _is_late(flow, record):
-            # Unless the flow is asleep in a different wait, its next wait may be for this event
-            # again.
+            # The event is late. Unless the flow is asleep in a different wait, the flow may still
+            # wait for this event again.
             return BETWEEN_WAITS if flow.wait is None or _awaits(flow.wait, record) else REFUSED
         if not self._admitting or not _has_room_for(flow, record):
             return TOO_LARGE if self._admitting else FULL
@@ -531,7 +536,7 @@ class AppendBatch:
                 self._index.add(term, record.transaction)
 
     def _begins_now(self, transaction: str) -> bool:
-        """Whether the id has its partition's current epoch, which a late Begun's id does not."""
+        """Whether the id has its partition's current epoch. The id of a late Begun does not."""
         return epoch_of(transaction) == self._owners[partition_of(transaction)].epoch
 
     def _bound_elsewhere(self, bound: str, fingerprint: bytes) -> AppendResult:
@@ -590,7 +595,7 @@ def _awaits(wait: FlowWait | None, event: Signalled) -> bool:
 
 
 def _is_late(flow: FlowRecords, event: Signalled) -> bool:
-    """Whether an event was sent after the timeout of the latest wait for it."""
+    """Whether an event was sent after the flow's latest wait for that event had timed out."""
     if flow.wait is not None and _awaits(flow.wait, event):
         return event.at_ms > flow.wait.until_ms
     return any(
@@ -601,9 +606,9 @@ def _is_late(flow: FlowRecords, event: Signalled) -> bool:
 def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
     """Return the earliest time at which a wait may have ended in commits lost by a failover.
 
-    A missing event may have been lost too, at any time since the wait began. An event that arrived
-    after the failover lets the flow continue, because otherwise every sleeper would need an
-    operator.
+    If the awaited event is missing, the failover may have lost the event too, at any time since the
+    wait began. An event that arrived after the failover lets the flow continue, because otherwise
+    every sleeper would need an operator.
     """
     wait = flow.stages[stage].wait
     assert wait is not None
@@ -624,10 +629,11 @@ def act_row(number: int, act: Act, now_ms: int) -> Columns:
 
 
 def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
-    """When a transaction ended (Unix ms), by its shard's clock unless that is far behind.
+    """Return when a transaction ended (Unix ms), by the shard's clock unless it lags far behind.
 
     The retention period starts at this time, and is measured by the log's clock. If the time were
     too early, a key would be forgotten as soon as its transaction had ended. The log's own clock
-    may also be behind the watermark, which then does not advance for at least the retention period.
+    may also be behind the watermark. In that case the watermark does not advance for at least the
+    retention period.
     """
     return max(record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms, watermark_ms)

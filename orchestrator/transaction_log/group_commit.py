@@ -1,4 +1,4 @@
-"""Group commit for the log: requests that arrive during a commit share the next one.
+"""Group commit for the log: requests that arrive during a commit share the next commit.
 
 An append that arrives while nothing is being written starts at once.
 """
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class _Group:
-    """Work that is written together: each job separately, then all appends in one commit."""
+    """Work that is written together: one commit for each job, then one commit for all appends."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Callable[[LogStore], Any], asyncio.Future[Any]]] = []
@@ -40,8 +40,9 @@ class LogWriter:
     """Runs all writes to a log, one group at a time; use it from one event loop.
 
     `failed` is called, in the writer's thread or on the loop, after an error that leaves a group's
-    outcome unknown. It must exit the process: some callers get no answer, and nothing more is
-    written. On a full disk, futures fail with E_UNREACHABLE, and the same request can be retried.
+    outcome unknown. `failed` must exit the process, because some callers will get no answer and
+    nothing more will be written. On a full disk, futures fail with E_UNREACHABLE, and the same
+    request can be retried.
     """
 
     def __init__(
@@ -73,7 +74,7 @@ class LogWriter:
         return len(self._next.requests) + len(self._next.jobs)
 
     def append(self, request: AppendRequest) -> asyncio.Future[AppendReply]:
-        """Append a request in one commit with other waiting requests; reply once it is durable."""
+        """Append a request together with other waiting requests, and reply after the commit."""
         future: asyncio.Future[AppendReply] = self._loop.create_future()
         self._next.requests.append(request)
         self._next.waiting.append(future)
@@ -132,7 +133,7 @@ class LogWriter:
         self._busy = False
         self._start_next()
         for future, answer in answers:
-            # The future is cancelled if its caller has gone.
+            # The future has been cancelled if its caller stopped waiting.
             if future.done():
                 continue
             if isinstance(answer, IndefiniteError):

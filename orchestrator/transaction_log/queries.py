@@ -1,8 +1,8 @@
 """Find transactions in the log by state, saga, code, service, key and time, a page at a time.
 
-A query never reads all transactions. The candidates come from the index of open transactions,
-parked transactions or keys if one of those applies. Otherwise they come from the buckets of the
-time index (`TimeIndex`) that have all of the query's terms.
+A query never reads all transactions. If possible, the candidates come from the index of open
+transactions, the index of parked transactions, or the index of keys. Otherwise they come from the
+buckets of the time index (`TimeIndex`) that have all of the query's terms.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import WAKE_CANCELLED, Parked, TransactionState
 
 LIMIT_MAX = 10_000
-# A drain lists at most this many of the transactions that it leaves open.
+# A drain lists at most this many of the transactions that are still open when it ends.
 LEFT_MAX = 1_000
 # The maximum number of transactions returned for an ambiguous id or key.
 NAMED_MAX = 10
@@ -66,8 +66,8 @@ _INDEX_TERMS = {"saga": saga_term, "code": code_term, "service": service_term}
 # SQL conditions with their values.
 Conditions = list[tuple[str, list[Any]]]
 Row = tuple[Any, ...]
-# A transaction is overdue if it is still undecided this long after its deadline. Normally it is
-# decided within seconds.
+# A transaction is overdue if it is still undecided this long after its deadline. Normally the
+# decision follows within seconds of the deadline.
 OVERDUE_MS = 10_000
 # A transaction is unfinished if it has not ended this long after its decision.
 UNFINISHED_MS = 60_000
@@ -77,12 +77,12 @@ _OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE end
 
 
 class TransactionQuery(msgspec.Struct, frozen=True):
-    """Which transactions to find; a field that is None or empty does not restrict them.
+    """The filters of a search for transactions. A field that is None or empty matches everything.
 
     - `state`: "preparing", "committing", "committed", "aborting" or "aborted", or "open" for all
       that have not ended, including sleepers
-    - `code`, `service`: why and where it aborted, or one of its steps is parked
-    - `since_ms`, `until_ms`: inclusive bounds on its start, in Unix ms
+    - `code`, `service`: the code and service of the transaction's abort, or of a parked step
+    - `since_ms`, `until_ms`: inclusive bounds on the transaction's start, in Unix ms
     - `after`: the last transaction of the previous page; only older ones match
     - `key`: a business key or an idempotency key
     """
@@ -131,7 +131,7 @@ class TransactionSummary(msgspec.Struct, frozen=True):
 
 
 class WaitingSteps(NamedTuple):
-    """The transactions that wait at one step: how many, and the one that has waited longest."""
+    """The number of transactions waiting at one step, and the one that has waited longest."""
 
     service: str
     step: str
@@ -144,10 +144,12 @@ class WaitingSteps(NamedTuple):
 class Backlog(NamedTuple):
     """The unfinished work in a log.
 
-    - `open`: transactions that have not ended, without sleepers
-    - `overdue`: those undecided and not parked more than `OVERDUE_MS` after their deadline
-    - `unfinished`: those decided more than `UNFINISHED_MS` ago, and neither parked nor waiting
-    - `parked`: parked steps by (service, code); with `parked_more`, not all were counted
+    - `open`: transactions that have not ended, excluding sleepers
+    - `overdue`: unparked transactions that are still undecided `OVERDUE_MS` after their deadline
+    - `unfinished`: open transactions that were decided more than `UNFINISHED_MS` ago, and are
+      neither parked nor waiting
+    - `parked`: the number of parked steps by (service, code); if `parked_more` is true, not all
+      steps were counted
     - `parked_messages`: for each of those pairs, the message of the newest transaction's step
     - `waiting`: the steps that wait on `NotYet`, longest first
     - `sleepers`: sleeping flows by (saga, version)
@@ -200,7 +202,7 @@ def lookup(
 
 
 def named(sql: StoreSnapshot, text: str) -> list[str]:
-    """Find up to `NAMED_MAX` transactions that a text identifies, newest first.
+    """Find up to `NAMED_MAX` transactions that match a user's text, newest first.
 
     The text is an id in any letter case, the start of an id, an idempotency key or a business key.
     """
@@ -288,7 +290,7 @@ def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> It
 
 
 def summary_of(row: Row) -> TransactionSummary:
-    """Convert a row of `COLUMNS`, without its parked steps and its wait."""
+    """Convert a row of `COLUMNS` to a summary, leaving `parked_steps` and `wait` empty."""
     fields = (*row[:4], NAMES[row[4]], *row[5:-2], row[-1] > 0, [], row[-2] == ASLEEP)
     return TransactionSummary(*fields)
 
@@ -351,7 +353,7 @@ def _between(oldest: str, below: str) -> Conditions:
 
 
 def _index_terms(query: TransactionQuery) -> list[str]:
-    """Return the query's terms for the time index; none if another index is more selective."""
+    """Return the query's terms for the time index, unless another index is more selective."""
     if query.key or query.business_key or query.parked or _is_unfinished(query):
         return []
     terms = [
@@ -361,7 +363,7 @@ def _index_terms(query: TransactionQuery) -> list[str]:
 
 
 def _alternatives(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
-    """Return one set of the query's conditions for each index that finds some of its rows."""
+    """Split the query into sets of conditions, each of which can use a single index."""
     found = [_conditions(query) + part for part in _parts(query)]
     if not query.key:
         return found

@@ -74,7 +74,7 @@ def _stored_record(sequence: int, data: bytes) -> StoredRecord:
 
 
 class LogReader:
-    """One snapshot of a transaction log, from `Place.read_log`; the reader closes it."""
+    """Reads one snapshot of a transaction log (see `Place.read_log`), and closes it when done."""
 
     def __init__(self, snapshot: StoreSnapshot) -> None:
         self._sql = snapshot
@@ -91,7 +91,8 @@ class LogReader:
     def identify(self, text: str, field: str = "transaction") -> str:
         """Find the one transaction that a text identifies; a complete id need not be in the log.
 
-        Raises E_UNKNOWN if there is none and E_INVALID_INPUT if there are several, naming `field`.
+        Raises E_UNKNOWN if no transaction matches, and E_INVALID_INPUT if several match. The error
+        message names `field`.
         """
         found = self.named(text)
         if len(found) > 1:
@@ -110,7 +111,7 @@ class LogReader:
     def names(self, kind: str) -> list[str]:
         """All names of a kind ("saga", "code" or "service") that the log's transactions have.
 
-        A code is that of an abort, or of a step that is parked now.
+        The codes are those of aborts and of currently parked steps.
         """
         terms = index_terms(self._sql, f"{kind} ", f"{kind}!")
         names = {term.removeprefix(f"{kind} ") for term in terms}
@@ -129,7 +130,7 @@ class LogReader:
         return found[0] if found else None
 
     def by_key(self, key: str) -> StoredTransaction | None:
-        """Return the transaction that an idempotency key is bound to, or None if it is unused."""
+        """Return the transaction bound to an idempotency key, or None if the key is unused."""
         transaction = bound_to(self._sql, [key]).get(key)
         return None if transaction is None else self.stored(transaction)
 
@@ -163,14 +164,14 @@ class LogReader:
         return load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
 
     def resolved(self) -> dict[str, list[Resolved]]:
-        """Return, by transaction, the resolved steps whose ledger does not agree yet."""
+        """Return, by transaction, the resolved steps that their ledger has not finished yet."""
         rows = self._sql.rows("SELECT DISTINCT txn FROM resolutions")
         return records_of(self._sql, "resolutions", [txn for (txn,) in rows])
 
     def records(self) -> Iterator[StoredRecord]:
         """Stream all records in the order in which they became durable.
 
-        Raises ValueError if a record cannot be read; `verify` says which.
+        Raises ValueError if a record cannot be read. `verify` identifies the damaged record.
         """
         return self.records_after(0)
 
@@ -184,7 +185,7 @@ class LogReader:
         return ReadPosition(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
 
     def resume(self, position: ReadPosition) -> ReadPosition:
-        """Return where to continue reading; after a failover, new records reuse lost numbers."""
+        """Return where to continue reading, as a failover lets new records reuse lost sequences."""
         cuts = [
             last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
         ]
@@ -216,7 +217,7 @@ class LogReader:
         return counts_of(self._sql)
 
     def open_count(self) -> int:
-        """Count the transactions that have not ended, except sleepers, reading no others."""
+        """Count the open transactions, except sleepers, without reading the ended ones."""
         return int(self._sql.value("SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0"))
 
     def sleeper_counts(self) -> dict[tuple[str, int], int]:
@@ -234,7 +235,7 @@ Change = tuple[StoredRecord, TransactionSummary]
 
 
 class LogFollower:
-    """Reads records as they become durable, until `limit_s` has passed; it closes the snapshot."""
+    """Follows new records as they become durable, for up to `limit_s`; it owns the snapshot."""
 
     def __init__(self, snapshot: StoreSnapshot) -> None:
         self._reader = LogReader(snapshot)
@@ -247,7 +248,7 @@ class LogFollower:
         self._reader.close()
 
     def transaction(self, transaction: str, limit_s: float | None = None) -> Iterator[Change]:
-        """Yield the stored and the new records of one transaction, until it ends.
+        """Yield a transaction's stored records and then its new ones, until the transaction ends.
 
         Raises E_UNKNOWN if the log has no such transaction.
         """
@@ -263,7 +264,7 @@ class LogFollower:
                 return
 
     def changes(self, query: TransactionQuery, limit_s: float | None = None) -> Iterator[Change]:
-        """Yield the new records of the transactions that match a query at that time.
+        """Yield each new record whose transaction matches the query when the record is read.
 
         The query's `limit` and `after` are ignored.
         """
@@ -276,7 +277,7 @@ class LogFollower:
                     yield record, found
 
     def _snapshots(self, limit_s: float | None) -> Iterator[None]:
-        """Yield now, and whenever the reader has a snapshot with new records."""
+        """Yield once at the start, and again whenever the reader's snapshot has new records."""
         end_s = None if limit_s is None else time.monotonic() + limit_s
         # This event is never set, and serves only as a way to sleep.
         pause = threading.Event()
@@ -289,9 +290,10 @@ class LogFollower:
 
 
 def wait_until_finished(place: Place, limit_s: float, *, since_ms: int = 0) -> bool:
-    """Wait until only parked transactions and sleepers are open; False after `limit_s`.
+    """Wait until only parked transactions and sleepers are open; return False on timeout.
 
-    With `since_ms` (Unix ms), it waits only for the transactions that have begun since then.
+    The timeout is `limit_s`. If `since_ms` (Unix ms) is given, only transactions that began since
+    that time are awaited.
     """
     until_s = time.monotonic() + limit_s
     query = TransactionQuery(

@@ -1,7 +1,8 @@
-"""How many flows sleep, by saga and version, without a query that reads them all.
+"""Counts the sleeping flows by saga and version, without a query that reads them all.
 
-The log stores the counts as a named value, in the same transaction as the sleepers. Older data and
-a fresh copy lack the value, and their sleepers are counted until an owner has stored it.
+The log stores the counts as a meta value, in the same write transaction as the sleepers. Older data
+and a fresh copy lack this value, so their sleepers are counted by a query until an owner has stored
+the value.
 """
 
 from collections import Counter
@@ -26,7 +27,8 @@ class SleeperCounts:
     """The sleeper counts that the log's owner maintains.
 
     Attributes:
-        counts: safe to read from any thread. A version whose flows have all woken stays, with 0.
+        counts: the counts, which are safe to read from any thread. A version keeps an entry of 0
+            after all its flows have woken.
     """
 
     def __init__(self, tables: LogTables) -> None:

@@ -1,7 +1,7 @@
-"""The transaction log as its only writer uses it: append, take, pause and purge.
+"""The operations of the transaction log's only writer: append, take, pause and purge.
 
-Every change is one write transaction. The state of open transactions is also kept in memory; it is
-read when the log is opened, and again after a failed write.
+Every change is one write transaction. The state of open transactions is also kept in memory. That
+state is loaded when the log is opened, and again after a failed write.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ T = TypeVar("T")
 ACTS_KEPT_MS = 400 * 24 * 3_600_000
 # The maximum number of cancelled sleepers per reply. The shard gets the rest when it asks again.
 CANCELLED_DUE_MAX = 1_024
-# Limits the size of the stored transactions in one reply; a larger transaction is sent alone.
+# The size limit for the stored transactions in one reply; a larger transaction is sent alone.
 # Without this limit, a reply could exceed the call's timeout on every retry.
 REPLY_BYTES_MAX = 32 * 1024 * 1024
-# This limit is higher because a takeover needs every part of the reply, and each part costs a
-# commit.
+# The size limit is higher for a takeover, because the shard needs every part of the reply and each
+# part costs a commit.
 TAKE_BYTES_MAX = 4 * REPLY_BYTES_MAX
 # For these record types, the rules may need data that is not kept in memory.
 _READ_TABLES = frozenset({Act, Staged, Woken, Signalled})
@@ -74,8 +74,8 @@ class StaleMemoryError(Exception):
 class LogStore:
     """The transaction log, open for its only writer; use it from one thread.
 
-    It owns and closes `tables`. `clock` returns elapsed real time in ms. Opening raises
-    E_STORE_REFUSED, or a `StoreError` that can be retried.
+    The store owns and closes `tables`. `clock` returns elapsed real time in ms. Opening raises
+    E_STORE_REFUSED, or a `StoreError` if the opening can be retried.
 
     After a `StoreFullError` nothing was stored, and the call can be retried. After any other
     `StoreError`, a `StaleMemoryError` or a `SupersededError`, the process must exit without
@@ -101,7 +101,7 @@ class LogStore:
 
     @property
     def open_count(self) -> int:
-        """How many transactions have not ended, without sleepers."""
+        """The number of transactions that have not ended, excluding sleepers."""
         return len(self._open)
 
     @property
@@ -111,7 +111,7 @@ class LogStore:
 
     @property
     def watermark_ms(self) -> int:
-        """The retention watermark, Unix ms: services may forget what began before it."""
+        """The retention watermark in Unix ms. Services may forget older transactions."""
         return self._watermark.ms
 
     def parked_codes(self) -> list[list[str]]:
@@ -131,7 +131,8 @@ class LogStore:
     def append(self, requests: Sequence[AppendRequest], now_ms: int) -> list[AppendReply]:
         """Store the records of several requests, in order, with one fsync.
 
-        If a reply would be too large, only the first records of its request are processed.
+        If the reply to a request would be too large, only the request's first records are
+        processed.
         """
         admitting = self.tables.has_room(now_ms)
         try:
@@ -145,7 +146,8 @@ class LogStore:
         """Give partitions to a shard's incarnation: raise their epochs, and return their open work.
 
         Nothing changes for a partition that the incarnation already owns. A shard of another run
-        gets nothing: it belongs to an earlier `up`, perhaps with a different number of shards.
+        gets no partitions, because it was started by an earlier `raytx up`, perhaps with a
+        different number of shards.
         """
         if request.deployment_run != self._run:
             return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
@@ -156,7 +158,7 @@ class LogStore:
         return self._first_wake_ms <= now_ms
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
-        """The sleepers to wake: the cancelled ones, then those with an event, then by timeout."""
+        """Return the sleepers to wake: cancelled first, then signalled, then by timeout."""
         tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
         self._first_wake_ms = tables.first_wake_ms()
         due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
@@ -187,7 +189,8 @@ class LogStore:
     def register_store(self, name: str, uuid: str, sequence: int) -> str:
         """Store how many commits a service's database has.
 
-        Returns "", or the reason to refuse the database: it is a different one, or an older copy.
+        Returns "" if the database is accepted. Otherwise returns the reason for refusing it: the
+        database is either a different one or an older copy.
         """
         row = self._memory.stores.get(name)
         if row is not None and row[0] != uuid:
@@ -379,7 +382,7 @@ class LogStore:
         self._memory.stores[name] = uuid, sequence
 
     def _is_fresh(self, request: AppendRequest) -> bool:
-        """Whether the append is newer than all processed so far; old duplicates must not run."""
+        """Whether the append is newer than all processed so far, rather than an old duplicate."""
         run, incarnation, takes, last = self._memory.shards.get(request.shard, _NO_SHARD)
         if incarnation != request.incarnation:
             # A successor has taken all of the shard's partitions at once, so every record will be
@@ -424,7 +427,7 @@ class LogStore:
         return requests, Known(bound, {one.begun.transaction: one for one in stored}, acts)
 
     def _count_take(self, request: TakeRequest, changes: LogChanges) -> int:
-        """Count the shard's incarnations that took partitions in this run; returns its restarts."""
+        """Count a shard's incarnations that took partitions in this run; return its restarts."""
         run, incarnation, takes, last_sequence = self._memory.shards.get(request.shard, _NO_SHARD)
         if run != request.deployment_run:
             takes = 0
@@ -448,8 +451,9 @@ class LogStore:
     def _count_recoveries(self, taken: set[int], changes: LogChanges, *, crashed: bool) -> None:
         """Count the shard crashes that each taken transaction has seen since its last record.
 
-        The first start of a shard in a run follows a stop or a deploy, and does not count. A
-        transaction that crashes its shard will do so again in this run.
+        The first start of a shard in a run follows a stop or a deploy, so that start does not count
+        as a crash. A transaction that crashes its shard will crash it again in this run, and is
+        counted then.
         """
         for txn, transaction in self._open.items():
             if transaction.partition in taken:

@@ -1,9 +1,9 @@
 """Verify a whole transaction log: every record is there and undamaged, and the index agrees.
 
-One pass reads the records in order. Each must be the one that its transaction's index row names, so
-that a second decision or a second Begun is found. Then equal counts prove that every index row has
-its record. Compaction leaves gaps below the base (`meta.base_sequence`); every record that remains
-there must belong to a known transaction.
+One pass reads the records in order. Each record must be named by its transaction's index row, which
+exposes a second decision or a second Begun. Afterwards, equal numbers of records and index entries
+prove that every index row has its record. Compaction leaves gaps below the base
+(`meta.base_sequence`). Every record that remains below the base must belong to a known transaction.
 """
 
 from __future__ import annotations

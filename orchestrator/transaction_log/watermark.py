@@ -1,15 +1,16 @@
-"""The retention watermark: the log and the ledgers may forget what began and ended before it.
+"""The retention watermark. Transactions that began and ended before it may be forgotten.
 
 Transactions are dated by the wall clock, which may be wrong, so the retention period is measured in
 the log's running time instead. For each period, the log keeps the lowest wall clock reading,
-advanced by the time that has elapsed since. The watermark stays one period below the readings of
-the current and the previous period. It is therefore below the date of every transaction that is
-younger than one period.
+advanced by the time that has elapsed since the reading. The watermark stays one period below the
+readings of the current and the previous period. The watermark is therefore below the date of every
+transaction that is younger than one period.
 
-With a steady clock, the watermark is the current time minus the period. A forward step of the
-clock, or downtime, which looks the same, is ignored for one to two periods. After a backward step,
-the watermark does not advance until it is a period behind again. A new log has no watermark during
-its first period, so a clock that is corrected by then leaves no watermark in the future.
+With a steady clock, the watermark is the current time minus the period. A forward step of the clock
+is ignored for one to two periods, and so is downtime, which looks the same. After a backward step,
+the watermark does not advance until it is a full period behind the clock again. A new log has no
+watermark during its first period, so a wrong clock that is corrected in that period does not leave
+the watermark in the future.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ class _State(msgspec.Struct, array_like=True):
 
 
 class Watermark:
-    """The watermark and its exemptions; like the log's memory, reload it after a failed write.
+    """The watermark and its exempt transactions, which must be reloaded after a failed write.
 
     `ms` is in Unix ms, never falls, and is 0 until something can have expired. `exempt` is the
     sorted list of transactions below the watermark that services must not forget.
 
-    The exempt list may only grow while the watermark stays the same. Services receive the lists in
-    any order and merge them. If the list could shrink, a delayed longer list would exempt a
-    transaction whose rows they have already purged, and its perform would run again.
+    The exempt list must not shrink unless the watermark rises. Services receive the lists in any
+    order and merge them. If the list could shrink, a delayed longer list would exempt a transaction
+    whose rows the services have already purged, and that transaction's perform would run again.
     """
 
     def __init__(
@@ -95,7 +96,8 @@ class Watermark:
             ]
             if ended != state.ended:
                 state.ended, self._has_changed = ended, True
-        # A woken flow may be below the watermark, and so may a new id if a shard's clock is behind.
+        # A woken flow may be below the watermark. A new transaction may be below it too, if its
+        # shard's clock is behind.
         opened = changes.begun + changes.woken
         if self._has_risen or (opened and min(opened)[0] < oldest_id(self.ms)):
             self.exempt = self._exempt_below()
@@ -104,7 +106,7 @@ class Watermark:
         self._has_risen = self._has_changed = False
 
     def _lowest_time_ms(self, now_ms: int) -> int:
-        """Record a reading of the wall clock; return the present time by the lowest recent one."""
+        """Record a wall clock reading; return the current time based on the lowest recent one."""
         state, read_at_ms = self._state, self._clock()
         elapsed_ms, self._read_at_ms = max(read_at_ms - self._read_at_ms, 0), read_at_ms
         current_ms = now_ms

@@ -9,7 +9,8 @@ from typing import Any
 
 import typing_extensions
 
-# The type alias classes. Whether there are one or two depends on the installed versions.
+# The classes of type aliases. There are one or two, depending on the installed versions of Python
+# and typing_extensions.
 _ALIASES = tuple(
     module.TypeAliasType
     for module in (typing, typing_extensions)
@@ -25,7 +26,7 @@ else:
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Like `inspect.signature`, but tolerates undefined names, which raise since Python 3.14."""
+    """Like `inspect.signature`, but without Python 3.14's error for undefined annotation names."""
     return inspect.signature(function, follow_wrapped=follow_wrapped, **_DEFERRED)
 
 

@@ -1,8 +1,8 @@
 """The single path by which inputs, requests, results, events and other values are stored.
 
-A value is stored in its plain form. Unless its type is known to be plain, it is read back and
-compared with the original. If the copy differs, notes are added until it matches. If no notes
-achieve that, the value is refused.
+A value is stored in its plain form. Unless the value's type is known to be plain, the value is read
+back and the copy is compared with the original. If the copy differs, notes are added until the two
+match. If no notes make them match, the value is refused.
 """
 
 import sys
@@ -87,7 +87,8 @@ __all__ = [
 ]
 
 _NATIVE_AND_TUPLES: Final = NATIVE_ONLY & ~OPT_PASSTHROUGH_TUPLE
-# The serializer modes to try, in order: none, only those on fields with a validator, and all.
+# The combinations of serializers to try, in order: no serializers, only the serializers of fields
+# with a validator, and all serializers.
 _USES_OF_SERIALIZERS: Final = ((False, False), (True, False), (True, True))
 _TOO_DEEP: Final = f"the value is nested deeper than {NESTING_MAX} levels"
 
@@ -112,17 +113,18 @@ class Codec:
     def encode(
         self, value: Any, *, is_result: bool = False, sorts_numbers: bool = False
     ) -> tuple[bytes, Any]:
-        """Return the payload of a value, and the copy that `decode` makes of it.
+        """Return a value's payload, and the copy of the value that `decode` builds from it.
 
         Args:
             value: an instance of the type.
-            is_result: whether the plain form is displayed rather than fingerprinted. If so, it
-                contains the serializers' output when validation needs that, and `decode_with_types`
-                keeps its types.
+            is_result: whether the plain form is displayed rather than fingerprinted. If true, the
+                plain form contains the serializers' output when validation needs that output, and
+                `decode_with_types` keeps the value's types.
             sorts_numbers: see `encode_in_order`.
 
         Raises:
-            ValueError: it cannot be stored or comes back changed; the message names the field.
+            ValueError: the value cannot be stored, or would be read back changed; the message names
+                the field.
         """
         if self.is_plain and (payload := self.shortcut(value)):
             try:
@@ -135,7 +137,8 @@ class Codec:
             search = _Search(self, value, encode)
             found = search.run(shows_types=shows_types)
             if is_result and search.needs_serializers:
-                # A request builder may pass the plain data on to a model of the same type.
+                # Store the serializers' output, because a request builder may pass the plain data
+                # on to a model of the same type.
                 with suppress(ValueError):
                     search = _Search(self, value, lambda _: encode(self.dump(value)))
                     return search.run(shows_types=shows_types)
@@ -156,7 +159,7 @@ class Codec:
         return self.encode(value)[0]
 
     def encode_returned(self, value: Any) -> bytes:
-        """Like `encode`, but accepts another model that has the declared model's fields."""
+        """Like `encode`, but also accepts a different model with the declared model's fields."""
         try:
             return self.encode(value, is_result=True)[0]
         except ValueError:
@@ -169,7 +172,7 @@ class Codec:
             raise
 
     def encode_shown(self, value: Any) -> bytes:
-        """Encode a value that callers get as plain data or JSON, so it need not be read back."""
+        """Encode a value without reading it back, because callers get it as plain data or JSON."""
         if self.is_plain and (payload := self.shortcut(value)):
             return payload
         if not is_plain_in_json(self.model):
@@ -178,7 +181,7 @@ class Codec:
         return encode_in_order(value)
 
     def shortcut(self, value: Any) -> bytes:
-        """Quickly encode a value of a type that is not open; return b"" if it may need notes."""
+        """Quickly encode a value if `is_open` is false; return b"" if the value may need notes."""
         try:
             return packb(value, self._whole_fields, _NATIVE_AND_TUPLES)
         except TypeError:
@@ -187,8 +190,8 @@ class Codec:
     def decode(self, payload: bytes, *, is_new: bool = False) -> Any:
         """Decode a payload; raises `ValidationError` if it does not fit the type.
 
-        Rules that compare with the current time apply only if `is_new`, that is, if the value was
-        not accepted before.
+        Validation rules that compare with the current time apply only if `is_new` is true, which
+        means that the value has not been accepted before.
         """
         validate = self._read_new if is_new else self._read_stored
         if payload.startswith(BEGINS_EXACT):
@@ -240,7 +243,7 @@ class Codec:
         return has_type(self.model, *types)
 
     def _whole_fields(self, value: Any) -> Any:
-        """The fields of a declared, plain model, provided that exactly these fields were set."""
+        """Return the fields of a declared, plain model, or raise TypeError unless all are set."""
         if type(value) in self._plain_classes:
             content = plain_fields(value)
             if content.keys() == value.__pydantic_fields_set__:
@@ -259,7 +262,7 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
     """Encode a request, given as a model or as data, for a handler with one of these models.
 
     Raises:
-        ValueError: it cannot be stored, or a model in it would not arrive as it is.
+        ValueError: the request cannot be stored, or a model in the request would arrive changed.
     """
     if len(targets) != 1:
         return encode_data(request)
@@ -272,14 +275,14 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
 
 
 def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
-    """Encode data that only its receiver validates, so that the receiver gets the same objects.
+    """Encode unvalidated data so that the receiver, which validates it, gets the same objects.
 
     Args:
         data: anything, including models of any class.
-        keeps_types: false if the receiver reads a value and its plain form alike.
+        keeps_types: False if the receiver treats a value and its plain form the same.
 
     Raises:
-        ValueError: it cannot be stored, or a model in it would not arrive as it is.
+        ValueError: the data cannot be stored, or a model in the data would arrive changed.
     """
     try:
         plain = encode_in_order(data)
@@ -297,7 +300,7 @@ def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
 
 
 class _Search:
-    """Looks for a payload that reads back as the value, trying the simplest ones first."""
+    """Searches for a payload that reads back as the value, trying the simplest payloads first."""
 
     def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
         self._codec, self._value, self.needs_serializers = codec, value, False
@@ -306,7 +309,8 @@ class _Search:
         self._problems: list[tuple[int, str]] = []
         # The classes whose instances are stored with their names.
         self._named: set[type] = set()
-        # Instances by the id of their part. The part is kept alive so that its id is not reused.
+        # Maps the `id` of each part of the value to its `Instance`. The part is stored too, so that
+        # its id is not reused.
         self._instances: dict[int, tuple[Any, Instance | ValueError | None]] = {}
 
     def run(self, *, shows_types: bool) -> tuple[bytes, Any]:
@@ -321,8 +325,8 @@ class _Search:
             elif is_same:
                 self._notes.patch = None
             else:
-                # Among equally ranked attempts, prefer one with the value's types, whose error is
-                # closer to the cause.
+                # Among equally ranked attempts, prefer an attempt that kept the value's types,
+                # because its error is closer to the cause.
                 attempts = [*self._problems[1:], *self._problems[:1]]
                 raise ValueError(min(attempts, key=itemgetter(0))[1])
         assert found is not None
@@ -345,7 +349,7 @@ class _Search:
             raise _not_stored(error) from None
 
     def _with_patch(self) -> Comparison | None:
-        """Store as few class names as possible, since a stored class cannot be renamed."""
+        """Store as few class names as possible, because a class cannot be renamed once stored."""
         found = self._with_any_form()
         if found is None and self._name(part for _, part in parts_of(self._value)):
             return self._with_any_form()
@@ -369,7 +373,7 @@ class _Search:
         return with_notes(self._plain, self._notes)
 
     def _compare(self, payload: Callable[[], bytes], *, has_types: bool) -> Comparison | None:
-        """Read a payload back; None if that fails."""
+        """Read a payload back and compare it with the value; return None if reading fails."""
         try:
             read = self._codec.decode(payload())
             found = Comparison(self._value, read, self._has_class if has_types else None)
@@ -388,13 +392,13 @@ class _Search:
         return None
 
     def _name(self, parts: Iterable[Any]) -> bool:
-        """Store the classes of these parts from now on; returns whether any of them is new."""
+        """Store the classes of these parts from now on; return whether any class is new."""
         new = {type(part) for part in parts if self._can_name(part)} - self._named
         self._named |= new
         return bool(new)
 
     def _has_class(self, part: Any) -> bool:
-        """Whether the payload already records a part's class as fully as it can."""
+        """Whether the payload already records a part's class as fully as possible."""
         return type(part) in self._named or not _needs_name(part)
 
     def _can_name(self, part: Any) -> bool:
@@ -441,7 +445,7 @@ class _Reading:
         return value
 
     def _validate_unchecked(self, data: Any) -> Any:
-        """Validate the sender's objects, falling back to the plain form of any that is refused.
+        """Validate the sender's objects, using the plain form of any object that is refused.
 
         For example, a `str` field accepts a UUID as text, and a model accepts the fields of another
         model.
@@ -554,7 +558,7 @@ def _has_codec(kind: type) -> bool:
 
 
 def _instance(part: Any, declared: Collection[type]) -> Instance | None:
-    """Store a value with its class; None if it is not a model and cannot be stored that way."""
+    """Store a value with its class, or return None if that fails and the value is not a model."""
     kind = type(part)
     try:
         payload, _ = codec_of(kind).encode(part)
@@ -562,7 +566,8 @@ def _instance(part: Any, declared: Collection[type]) -> Instance | None:
         if is_record(part):
             raise ValueError(f"{kind.__name__}: {error}") from None
         return None
-    # A client may have a subclass with methods of its own, which the deployment lacks.
+    # A client may use a subclass that only adds methods. The deployment may lack that subclass, so
+    # its base class must be acceptable too.
     is_like_base = kind not in declared and any(
         base in kind.__mro__
         and issubclass(base, BaseModel)
@@ -594,7 +599,7 @@ def _copied(data: Any) -> Any:
 
 
 def _typed_parts(data: Any) -> dict[int, Any]:
-    """Return, by id, the parts of the data whose form differs in plain data."""
+    """Return, by id, the parts of the data that conversion to plain data would change."""
     found: dict[int, Any] = {}
 
     def note(part: Any) -> Any:

@@ -15,13 +15,14 @@ from pydantic import BaseModel
 from raytx.orchestrator.values.plain import SCALARS, encode_in_order, field_name, to_plain
 from raytx.orchestrator.values.value_types import is_kept, packed_natively
 
-# A tree of the models in a value whose `model_fields_set` differs after reading. Its keys are field
-# names and positions. The key None holds a model's names to remove and names to add.
+# A tree of the models in a value whose `model_fields_set` differs after reading. The tree's keys
+# are field names and positions. The key None holds the field names to remove from a model's set and
+# the names to add.
 FieldsSet = dict[str | int | None, Any]
 
 
 class Difference(NamedTuple):
-    """A part of a value that came back as another value, or with another class."""
+    """A part of a value that was read back with a different value or a different class."""
 
     path: tuple[Any, ...]
     sent: Any
@@ -48,11 +49,11 @@ class Comparison:
     Excluded fields and private attributes are not compared.
 
     Args:
-        has_class: given if the copy was validated from data that had the value's types. It says
-            whether that data included the class of a part. If the copy then has a different class,
-            either a validator chose it, as when the default 0 becomes a `Decimal`, or it is the
-            base of a class that cannot be stored. Neither counts as a difference as long as the
-            value is the same.
+        has_class: a function that says whether the validated data included the class of a part. It
+            is given only if the copy was validated from data that had the value's types. The copy
+            may then have a different class for two reasons. A validator may have chosen the class,
+            as when the default 0 becomes a `Decimal`, or the class may be the base of a class that
+            cannot be stored. Neither case counts as a difference as long as the value is the same.
     """
 
     def __init__(
@@ -80,8 +81,8 @@ class Comparison:
 
     def _is_same_leaf(self, sent: Any, read: Any) -> bool:
         if isinstance(sent, Iterator):
-            # Building the plain form has exhausted the iterator, so no other form can contain its
-            # items.
+            # Building the plain form has exhausted the iterator, so no other form of the value can
+            # contain the iterator's items.
             return self._has_class is None
         is_converted = type(sent) is not type(read) and _is_converted(sent, read)
         return sent is read or is_converted or _is_equal(sent, read)
@@ -128,7 +129,7 @@ class Comparison:
         return self._parts(zip(positions, positions, sent, read, strict=True))
 
     def _parts(self, parts: Iterable[tuple[str | int, Any, Any, Any]]) -> FieldsSet:
-        """Compare pairs of parts; each has its key in `FieldsSet`, and its name for messages."""
+        """Compare pairs of parts. Each pair has a key for `FieldsSet` and a name for messages."""
         found: FieldsSet = {}
         for key, name, sent, read in parts:
             kind = type(sent)
@@ -146,7 +147,7 @@ class Comparison:
 
 
 def restore_fields_set(value: Any, tree: FieldsSet) -> None:
-    """Give the models in a value that was just read the `model_fields_set` that they had."""
+    """Restore the original `model_fields_set` of the models in a value that was just read."""
     if is_record(value):
         parts: Mapping[Any, Any] = fields_of(value)
     elif isinstance(value, set | frozenset):
@@ -194,7 +195,7 @@ def fields_of(record: Any) -> dict[str, Any]:
 
 @cache
 def field_names(kind: type) -> tuple[str, ...] | None:
-    """The fields that a model or dataclass declares and does not exclude; None for others."""
+    """Return the non-excluded fields of a model or dataclass, or None for any other class."""
     if issubclass(kind, BaseModel):
         return tuple(name for name, field in kind.model_fields.items() if not field.exclude)
     return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else None
@@ -212,8 +213,8 @@ def _pack_alike(sent: Any, read: Any) -> bool:
 
 def _is_equal(sent: Any, read: Any) -> bool:
     if isinstance(sent, datetime | time) and isinstance(read, datetime | time):
-        # `==` ignores the offset, and is false for a time in the repeated hour at the end of
-        # daylight saving time.
+        # Compare the text, because `==` ignores the UTC offset. `==` is also false for a time in
+        # the repeated hour at the end of daylight saving time.
         return sent.isoformat() == read.isoformat()
     if isinstance(sent, Decimal | float) and type(sent) is type(read):
         # Comparing the text distinguishes 1.50 from 1.5, and treats NaN as equal to itself.

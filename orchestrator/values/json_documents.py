@@ -2,7 +2,8 @@
 
 A file of any length, in any Unicode encoding, is parsed one document at a time. Anything that the
 JSON standard leaves undefined (a repeated member, NaN) is an error that names the line and member.
-A parsed document remembers the digits of its numbers, so pass it to `read_model` or `exact_input`.
+A parsed document keeps the exact digits of its numbers in special objects, so convert the document
+with `read_model` or `exact_input`.
 """
 
 from __future__ import annotations
@@ -100,9 +101,9 @@ def exact_input(
 ) -> Any:
     """Convert a parsed document to data that `read` (or `input_reader`) reads exactly.
 
-    A `float` field rounds, as its type says. An untyped field gets a float if that keeps the value.
-    Raises ValidationError if a number cannot be kept or a large document is invalid; other errors
-    may be left to the reader.
+    A `float` field rounds its number. An untyped field gets a float if a float can represent the
+    number. Raises ValidationError if a number cannot be kept exactly or a large document is
+    invalid. Other errors may be left for `read` to report.
     """
     is_large = any(islice(parts_of(document), _PARTS_LARGE, None))
     has_numbers = has_exact_numbers(document)
@@ -112,8 +113,8 @@ def exact_input(
     try:
         # Pass a copy, because a validator may modify its argument.
         value = read(_with_floats(document, lambda _: False))
-        # Typed fields convert the parser's number objects, so any that remain are in untyped
-        # fields.
+        # Typed fields convert the parser's number objects, so any remaining number objects are in
+        # untyped fields.
         untyped = set()
         for path, part in parts_of(value if has_numbers else None):
             if _needs_care(part):
@@ -125,15 +126,15 @@ def exact_input(
 
 
 def has_exact_numbers(document: Any) -> bool:
-    """Return whether a parsed document has numbers that msgpack cannot carry as they are."""
+    """Return whether a parsed document has numbers that msgpack cannot represent exactly."""
     return any(_needs_care(part) for _, part in parts_of(document))
 
 
 def with_shortest_numbers(data: Any) -> Any:
-    """Write 19.90 as 19.9 in the result of `exact_input`; None if it has no such number.
+    """Shorten 19.90 to 19.9 in the result of `exact_input`; return None if nothing changes.
 
-    Earlier releases read numbers that way, so a key that they stored is bound to the shortened
-    input.
+    Earlier releases shortened numbers in this way, so an idempotency key that they stored is bound
+    to the shortened input.
     """
     if not any(type(part) is _Spelled for _, part in parts_of(data)):
         return None
@@ -165,7 +166,8 @@ def compression_of(head: bytes) -> str:
 class _Spelled(float):
     """A number that a float represents exactly but prints differently, such as 19.90.
 
-    pydantic makes a `Decimal` from the `str` of a float. To validators it is an ordinary float.
+    pydantic makes a `Decimal` from the `str` of a float, so this class's `str` keeps the original
+    digits. To validators, an instance is an ordinary float.
     """
 
     __slots__ = ("digits",)
@@ -182,8 +184,8 @@ class _Precise(Decimal):
 
 
 def _number(digits: str, rounded: float) -> float | Decimal:
-    # An `int` field takes a float's binary value, which from 2**53 on differs from the printed
-    # digits.
+    # An `int` field receives a float's binary value, which differs from the printed digits for
+    # numbers of 2**53 and above.
     as_int = rounded.is_integer() and INT_MIN <= rounded <= INT_MAX
     printed = repr(rounded)
     if printed == digits and not as_int:
@@ -266,7 +268,7 @@ def _with_base64(schema: Any, *, has_setting: bool = False) -> Any:
 
 
 def _merged(form: Any, source: Any, finish: Callable[[Any, Any, str], Any], name: str = "") -> Any:
-    """Walk a JSON dump alongside the Python dump, which still shows the secrets and sets."""
+    """Walk a JSON dump alongside the Python dump, in which secrets and sets are recognizable."""
     if isinstance(form, dict):
         own = source if isinstance(source, dict) else {}
         # The keys differ if only one dump uses aliases, or if they are not strings.
@@ -331,7 +333,8 @@ class _Text:
         if compression := compression_of(head):
             raise _invalid_json(1, f"not JSON: it is compressed with {compression}: unpack it")
         self._encoding = json.detect_encoding(head)
-        # Treat a carriage return as a line end, as editors do. A JSON string cannot contain one.
+        # Treat a carriage return as a line end, as editors do. This is safe, because a JSON string
+        # cannot contain a raw carriage return.
         self._decoder = io.IncrementalNewlineDecoder(
             codecs.getincrementaldecoder(self._encoding)(), translate=True
         )

@@ -1,6 +1,6 @@
 """Notes are stored beside a value's plain form, and hold the information that the form loses.
 
-They are used only when the value is read as a model, and are not part of any fingerprint.
+Notes are used only when the value is read as a model, and are not part of any fingerprint.
 """
 
 from collections import deque
@@ -28,13 +28,13 @@ from raytx.orchestrator.values.value_types import (
 
 
 class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
-    """The notes of one value. They are on disk, so a new field goes last and has a default."""
+    """The notes of one value. Notes are stored, so add new fields last and give them defaults."""
 
     fields_set: dict[Any, Any] = {}
     # A patch that turns the plain data into data that validates as the value; see `patch_between`.
     patch: Any = None
-    # The names of the value's classes that have the same fields as another member of a union. None
-    # if the type has no such classes, or if an earlier release stored the value.
+    # The names of the classes in the value that have the same fields as another member of a union.
+    # None if the type has no such classes, or if an earlier release stored the value.
     members: str | None = None
     # True if the sender did not check the value against the reader's model.
     is_unchecked: bool = False
@@ -43,7 +43,7 @@ class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
 
 
 def with_notes(plain: bytes, notes: Notes) -> bytes:
-    """Return the payload of a value, which is its plain form if there is nothing to note."""
+    """Return the payload of a value, which is just the plain form if there are no notes."""
     if not notes.fields_set and notes.patch is None and notes.members is None:
         return plain
     return join_notes(plain, _ENCODER.encode(notes))
@@ -73,7 +73,7 @@ def same_content(one: bytes, other: bytes) -> bool:
 
 
 def members_of(payload: bytes) -> str | None:
-    """Return `Notes.members`, leaving it to the value's reader to report damaged notes."""
+    """Return `Notes.members`. Damaged notes are reported later, when the value is read."""
     try:
         return notes_of(payload).members
     except ValueError:
@@ -124,7 +124,7 @@ def patched(plain: Any, patch: Any, build: Callable[[Instance], Any]) -> Any:
 
 
 def replaced(data: Any, replace: Callable[[Any], Any]) -> Any:
-    """Copy data, substituting the result of `replace` for each part that it changes."""
+    """Copy data, passing each part through `replace`."""
     new, kind = replace(data), type(data)
     if new is not data:
         return new
@@ -144,9 +144,12 @@ class TypedForm:
     """Converts a value to data that msgpack stores with all of its types.
 
     Args:
-        instance_of: returns a part together with its class, or None to store only its content.
-        dumps_all: `of_dump` takes every field from the dump, and not only those that need it.
-        omits_unset: leaves out fields that were never set, unless a factory made their values.
+        instance_of: a function that returns a part together with its class, or None to store only
+            the part's content.
+        dumps_all: if true, `of_dump` takes every field from the dump, and not only the fields that
+            need their serializer.
+        omits_unset: if true, fields that were never set are left out, unless a factory made their
+            values.
     """
 
     def __init__(
@@ -159,7 +162,7 @@ class TypedForm:
         self._instance_of, self._dumps_all, self._omits_unset = instance_of, dumps_all, omits_unset
 
     def of(self, value: Any) -> Any:
-        """Convert a value from its fields, without the serializers of its model."""
+        """Convert a value by reading its fields, without using its model's serializers."""
         if packed_natively(value):
             return value
         if (instance := self._instance_of(value)) is not None:

@@ -1,7 +1,8 @@
 """The plain form of a value: msgpack in which a model is a map from field names to plain data.
 
 Callers and operators see this form, and fingerprints are computed from it. The bytes of a value
-must therefore stay the same in every release, even if they do not read back as that value.
+must therefore stay the same in every release, even if those bytes do not decode to the original
+value.
 """
 
 import re
@@ -66,10 +67,10 @@ def encode_plain(value: Any) -> bytes:
 
 
 def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
-    """Like `encode_plain`, but even a set in an untyped field has one order in all processes.
+    """Like `encode_plain`, but also gives sets in untyped fields the same order in all processes.
 
     The order of a set of numbers depends on how the set was built. Stored fingerprints depend on
-    that order, so such sets are sorted only with `sorts_numbers`.
+    that order, so sets of numbers are sorted only if `sorts_numbers` is true.
     """
     payload = encode_plain(value)
     if any(sorts_numbers or not _hashes_alike(one) for one in _sets_in(value)):
@@ -78,7 +79,7 @@ def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
 
 
 def encode_unchecked(value: Any) -> bytes:
-    """Encode a request as earlier releases did, to replay their flows; b"" if they would fail."""
+    """Encode a request as earlier releases did, for replay; return b"" if that encoding fails."""
     try:
         return encode_plain(value)
     except (TypeError, ValueError, OverflowError, RecursionError):
@@ -86,7 +87,7 @@ def encode_unchecked(value: Any) -> bytes:
 
 
 def decode_plain(payload: bytes) -> Any:
-    """Plain data from msgpack, with secrets as `SecretStr` or `SecretBytes`; None from no bytes."""
+    """Decode msgpack to plain data, with secrets as `SecretStr` or `SecretBytes`; b"" is None."""
     return _DECODER.decode(payload) if payload else None
 
 
@@ -125,9 +126,9 @@ def field_name(path: Iterable[Any]) -> str:
 
 
 def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
-    """Yield a value and everything in it, depth first, each with its path; it must have no cycle.
+    """Yield an acyclic value and all its parts, depth first, each with its path.
 
-    The path is one list that changes with every step: copy it to keep it.
+    The same list is reused for every path, so the caller must copy a path to keep it.
     """
     path: list[Any] = []
     yield path, value
@@ -158,7 +159,7 @@ def _members(value: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def plain_fields(value: Any) -> Any:
-    """Convert a value that msgpack has no type for: a model becomes the map of its fields."""
+    """Convert a value that msgpack cannot represent, such as a model, to plain data."""
     write = _WRITERS.get(type(value))
     if write is None:
         if not isinstance(value, BaseModel):
@@ -170,8 +171,8 @@ def plain_fields(value: Any) -> Any:
 def _writer(kind: type[BaseModel]) -> Callable[[Any], Any]:
     """A function that converts instances of a model to a map.
 
-    Reading the fields gives the same as `model_dump` and is 3 times as fast, if the model does not
-    customise its serialization.
+    If the model does not customise its serialization, reading the fields directly gives the same
+    result as `model_dump` and is 3 times as fast.
     """
     if _is_customised(kind):
         return partial(_dumped, kind)
@@ -255,7 +256,7 @@ def _sorted_sets(value: Any, *, sorts_numbers: bool = False) -> Any:
 
 
 def _hashes_alike(value: Any) -> bool:
-    """Whether a value has the same hash in every process, which strings do not."""
+    """Whether a value has the same hash in every process. Strings, for example, do not."""
     if isinstance(value, tuple | set | frozenset):
         return all(map(_hashes_alike, value))
     return isinstance(value, int | float | Decimal | UUID | timedelta)

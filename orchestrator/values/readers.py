@@ -1,4 +1,4 @@
-"""Validates plain data as a model, whatever its aliases and modes are, and describes the errors."""
+"""Validates plain data as a model, with any aliases or strict mode, and describes the errors."""
 
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -15,8 +15,8 @@ from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, is_node, models_in, nodes, schema_of
 
 ERRORS_SHOWN_MAX = 5
-# The errors that a strict model reports for types that plain data lacks. JSON lacks these types
-# too, and pydantic accepts their plain form when it reads JSON.
+# The errors that a strict model reports for types that plain data lacks. These errors are tolerated
+# because JSON lacks the same types, and pydantic accepts their plain form when it reads JSON.
 _NOT_PLAIN = frozenset(
     {
         "date_type",
@@ -40,10 +40,10 @@ _FLATTENED, _COMPUTED = "flattened", "computed"
 
 @cache
 def input_reader(model: type[BaseModel]) -> Callable[[Any], BaseModel]:
-    """A function that reads a caller's data as this model, and raises `ValidationError`.
+    """Return a function that validates a caller's data as this model or raises `ValidationError`.
 
-    It follows the model's aliases, and is as strict as the model is with JSON. For most models it
-    is pydantic's own `model_validate`.
+    The function follows the model's aliases, and is as strict as the model is with JSON. For most
+    models, the function is pydantic's own `model_validate`.
     """
     return _reader(model, _read)
 
@@ -86,7 +86,7 @@ def describe(error: ValidationError) -> str:
 
 
 def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:
-    """Use `read` only if needed, because calling `model_validate` directly is faster."""
+    """Return `read` only if the model needs it, because `model_validate` itself is faster."""
     if _is_special(model):
         return partial(read, model, model.model_validate)
     if _overrides_validate(model) or not model.__pydantic_complete__:
@@ -99,7 +99,7 @@ def _overrides_validate(model: type[BaseModel]) -> bool:
 
 
 def _errors(error: ValidationError) -> Iterator[Any]:
-    """Yield the errors one by one; `error.errors()` takes 700 bytes for each, all at once."""
+    """Yield the errors one by one, because `error.errors()` allocates 700 bytes for every error."""
     text, end = error.json(include_url=False, include_context=False, include_input=False), 0
     for _ in range(error.error_count()):
         item, end = json.JSONDecoder().raw_decode(text, end + 1)
@@ -107,7 +107,7 @@ def _errors(error: ValidationError) -> Iterator[Any]:
 
 
 def _validator(schema: Any) -> SchemaValidator:
-    """Build a validator for this schema, bypassing pydantic's prebuilt ones with the old rules."""
+    """Build a validator for a modified schema, bypassing pydantic's prebuilt validators."""
     options: dict[str, Any] = {"_use_prebuilt": False}
     try:
         return SchemaValidator(schema, **options)
@@ -128,7 +128,7 @@ def _timeless(schema: Any) -> Any:
 
 
 def _failing_fast(schema: Any, extra: str = "") -> Any:
-    """Copy a core schema for `fail_fast_reader`; `extra` is the setting of the model around it."""
+    """Copy a core schema for `fail_fast_reader`; `extra` is the enclosing model's setting."""
     if isinstance(schema, list):
         return [_failing_fast(part, extra) for part in schema]
     if not isinstance(schema, dict):
@@ -172,7 +172,7 @@ def _read_encoded(model: type[BaseModel], validate: Callable[..., Any], data: An
 def _read(
     model: type[BaseModel], validate: Callable[..., Any], data: Any, *, by_name: bool | None = None
 ) -> BaseModel:
-    """Validate, but accept the plain form of a type, and values that the model computes itself."""
+    """Validate data, also accepting plain forms of types and values of computed fields."""
     # With None, the model's own setting applies.
     names = {"by_alias": by_name, "by_name": by_name}
     try:
@@ -189,7 +189,7 @@ def _read(
 
 
 def _narrowed(error: ValidationError, items: Sequence[Any]) -> ValidationError:
-    """Reduce a validation error to these parts; return it unchanged if pydantic cannot."""
+    """Reduce a validation error to these parts, or return it unchanged if that is not possible."""
     try:
         return ValidationError.from_exception_data(
             error.title,

@@ -32,7 +32,7 @@ _ASSIGNED = re.compile(
 # Marks the end of a value that is quoted in the text of pydantic's ValidationError.
 _REPORTED_END = ", input_type="
 _REPORTED = re.compile(rf"input_value=.*?(?={_REPORTED_END})", re.DOTALL)
-# A quick filter: text that does not match this cannot match any other pattern here.
+# A quick filter. Text that does not match this pattern cannot match any other pattern here.
 _SUSPECT = re.compile(r"(?i)tok_|\d{4}|[=:]|bearer|basic")
 # Digits inside a transaction id (32 lower-case hexadecimal digits) are not a card number.
 _CARD = re.compile(
@@ -84,7 +84,8 @@ def _redact_text(text: str) -> str:
     text = escape_control_characters(text)
     if _SUSPECT.search(text) is None:
         return text
-    # Split at the last end marker, or every later `input_value=` would search the rest of the text.
+    # Split at the last end marker, because every later `input_value=` would otherwise start a
+    # futile search through the rest of the text.
     head, end, tail = text.rpartition(_REPORTED_END)
     text = _REPORTED.sub(f"input_value={REDACTED}", head + end) + tail
     text = _BEARER.sub(rf"\1 {REDACTED}", _TOKEN.sub(REDACTED, text))

@@ -65,7 +65,7 @@ def classes_in(model: type[BaseModel]) -> list[type]:
 
 @cache
 def converting_fields(model: type[BaseModel]) -> frozenset[str]:
-    """The fields with a validator function, whose effect their serializers may have to undo."""
+    """Return the fields with a validator function, whose effect a serializer may have to undo."""
     own = (node for node in nodes(schema_of(model)) if node.get("cls") is model)
     fields = next((node for node in nodes(next(own, ())) if node["type"] == "model-fields"), {})
     return frozenset(
@@ -77,7 +77,7 @@ def converting_fields(model: type[BaseModel]) -> frozenset[str]:
 
 @cache
 def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
-    """Explain, after `lead`, why instances of a model cannot be read back; "" if they can."""
+    """Return `lead` and the reason why a model's instances cannot be read back; "" if they can."""
     for cls in models_in(model):
         for name, field in cls.model_fields.items():
             if field.exclude and field.is_required():

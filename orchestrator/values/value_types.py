@@ -1,7 +1,7 @@
 """Stores values of types that msgpack lacks (decimals, dates, sets, enums) as extensions.
 
-They are read back with their own type. That includes `SecretStr` and `SecretBytes`, so code that
-shows data need not know which fields are secret.
+The values are read back with their original types. This includes `SecretStr` and `SecretBytes`, so
+code that shows data need not know which fields are secret.
 """
 
 import sys
@@ -58,7 +58,7 @@ _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 
 
 class Instance(msgspec.Struct, frozen=True, eq=False):
-    """A part of a value, stored with its class name because validation would not find the class."""
+    """A part of a value, stored with its class name because validation cannot infer the class."""
 
     module: str
     name: str
@@ -136,7 +136,7 @@ def map_extension(pairs: list[tuple[Any, Any]]) -> Any:
 
 
 def join_notes(plain: bytes, notes: bytes) -> bytes:
-    """Make one payload of a plain form and its notes; decoders read it as the plain form."""
+    """Join a plain form and its notes into one payload, which decodes as the plain form."""
     content = len(plain).to_bytes(_LENGTH_BYTES, "big") + plain + notes
     return BEGINS_EXACT + len(content).to_bytes(_LENGTH_BYTES, "big") + bytes([_NOTED]) + content
 
@@ -146,12 +146,12 @@ def has_notes(payload: bytes) -> bool:
 
 
 def split_notes(payload: bytes) -> tuple[bytes, bytes]:
-    """Return the plain form in a payload, and its notes; b"" if it has none."""
+    """Return a payload's plain form and its notes. The notes are b"" if there are none."""
     return _split(payload[_CONTENT_AT:]) if has_notes(payload) else (payload, b"")
 
 
 def read_extension(code: int, data: memoryview) -> Any:
-    """The decoders' hook for extensions; raises ValueError for an unknown one."""
+    """Decode a msgpack extension for the decoders; raise ValueError for an unknown extension."""
     read = _READERS.get(code)
     if read is None:
         raise ValueError(f"msgpack extension {code} is not known")

@@ -4,7 +4,7 @@ import msgspec
 
 
 class ActorAddress(msgspec.Struct, frozen=True):
-    """Where a process that has found an actor through Ray can connect to it.
+    """The address at which an actor accepts socket connections, as handed out through Ray.
 
     Processes on the same host use the abstract Unix socket at `path` ("" if there is none), and
     others use TCP. `token` is sent in the `Handshake`.

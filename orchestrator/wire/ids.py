@@ -1,8 +1,8 @@
 """Transaction ids, partitions of keys, and fingerprints.
 
 An id is text of fixed width, `ms(12) partition(2) epoch(8) counter(10)`, all lower-case
-hexadecimal. Partition, epoch and counter make it unique. The time keeps index inserts local and
-gives the transaction's age.
+hexadecimal. The partition, epoch and counter make the id unique. The time keeps new ids close
+together in an index, and gives the transaction's age.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def partition_of_key(key: str) -> int:
 
 
 def fingerprint_of(saga: str, payload: bytes) -> bytes:
-    """A digest of 16 bytes by which two inputs of a saga, or two requests, are compared."""
+    """Return a 16-byte digest for comparing two inputs of a saga, or two requests."""
     if payload.startswith(BEGINS_EXACT):
         payload = without_notes(payload)
     if _EXTENSION in payload:

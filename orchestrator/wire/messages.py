@@ -1,7 +1,7 @@
 """The messages between client, shard, transaction log and services, as msgpack arrays.
 
-New fields go to the end of a struct and have a default: an older reader skips them, and a newer one
-fills them in.
+New fields go at the end of a struct and have a default. An older reader then skips the new fields,
+and a newer reader fills in the defaults for an old message.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Status(IntEnum):
 
 
 class Command(Wire, frozen=True):
-    """One operation for one participant, identified by (transaction, step) in every attempt."""
+    """One operation for one participant. All attempts share the same (transaction, step)."""
 
     transaction: str
     step: str
@@ -74,27 +74,30 @@ class Command(Wire, frozen=True):
     request: bytes = b""
     # The step's position in a trace; empty if nothing is traced.
     traceparent: str = ""
-    # For a commit or rollback: whether an operator has declared that it was done by hand.
+    # For a commit or rollback, whether an operator has declared that the step was finished by hand.
     resolved: bool = False
-    # Whether an operator requested this attempt, so that the service runs it even if the step is
-    # quarantined.
+    # Whether an operator requested this attempt. If so, the service runs the step even if the step
+    # is quarantined.
     retried: bool = False
     # Set only for locking steps. A commit applies this execution, and a rollback drops all
     # executions up to and including it.
     execution: int = 0
     # True for a locking prepare after a restart, whose reads take exclusive locks.
     exclusive: bool = False
-    # True if the flow is parked when the app's code cannot handle this prepare. Such a refusal is
-    # not stored, so that the step can succeed once the code is fixed.
+    # True if the shard will park the flow should the app's code be unable to handle this prepare.
+    # The service then does not store its refusal, so that the step can succeed once the code is
+    # fixed.
     may_park: bool = False
 
 
 class LockWait(Wire, frozen=True):
     """The lock that a step waits for."""
 
-    # None stands for the set of all keys, which iterating over the state locks.
+    # The locked key. None stands for the set of all keys, which is locked by iterating over the
+    # state.
     key: str | None
-    # The transaction that holds the lock, or an older transaction that is waiting for it.
+    # The transaction that holds the lock, or an older transaction that is waiting for the same
+    # lock.
     holder: str
 
 
@@ -127,10 +130,11 @@ class CommandBatch(Wire, frozen=True):
     sender: str
     incarnation: str
     commands: list[Command]
-    # The log's retention watermark in Unix ms, and the older transactions that are exempt from it.
+    # The log's retention watermark in Unix ms, and the older transactions that must not be purged
+    # despite the watermark.
     watermark_ms: int = 0
     exempt: list[str] = []
-    # The highest log sequence that the shard has seen, and the history that it belongs to.
+    # The highest log sequence that the shard has seen, and the database history of that sequence.
     stamp: int = 0
     history: str = ""
     # In a reply to inquiries, the flows that are asleep. The service stops asking about their
@@ -158,7 +162,8 @@ class Inquiry(Wire, frozen=True):
     execution: int = 0
     # Whether an older transaction is waiting for one of the row's locks.
     wound: bool = False
-    # One of the row's keys, for use in messages. If a step is waiting for a key, it is that key.
+    # One of the row's keys, for use in error messages. A key that a step is waiting for is
+    # preferred.
     key: str | None = None
 
 
@@ -175,7 +180,7 @@ class SubmitRequest(Wire, frozen=True):
 
 
 class CancelRequest(Wire, frozen=True):
-    """A client cancels a transaction, by id or, if that is empty, by key."""
+    """A client's request to cancel a transaction, which is found by key if no id is given."""
 
     number: int
     key: str
@@ -191,19 +196,19 @@ class Until(IntEnum):
 
 
 class LookupRequest(Wire, frozen=True):
-    """A client asks for the outcome of a transaction, by id or, if that is empty, by key."""
+    """A client's request for a transaction's outcome, found by key if no id is given."""
 
     number: int
     key: str
     transaction: str = ""
-    # The fingerprint of the saga and input. If given, a transaction with a different fingerprint is
-    # a key conflict.
+    # The fingerprint of the saga and input. If it is given and the transaction has a different
+    # fingerprint, the reply is a key conflict.
     fingerprint: bytes = b""
     until: Until = Until.OUTCOME
 
 
 class SignalRequest(Wire, frozen=True):
-    """A client sends an event to a flow, by id or, if that is empty, by key."""
+    """A client's event for a flow, which is found by key if no id is given."""
 
     number: int
     key: str
@@ -313,7 +318,8 @@ class OutcomeStatus(IntEnum):
     REJECTED = 2
     # The shard cannot answer now (E_NOT_READY, E_UNAVAILABLE), so the client should ask again.
     RETRY = 3
-    # An operator's action was performed and sent `attempts` messages. The transaction continues.
+    # An operator's action was performed, and `attempts` is the number of messages that the action
+    # sent. The transaction continues.
     ACTED = 4
     # The flow is asleep, and the shard has forgotten the request. `results` has the results so far.
     WAITING = 5
@@ -367,8 +373,8 @@ class OutcomeBatch(Wire, frozen=True):
 
     schema: int
     outcomes: list[OutcomeMessage]
-    # Maps each saga that the shard has no room for to the ms that the client should wait before
-    # submitting it.
+    # For each saga that the shard has no room for, how many ms the client should wait before
+    # submitting that saga.
     full_ms: dict[str, int] = {}
     # The session id; see `raytx.orchestrator.rpc.batching.BatchingServer`.
     conversation: str = ""
@@ -383,7 +389,8 @@ def decode_batch(decoder: msgspec.msgpack.Decoder[B], payload: bytes) -> B:
     """Decode a batch of messages.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT if the payload is not such a batch, or has another schema.
+        DefiniteError: E_INVALID_INPUT if the payload is not a batch of the expected type, or has a
+            different schema version.
     """
     try:
         batch = decoder.decode(payload)

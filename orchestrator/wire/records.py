@@ -18,7 +18,8 @@ WAKE_DEADLINE_MS = 24 * 3_600_000
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
 # The step of a Parked record that concerns the whole transaction.
 WHOLE_TRANSACTION = ""
-# The answer code of a step that its flow stopped waiting for because its gather had failed.
+# The answer code for a step that the flow stopped waiting for because the step's `gather` had
+# failed.
 UNANSWERED = ErrorCode.ABANDONED.value
 
 
@@ -38,7 +39,7 @@ class TransactionState(IntEnum):
 
 
 class LoggedStep(Wire, frozen=True):
-    """A flow's step as logged: enough to finish it or check a replay without the function."""
+    """A logged step of a flow, with enough data to finish the step or to check a replay."""
 
     name: str
     service: str
@@ -52,12 +53,12 @@ class LoggedStep(Wire, frozen=True):
 
 
 class Begun(Wire, frozen=True, tag="begun"):
-    """Binds a key to a transaction; it is durable before the first prepare is sent."""
+    """Binds a key to a transaction. This record is durable before the first prepare is sent."""
 
     transaction: str
     key: str
-    # The fingerprint of the saga and input, 16 bytes. A cancel that preceded its submit has b"",
-    # which matches any fingerprint.
+    # The fingerprint of the saga and input, 16 bytes. It is b"", which matches any fingerprint, if
+    # the key was cancelled before it was submitted.
     fingerprint: bytes
     saga: str
     version: int
@@ -70,10 +71,11 @@ class Begun(Wire, frozen=True, tag="begun"):
     business_key: str = ""
     # The submitter's trace context, stored so that a recovering shard can continue the trace.
     traceparent: str = ""
-    # A flow's steps are listed in its own records rather than in the app's definition.
+    # Whether the transaction is a flow, whose steps are listed in its own records rather than in
+    # the app's definition.
     is_flow: bool = False
-    # A flow's after_abort steps, stored so that they are parked rather than lost if its version is
-    # missing.
+    # A flow's after_abort steps. They are stored so that they can be parked rather than lost if the
+    # flow's version is no longer deployed.
     after_abort: tuple[LoggedStep, ...] = ()
 
 
@@ -88,10 +90,10 @@ class StepAnswer(Wire, frozen=True):
 
 
 class Staged(Wire, frozen=True, tag="stage"):
-    """A stage of a flow: compensating steps, one wait, or neither if it only abandons steps.
+    """A stage of a flow, with compensating steps, one wait, or only a list of abandoned steps.
 
-    It is durable before any of its steps is sent, and before any step that it abandons is rolled
-    back.
+    This record is durable before any of the stage's steps is sent, and before any step that the
+    stage abandons is rolled back.
     """
 
     transaction: str
@@ -102,7 +104,8 @@ class Staged(Wire, frozen=True, tag="stage"):
     answers: list[StepAnswer]
     steps: list[LoggedStep]
     wait: FlowWait | None = None
-    # Set only in stage 0. It is stored so that a flow can be cancelled when its version is missing.
+    # Whether the flow rolls back in reverse order; set only in stage 0. The order is stored so that
+    # a flow can be cancelled even if its version is no longer deployed.
     reversed_rollback: bool = False
     # Steps of earlier stages that can no longer commit, and are rolled back before the decision.
     abandoned: list[str] = []  # noqa: RUF012
@@ -123,8 +126,8 @@ class Woken(Wire, frozen=True, tag="woken"):
     stage: int
     at_ms: int
     by_event: bool = False
-    # This field is never stored. If it is set, the shard has kept the flow's records with this many
-    # events, and the reply contains only later records.
+    # This field is never stored. If it is set, the shard has cached the flow's records, which
+    # include this many events, and the log's reply contains only later records.
     known_events: int | None = None
 
 
@@ -154,7 +157,7 @@ class FlowEnd(Wire, frozen=True):
 
 
 class Decided(Wire, frozen=True, tag="decided"):
-    """The decision; durable before any caller or participant learns of it."""
+    """A transaction's decision, which is durable before any caller or participant learns of it."""
 
     transaction: str
     decision: Decision
@@ -164,8 +167,8 @@ class Decided(Wire, frozen=True, tag="decided"):
     service: str = ""
     step: str = ""
     attempts: int = 0
-    # For a commit, `Saga.outline`, which locates the results even if a different definition is
-    # deployed later. It is empty in data formats 1 to 3 as first released.
+    # For a commit, the saga's `Saga.outline`. The outline locates the results even if a different
+    # definition is deployed later. The field is empty in data formats 1 to 3 as first released.
     outline: str = ""
     # The execution whose lock rows commit; 0 without locking steps.
     execution: int = 0
@@ -175,17 +178,18 @@ class Decided(Wire, frozen=True, tag="decided"):
 
 
 class Ended(Wire, frozen=True, tag="ended"):
-    """Records that every participant has acknowledged; nothing waits for this record."""
+    """Records that every participant has acknowledged the decision. No caller waits for it."""
 
     transaction: str
     at_ms: int
 
 
 class Parked(Wire, frozen=True, tag="parked"):
-    """Records that a step has become parked or is waiting on `NotYet`, or that this has ended.
+    """Records that a step has started or stopped being parked, or waiting on `NotYet`.
 
-    Use the four constructors. An empty code unparks the step, and an empty message ends a wait. A
-    wait also has an empty code, so releases that predate waits read it as not parked.
+    Create instances with the four constructors below. An empty code unparks the step, and an empty
+    message ends a wait. The record of a wait also has an empty code, so releases that predate waits
+    treat the step as not parked.
     """
 
     transaction: str
@@ -236,7 +240,7 @@ class CancelledKey(Wire, frozen=True, tag="cancelled_key"):
 
 
 class Resolved(Wire, frozen=True, tag="resolved"):
-    """An operator states that a parked step is done: it counts as acknowledged."""
+    """An operator's statement that a parked step is done and should count as acknowledged."""
 
     transaction: str
     step: str
@@ -246,12 +250,13 @@ class Resolved(Wire, frozen=True, tag="resolved"):
     who: str
     reason: str
     at_ms: int
-    # Whether the step's ledger has yet to agree. This is false for a perform, which holds nothing.
+    # Whether the service's ledger has yet to agree with the resolution. This is false for a
+    # perform, which holds nothing.
     awaited: bool = True
 
 
 class Act(Wire, frozen=True, tag="act"):
-    """An operator's action with its time and reason; it is durable before it is performed."""
+    """An operator's action with its time and reason, logged before the action is performed."""
 
     # The transaction's id; empty if the action paused or resumed a saga or service.
     transaction: str
@@ -322,16 +327,18 @@ class StoredTransaction(Wire, frozen=True):
     # The number of shard crashes since the transaction's last record. Stops and deploys do not
     # count.
     recoveries: int = 0
-    # The resolved steps whose ledger does not agree yet.
+    # The steps that an operator has resolved but that the service's ledger has not finished yet.
     resolved: list[Resolved] = []  # noqa: RUF012
     # The latest record of each step that waits.
     waits: list[Parked] = []  # noqa: RUF012
-    # Set in the reply to a take or a `Woken` if a failover or restore may have lost the decision.
+    # Whether a failover or restore may have lost the decision. This is set only in the reply to a
+    # `TakeRequest` or a `Woken`.
     predates_loss: bool = False
     # Set if and only if `begun.is_flow`.
     flow: FlowRecords | None = None
     # The log's sequence at the time of reading (see `Position`), set only in the reply to a
-    # `LoadRequest`. It is needed because a fenced shard can load its successor's decisions.
+    # `LoadRequest`. The stamp is needed because a fenced shard can load decisions that its
+    # successor made.
     stamp: int = 0
     # Set in the reply to a `Woken` if an operator has retried the transaction after an E_FAILOVER.
     retried_after_loss: bool = False
@@ -356,7 +363,8 @@ class AppendStatus(IntEnum):
     REFUSED = 6
     # The event would take its flow beyond the limits on events; nothing was stored.
     TOO_LARGE = 7
-    # The event's wait has timed out, but the flow may wait for it again; nothing was stored.
+    # The wait for this event has timed out, but the flow may wait for the event again. Nothing was
+    # stored.
     BETWEEN_WAITS = 8
 
 
@@ -374,8 +382,8 @@ class EpochRecord(Wire, frozen=True):
 class AppendRequest(Wire, frozen=True):
     """A batch of records to store.
 
-    The log drops the whole batch if it has processed this sequence, or a higher one, of the same
-    incarnation.
+    The log drops the whole batch if it has already processed the same or a higher sequence from the
+    same incarnation.
     """
 
     schema: int
@@ -452,7 +460,7 @@ class LoadRequest(Wire, frozen=True):
 
 
 class TakeRequest(Wire, frozen=True):
-    """A shard's request to own its partitions, raise their epochs and get their open work."""
+    """A shard's request to take its partitions and load their open transactions."""
 
     schema: int
     shard: int
@@ -461,14 +469,14 @@ class TakeRequest(Wire, frozen=True):
     pid: int
     # The id of the run, which changes at every `raytx up`. Restarts are counted per run.
     deployment_run: str
-    # To continue a reply that had `has_more` set, the id of that reply's last transaction.
+    # The id of the last transaction in the previous reply, if that reply had `has_more` set.
     after: str = ""
 
 
 class TakeReply(Wire, frozen=True):
     schema: int
-    # The epochs, in the order of the requested partitions. The list is empty if the shard belongs
-    # to a different run than the log, and so has taken nothing.
+    # The epochs, in the order of the requested partitions. If the shard belongs to a different run
+    # than the log, the shard takes nothing and the list is empty.
     epochs: list[int]
     open: list[StoredTransaction]
     watermark_ms: int

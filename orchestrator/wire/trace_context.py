@@ -1,8 +1,8 @@
 """The trace of a transaction: W3C Trace Context's `traceparent`, and the ids of the spans.
 
 The format is defined in https://www.w3.org/TR/trace-context/ section 3.2. Span ids are derived from
-the ids of the transaction and its steps. A shard that recovers a transaction, and a service that
-never saw the shard's spans, therefore name the same parents.
+the ids of the transaction and its steps. All processes therefore name the same parent spans,
+including a shard that recovers a transaction and a service that never saw the shard's spans.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Rolls back the steps that a flow has abandoned, without waiting for its decision.
 
-A step is rolled back only after a durable stage names it, so that no successor can commit it. The
-flow continues meanwhile, but its later steps at the same service wait, because the old hold might
-cause them to be refused. Each stage records the rollbacks acknowledged since the previous stage.
-The remaining rollbacks are resent after a restart or wake, and in reply to a service's inquiry.
+A step is rolled back only after a durable stage names it as abandoned, so that no succeeding shard
+can commit the step. The flow continues meanwhile. Its later steps at the same service wait, because
+the old hold might cause them to be refused. Each stage records the rollbacks acknowledged since the
+previous stage. The remaining rollbacks are resent after a restart or wake, and in reply to a
+service's inquiry.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from raytx.orchestrator.wire.records import Staged
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
-    """Return the abandoned steps to roll back now (the latest stage's, if order is reverse)."""
+    """Return the abandoned steps to roll back now: in reverse order, only the latest stage's."""
     steps = [txn.steps[name] for name in flow.unreleased]
     if flow.rolls_back_in_reverse:
         latest = max(map(_stage_of, steps), default=0)
@@ -26,14 +27,15 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
 
 
 def note_reply(flow: FlowProgress, progress: StepProgress) -> None:
-    """Record a service's reply to a rollback, which may say that it is not done yet."""
+    """Record a service's reply to a rollback, even if the rollback is not finished yet."""
     name = progress.step.name
     if progress.phase is Phase.DONE:
         del flow.unreleased[name]
         flow.released.append(name)
     elif flow.unreleased[name]:
-        # A step that did not vote yes has no known hold, so the fallback does not wait for its
-        # rollback. Its provider may be down, or a cancelled call may take a minute to settle.
+        # A step that did not vote yes has no known hold, so the flow's fallback step does not wait
+        # for the rollback. Waiting could take long: the provider may be down, or a cancelled call
+        # may take a minute to settle.
         answers = logged_answers(flow.records)
         flow.unreleased[name] = any(one.step == name and not one.code for one in answers)
 

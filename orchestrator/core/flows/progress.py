@@ -1,6 +1,6 @@
 """The in-memory state of a flow, and the steps and results derived from its records.
 
-Nothing here runs the flow's function: the log names every step that has to be finished.
+Nothing here runs the flow's function, because the log names every step that has to be finished.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class StagedStep(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def label(self) -> str:
-        """The step's label in metrics, used because flows can generate unlimited step names."""
+        """Label metrics by operation, because flows can generate any number of step names."""
         return self.operation
 
 
@@ -65,10 +65,11 @@ class FlowProgress:
             holds up later steps at its service.
         released: the steps whose acknowledged rollback the next stage will record.
         sleep: the stage of a wait that is postponed until the abandoned steps are rolled back.
-        due_ms: when to sleep regardless, give up on a failed step's siblings, or retry the parked
-            flow; 0 for never.
+        due_ms: when the flow's timer is due, or 0 if it has none. The flow then sleeps without
+            waiting for rollbacks, gives up on a failed step's siblings, or is retried if it is
+            parked.
         retries: how often the parked flow has been retried automatically.
-        attempts: by step, the attempts before those retries.
+        attempts: the number of attempts that each step had made before those retries.
     """
 
     __slots__ = (
@@ -128,7 +129,7 @@ class FlowProgress:
                 yield logged_step(step, stage.number)
 
     def finish(self, decided: Decided, after_abort: Iterable[LoggedStep]) -> list[StagedStep]:
-        """Stop the function, and return the steps that a decision adds to the logged ones."""
+        """Stop the flow's function, and return the unlogged steps that the decision must finish."""
         self.stop()
         stages, end = self.records.stages, decided.flow or FlowEnd()
         if self.rolls_back_in_reverse:

@@ -1,8 +1,8 @@
 """Keeps the functions of a few long flows open while they sleep.
 
 A wake normally loads all of a flow's records and replays its function, so a loop of waits would get
-slower with every round. This is only a cache: the log has everything, and a flow that is not here
-is replayed.
+slower with every round. This module is only a cache. The log has all the data, and a flow that is
+not cached is replayed.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ResidentFlows:
             self.drop(next(iter(self._flows)))
 
     def take(self, transaction: str) -> Resident | None:
-        """Remove a flow; the caller resumes or closes its function."""
+        """Remove a flow from the cache. The caller must resume or close the flow's function."""
         found = self._flows.pop(transaction, None)
         self._size -= found.size if found else 0
         return found

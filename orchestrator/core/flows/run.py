@@ -5,9 +5,9 @@ are logged before they are sent, and their answers are logged with the next reco
 are never logged as a stage, because they have no effect before the decision and run again in every
 execution.
 
-A step that has failed, or belongs to a failed `gather`, is abandoned. The next record names it, so
-that the shard can roll it back before the decision. If a wait or locking steps come next, the
-record is a stage of its own.
+A step is abandoned if it has failed or belongs to a failed `gather`. The next record names the
+step, so that the shard can roll the step back before the decision. If a wait or locking steps come
+next, the abandoned steps are logged as a separate stage.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _NOT_DETERMINISTIC = (
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send these prepares (all locking or all compensating) once the record is durable."""
+    """An instruction to send prepares, all of one kind, once `record` is durable."""
 
     # Empty if the record only abandons steps before a wait.
     steps: list[FlowStep]
@@ -74,20 +74,20 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Sleep(msgspec.Struct, frozen=True):
-    """Append the record of a wait, and forget the flow."""
+    """An instruction to append the record of a wait and remove the flow from memory."""
 
     record: Staged
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """The function has returned."""
+    """The result of a flow whose function has returned."""
 
     commits: list[str]
     end: FlowEnd
 
 
 class Fail(msgspec.Struct, frozen=True):
-    """The function has aborted or, with `is_fault`, has a bug."""
+    """The result of a flow whose function has aborted or, if `is_fault` is set, has a bug."""
 
     code: str
     message: str
@@ -147,14 +147,16 @@ class FlowRun:
         self._position = self.size = self._waits = 0
         # The events that waits have received.
         self._delivered: set[tuple[str, str]] = set()
-        # The abandoned steps that are not yet named in a stage, and those that are.
+        # The abandoned steps that no stage names yet, and the abandoned steps that a stage already
+        # names.
         self._unlogged: dict[str, None] = {}
         self._abandoned: set[str] = set()
         self._is_premature = False
         self._locking = []
         self._locks_ended = False
         self._sent: list[FlowStep] = []
-        # In a mixed stage, the compensating steps are held here while the locking steps run.
+        # If a stage has both kinds of steps, its compensating steps are kept here while its locking
+        # steps run.
         self._held_back: list[FlowStep] = []
         return self._advance(wall_ms)
 
@@ -178,10 +180,11 @@ class FlowRun:
         return self._advance(wall_ms, following)
 
     def answer_early(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next | None:
-        """Like `answer`, with some steps `UNANSWERED`; return None if the function needs those.
+        """Like `answer`, but return None if the function needs a step that is `UNANSWERED`.
 
-        The only way to find out is to run the function. Its branches have then run in a different
-        order than they would on replay, so the function is replayed up to the last `Send`.
+        The only way to find out whether the function needs those steps is to run it. If it does
+        need them, its branches have run in a different order than they would on replay. The
+        function is therefore replayed up to the last `Send`.
         """
         number, locking = self._position - 1, {step.name: step for step in self._locking}
         following = self.answer(answers, wall_ms)
@@ -200,7 +203,7 @@ class FlowRun:
         return None if isinstance(following, Send) else following
 
     def wake(self, records: FlowRecords, wall_ms: int) -> Next:
-        """Resume a function that has stayed open; the records end with the wake of its wait."""
+        """Resume a function that stayed open during a wait; the last record is the wake."""
         self.has_slept, self._position = True, self._position - 1
         self._wakes[self._position], wait = records.wakes[-1], self._ask.wait
         assert wait is not None
@@ -217,7 +220,7 @@ class FlowRun:
         )
 
     def close(self) -> Fail | None:
-        """Close the function; returns the fault if it had to be interrupted.
+        """Close the flow's function, and return a fault if the function had to be interrupted.
 
         Its `finally` clauses run, but cannot use `tx`.
         """
@@ -244,7 +247,8 @@ class FlowRun:
         if isinstance(following, Send) or (self.stays_open and self._is_asleep):
             return following
         fault = self.close()
-        # Fail a flow that had to be interrupted, or it would stall the shard again at every wait.
+        # Fail a flow that had to be interrupted, because it would otherwise stall the shard again
+        # at every wait.
         return fault if fault and self._is_asleep else following
 
     def _resume(self, wall_ms: int) -> Next | None:
@@ -290,7 +294,7 @@ class FlowRun:
         return self._position < len(self.stages)
 
     def _pass_abandoned(self) -> Fail | None:
-        """Record the steps that the function has abandoned, which must include the logged ones."""
+        """Record the function's abandoned steps, which must include all that the log names."""
         for name in self._asked.abandoned:
             if name not in self._abandoned:
                 self._unlogged[name] = None
@@ -542,7 +546,7 @@ def _logged(step: FlowStep) -> LoggedStep:
 
 
 def _matches_unsorted(steps: list[FlowStep], stored: list[LoggedStep]) -> bool:
-    """Whether an earlier release logged these steps; it did not sort sets in untyped fields."""
+    """Whether the steps match those logged by an earlier release, which left some sets unsorted."""
     for step, logged in zip(steps, stored, strict=False):
         if step.given is not None and _logged(step).fingerprint != logged.fingerprint:
             step.request = encode_unchecked(step.given) or step.request

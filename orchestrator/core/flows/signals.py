@@ -1,11 +1,13 @@
-"""Events for flows: each is validated against its transaction's version, then sent to the log.
+"""Validates events for flows against their transaction's version, and sends them to the log.
 
-The log decides whether an event is the first with its name and whether it arrived in time. If its
-wait has timed out, the event is held here while the flow runs, because the flow may wait for it
-again. It is resent to the log when the flow next waits or is decided.
+The log decides whether an event is the first with its name and whether the event arrived in time.
+If the wait for an event has timed out, the event is held here while the flow runs, because the flow
+may wait for the event again. A held event is resent to the log when the flow next waits or is
+decided.
 
-To accept an event, the shard needs none of the flow's other records. It loads them only before a
-refusal, since the event may be a repeat of one that was accepted under an older model.
+To accept an event, the shard needs none of the flow's other records. The shard loads them only
+before refusing an event, because the event may be a duplicate of one that was accepted under an
+older model.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
 )
 
-# After an event has been held this long, its sender is asked to resend it, in case the sender has
-# gone away.
+# After an event has been held this long, the shard asks the sender to resend it. This avoids
+# holding events for senders that have disconnected.
 HELD_MS_MAX = 10_000
 
 
@@ -169,7 +171,7 @@ class Signals:
 
 
 def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
-    """Whether a body equals the first one, allowing for an earlier release's encoding."""
+    """Whether a body equals that of the first event, allowing for an earlier release's encoding."""
     try:
         return same_content(first, body) or same_content(encode_again(event, first), body)
     except DefiniteError:

@@ -1,11 +1,11 @@
 """Flows that wait for an event or a timer, and exist only in the log.
 
 A flow leaves memory when the stage of its wait is durable, and only the reply to a `Woken` record
-brings it back. An event or a cancel only makes it due. A lookup never resumes it, because the log's
-answer may be stale.
+brings the flow back. An event or a cancellation only makes the flow due. A lookup never resumes a
+flow, because the log's answer may be stale.
 
-Wakes are paced like recovery, and `WakeQuota` limits them by saga. Cancelled sleepers are exempt,
-so their holds are always released.
+Wakes are rate-limited in the same way as recovery, and `WakeQuota` limits them for each saga.
+Cancelled sleepers are exempt, so that their holds are always released.
 """
 
 from __future__ import annotations
@@ -41,12 +41,13 @@ from raytx.orchestrator.wire.records import (
 )
 
 # How often the shell calls `poll` to find long waits that have timed out. Even an app without flows
-# polls, because it may have sleepers of a removed version.
+# polls, because the log may still have sleepers of a flow that was removed from the app.
 POLL_MS = 1_000
 POLL_WITHOUT_FLOWS_MS = 60_000
 # A wait shorter than this gets its own timer instead of relying on the poll.
 TIMER_MS_MAX = 10_000
-# How often to check for capacity while a saga's quota is full, and after how long to report it.
+# How often to check for capacity while a saga's quota is full, and how long the quota must stay
+# full before it is reported.
 FULL_CHECK_MS = 100
 FULL_REPORT_MS = 5_000
 ABOUT_TO_WAKE = "the flow is about to continue"
@@ -164,7 +165,7 @@ class Sleepers:
             self.ask_soon()
 
     def ask_if_due(self) -> None:
-        """Query the log for due sleepers if it is time and the previous batch has woken."""
+        """Query the log for due sleepers, once a query is due and the previous batch has woken."""
         now_ms = self._call.now_ms
         if (now_ms < self._ask_ms and now_ms < self._check_ms) or self._is_asking or self._waking:
             return
@@ -224,7 +225,7 @@ class Sleepers:
         self._residents.drop_partitions(partitions)
 
     def _cancel(self, stored: StoredTransaction, stage: int, callers: list[Subscriber]) -> None:
-        """Propose ABORT for a sleeper, and wake it so that its holds are rolled back."""
+        """Propose ABORT for a sleeper, and wake the sleeper so that its holds are rolled back."""
         identity = stored.begun.transaction
         if stored.decided is None:
             self._aborting[identity] = stored.begun.saga

@@ -1,8 +1,9 @@
 """Runs flows up to their decision: logs each stage, sends its steps, and collects their answers.
 
-`FlowRun` drives the function and says what comes next. A compensating step joins the transaction's
-steps when its stage is durable, so that any successor can roll it back. A locking step joins them
-at once: it has no effect before the decision, and inquiries remove a row that it leaves behind.
+`FlowRun` drives the flow's function and says what comes next. A compensating step is added to the
+transaction's steps only when its stage is durable, so that any succeeding shard can roll the step
+back. A locking step is added at once, because it has no effect before the decision. If a locking
+step leaves a lock row behind, the service's inquiries remove the row.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Stage
 
 # How long to wait for a failed step's siblings before the function sees the failure.
 SIBLINGS_WAIT_MS = 1_000
-# How long a flow stays awake for the rollbacks of its abandoned steps.
+# How long a flow stays awake to wait for the rollbacks of its abandoned steps.
 ROLLBACK_WAIT_MS = 1_000
 
 
@@ -40,7 +41,7 @@ class FlowStages:
         protocol.prepares.flows = self
 
     def start(self, txn: Transaction) -> None:
-        """Run the function from its first line, or from the wait in which it has stayed open."""
+        """Run the flow's function from the start, or resume it if it stayed open during a wait."""
         flow, wall_ms = _flow_of(txn), self._call.wall_ms
         if flow.unreleased:
             self._roll_back(txn)
@@ -131,7 +132,7 @@ class FlowStages:
             self._answer_early(txn)
 
     def _answer_early(self, txn: Transaction) -> bool:
-        """Abandon unanswered steps if a failure ends their gather; return whether it did."""
+        """Abandon the unanswered steps if a failure ends their `gather`; return True if so."""
         flow = _flow_of(txn)
         assert flow.run is not None
         flow.has_new_refusal = False

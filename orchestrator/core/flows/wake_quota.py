@@ -1,8 +1,8 @@
 """Limits how many sleepers of each saga may wake, so that no saga starves the others.
 
 Undecided flows that have woken share half of a shard's slots. A saga may use only as many of those
-slots as it leaves free. A single saga thus gets a quarter of the shard's slots, and other sagas
-always find some room. As in admission, a parked or polling flow takes an eighth of a slot.
+slots as remain free. A single saga thus gets a quarter of the shard's slots, and other sagas always
+find some room. As in admission, a parked or polling flow takes an eighth of a slot.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ class WakeQuota:
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
     def room(self, saga: str = "") -> int:
-        """How many more flows of a saga may wake; the default is a saga with none awake."""
+        """Return how many more flows of a saga may wake; by default, of a saga with none awake."""
         used = self._used[saga]
         free = (self._shared - self._used.total() - used) // (2 * PARKED_PER_SLOT)
         return max(min(BATCH_MAX, free), 0 if used else 1)
 
     def take(self, saga: str) -> bool:
-        """Reserve room for one flow until the next `measure`; returns whether there was any."""
+        """Reserve room for one flow until the next `measure`; return False if there is no room."""
         if not self.room(saga):
             return False
         self._used[saga] += PARKED_PER_SLOT

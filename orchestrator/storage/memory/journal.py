@@ -16,11 +16,11 @@ class Point(StrEnum):
 class Journal:
     """The durable data of one role.
 
-    `entries` are the committed batches, oldest first, and the first `synced` of them survive a
-    power loss. Journals with the same initial entries share their `beginning`. `owner` counts how
-    often the journal was opened, and is used to fence earlier owners. While `is_full` is set, new
-    work is refused and open work uses reserved space. `at` is called at every point of every
-    commit, and may raise a disk error.
+    `entries` are the committed batches, oldest first. `synced` is the number of entries that
+    survive a power loss. Journals with the same initial entries share them as `beginning`. `owner`
+    counts how often the journal was opened, and is used to fence earlier owners. While `is_full` is
+    set, new work is refused and open work uses reserved space. `at` is called at every `Point` of
+    every commit, and may raise a disk error.
     """
 
     def __init__(self, name: str, entries: Iterable[Any] = ()) -> None:

@@ -1,4 +1,4 @@
-"""The transaction log's tables in memory; they have no index for searches."""
+"""The transaction log's tables in memory, without an index for searches."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

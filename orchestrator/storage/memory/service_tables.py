@@ -126,7 +126,7 @@ class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
 
 
 def ledger_history(journal: Journal) -> Iterator[Columns]:
-    """(txn, step, operation, state) of every row that was ever written, in the order of writing."""
+    """Yield (txn, step, operation, state) for every ledger row ever written, in write order."""
     operations = {}
     for _, changes, _ in journal.entries:
         if changes is not None:

@@ -11,15 +11,16 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import LogChanges, ServiceChanges, SupersededError, Tables
 
 _BEGINNINGS_MAX = 64
-# Caches the contents of initial entries by their identity, because thousands of simulated journals
-# share them.
+# Caches the contents that result from a tuple of initial entries, keyed by the tuple's `id`.
+# Thousands of simulated journals share the same initial entries.
 _beginnings: dict[int, tuple[tuple[Turn, ...], Contents]] = {}
 
 
 class Turn(NamedTuple):
     """One write transaction in a journal.
 
-    `purged` is applied before `changes`. A new owner's first entry has only `opened_in`, its run.
+    `purged` is applied before `changes`. A new owner's first entry sets only `opened_in`, which
+    names the owner's run.
     """
 
     purged: Any = None
@@ -30,7 +31,8 @@ class Turn(NamedTuple):
 class Contents(ABC):
     """The result of applying a journal's entries.
 
-    Every attribute is a dictionary or a list of immutable values, which copies can share.
+    Every attribute is a dictionary or a list of immutable values, so copies of the contents can
+    share those values.
     """
 
     def __init__(self) -> None:

@@ -2,8 +2,8 @@
 
 The first handler of a batch begins the database transaction, which starts by claiming the store's
 next commit number. Such a transaction cannot simply be resent. After a lost connection, the claim
-shows whether it was committed. If it was not, `TransactionLostError` tells the caller to run the
-handlers again.
+shows whether the transaction was committed. If it was not committed, `TransactionLostError` tells
+the caller to run the handlers again.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTa
 
 T = TypeVar("T")
 
-# Statements that restore the session's settings: first all of them, then only those that control
-# when the server closes the session.
+# This query builds two statements. The first restores all of the session's settings. The second
+# restores only the settings that control when the server closes the session.
 _SETTINGS: Final = """
 SELECT 'SELECT ' || string_agg(one, ', '),
     'SELECT ' || string_agg(one, ', ') FILTER (WHERE name ~ '^(tcp|idle|transaction)_')
@@ -51,7 +51,7 @@ class AppTables(PostgresServiceTables):
     _is_lent = False
 
     def transaction(self, timeouts: Timeouts) -> AppTransaction:
-        """The batch's database transaction; the first call begins it, after the store's reads."""
+        """Return the batch's database transaction, which is begun on the first call."""
         if self._transaction is None:
             first = f"{self._claim_statement()}, {_MARK.format(store=self._store.number)}"
             self._transaction = self._lend(timeouts, first=first)
@@ -98,8 +98,8 @@ class AppTables(PostgresServiceTables):
         def commit(connection: PostgresConnection) -> bool:
             if connection is not transaction.connection:
                 return self._was_committed(connection)
-            # Delete the early claim, because the SQL function claims the number itself. Competing
-            # claims wait for this transaction anyway.
+            # Delete the claim made at the start of the transaction, because the SQL function claims
+            # the number itself. Competing claims still wait for this transaction.
             transaction.finish(
                 f"{self._own_settings}; DELETE FROM turns "  # noqa: S608 - numbers
                 f"WHERE store = {self._store.number} AND number = {self._turn + 1}"
@@ -116,7 +116,7 @@ class AppTables(PostgresServiceTables):
         self._days.update(days)
 
     def _was_committed(self, connection: PostgresConnection) -> bool:
-        """Find out whether the commit happened by claiming its number again, which waits for it."""
+        """Return whether the commit happened. Claiming its number again waits for the outcome."""
         connection.script("BEGIN")
         is_free = connection.value(self._claim_statement())
         connection.script("ROLLBACK" if is_free else "COMMIT")
@@ -126,8 +126,9 @@ class AppTables(PostgresServiceTables):
         return f"SELECT claim({', '.join(map(str, self._claim(self._decisions)))})"
 
     def _take_over(self, connection: PostgresConnection, run: str) -> None:
-        # Terminate a frozen predecessor's session, which locks its claim and the app's rows. A
-        # session of another role keeps them until `idle_in_transaction_session_timeout`.
+        # Terminate the session of a frozen predecessor, because that session holds locks on its
+        # claim and on the app's rows. A session of another role cannot be terminated, and keeps its
+        # locks until `idle_in_transaction_session_timeout`.
         store = find_store(connection, self._url, self._kind)
         with suppress(psycopg.errors.InsufficientPrivilege):
             connection.rows(_END_MARKED, [store.number, run])
@@ -139,7 +140,8 @@ class AppTables(PostgresServiceTables):
         super()._give_up(connection)
 
     def _attempt(self, work: Callable[[PostgresConnection], T]) -> T:
-        # This also covers a query's time limit, which can interrupt `read` at any line.
+        # Clean up after any exception, including a query's time limit, which can interrupt `read`
+        # at any line.
         if self._is_lent:
             self._disconnect()
             self._is_lent = False

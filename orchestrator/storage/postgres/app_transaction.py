@@ -1,8 +1,8 @@
 """A database transaction that runs an app's own SQL in a series of savepoints.
 
-A savepoint is always open, so a handler costs only one round trip besides its own statements:
-`keep` or `undo`. Both reset the session, so the app's code sees the settings of its role and
-nothing that an earlier handler has set. The app's code cannot commit, or write outside the
+A savepoint is always open, so a handler costs only one round trip (`keep` or `undo`) besides its
+own statements. Both methods reset the session, so the app's code sees the settings of its role and
+nothing that an earlier handler has set. The app's code can neither commit nor write outside the
 transaction.
 """
 
@@ -38,8 +38,8 @@ ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 _FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
-# Together with `_RELEASE`, this replaces DISCARD ALL, which cannot run in a transaction and would
-# drop psycopg's prepared statements.
+# Together with `_RELEASE`, this script replaces DISCARD ALL. DISCARD ALL cannot run in a
+# transaction, and would drop psycopg's prepared statements.
 _RESET: Final = (
     "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
 )
@@ -48,9 +48,10 @@ _RESET: Final = (
 _RELEASE: Final = """
 SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
 FROM pg_prepared_statement() WHERE from_sql; DISCARD SEQUENCES"""
-# No statement restores the declared timing of constraints, so all are deferred and the ones
-# selected here are then made immediate by name. That requires access to the schema, and a name that
-# no deferred constraint shares.
+# PostgreSQL has no statement that restores the declared timing of constraints. All constraints are
+# therefore deferred, and those that this query selects are then made immediate by name. A
+# constraint can be named only if the role has access to its schema and no deferred constraint has
+# the same name.
 _INITIALLY_IMMEDIATE: Final = """
 SELECT string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ')
         FILTER (WHERE has_name),
@@ -85,7 +86,7 @@ class Timeouts(NamedTuple):
 
 
 class TransactionLostError(StoreError):
-    """The transaction has ended without committing anything; it may be run again."""
+    """The database transaction has ended without committing anything, and may be run again."""
 
 
 class TransactionMisusedError(TransactionLostError):
@@ -93,7 +94,7 @@ class TransactionMisusedError(TransactionLostError):
 
 
 class AppTransaction:
-    """Begins a transaction on an idle connection; its methods may raise `TransactionLostError`.
+    """A database transaction on an idle connection. Methods may raise `TransactionLostError`.
 
     `settings` is the SQL for the settings that differ from the role's. `mode` is appended to BEGIN,
     and `first` runs before anything else, under the connection's own settings. A change to
@@ -111,8 +112,9 @@ class AppTransaction:
         first: str = "",
     ) -> None:
         self.connection, self.timeouts, self._settings = connection, timeouts, settings
-        # Two SQL lists: the names of deferrable constraints that are initially immediate, and the
-        # ids of such constraint triggers that cannot be addressed by name.
+        # Two comma-separated SQL lists. The first names the deferrable constraints that are
+        # initially immediate. The second has the ids of initially immediate constraint triggers
+        # that cannot be addressed by name.
         self._immediate = self._unnamed = None
         begin, rest = _BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
         if mode == _READ_WRITE:
@@ -133,7 +135,8 @@ class AppTransaction:
     def keep(self) -> None:
         """Keep the writes since the savepoint.
 
-        Raises `psycopg.Error` if that fails, as for a deferred constraint; then call `undo`.
+        Raises `psycopg.Error` on failure, for example if a deferred constraint is violated. The
+        caller must then call `undo`.
         """
         if self._status() is TransactionStatus.INERROR:
             raise psycopg.ProgrammingError(
@@ -149,8 +152,8 @@ class AppTransaction:
                 "has the same name, and that the role has USAGE on that schema"
             )
         with _without_values():
-            # Check deferred constraints now. A violation at COMMIT would fail other transactions'
-            # steps too.
+            # Check deferred constraints now, because a violation at COMMIT would also fail the
+            # steps of other transactions in the batch.
             self._next_savepoint(after="SET CONSTRAINTS ALL IMMEDIATE")
 
     def undo(self) -> None:
@@ -166,7 +169,7 @@ class AppTransaction:
         self.connection.script(f"RELEASE {_SAVEPOINT}; CLOSE ALL; RESET ALL; {settings}")
 
     def rollback(self) -> None:
-        """Undo everything and restore the connection, or close it if that fails."""
+        """Undo everything and reset the connection; close the connection if the reset fails."""
         try:
             self._status()
             self._release(after=ROLLBACK)
@@ -226,13 +229,13 @@ def begin_test(url: DatabaseUrl, timeouts: Timeouts) -> AppTransaction:
 
 
 def is_conflict(error: BaseException) -> bool:
-    """Whether a statement failed because of another transaction: lock, deadlock, serialization."""
+    """Whether a statement failed on a lock timeout, deadlock or serialization conflict."""
     return isinstance(error, psycopg.Error) and error.sqlstate in ("55P03", "40P01", "40001")
 
 
 @contextmanager
 def _guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]]:
-    """Lend the real connection, since libraries check its type and cursors bypass a proxy.
+    """Lend the real connection, because a proxy would fail type checks and miss cursor calls.
 
     The borrower gets copies of the adapters and the lists of callbacks, and every attribute is
     restored afterwards. psycopg has no public way to unregister an adapter.

@@ -1,7 +1,7 @@
 r"""Connections to a deployment's database, and the encoding of values.
 
-PostgreSQL's text cannot hold the character \0, which a key or a message may have. So \0 is stored
-as \1\1, and \1 as \1\2; that keeps the order of texts.
+PostgreSQL's text type cannot hold the character \0, which a key or a message may contain. \0 is
+therefore stored as \1\1, and \1 as \1\2. This encoding preserves the sort order.
 """
 
 import os
@@ -100,7 +100,7 @@ class PostgresConnection(PostgresSql):
         self._cursor.execute(statements.encode(), prepare=False)
 
     def first_row(self, statements: str) -> Columns:
-        """Run a `script`; returns the only row of its first query."""
+        """Run statements as `script` does, and return the only row of the first query."""
         self.script(statements)
         while self._cursor.rownumber is None and self._cursor.nextset():
             pass
@@ -155,7 +155,7 @@ def user_error(url: DatabaseUrl, error: psycopg.Error) -> RaytxError:
 
 
 def damaged(name: str, reason: str) -> DefiniteError:
-    """E_STORE_REFUSED for tables that are damaged, lost or replaced."""
+    """Build the E_STORE_REFUSED error for tables that are damaged, lost or replaced."""
     return DefiniteError(
         ErrorCode.STORE_REFUSED,
         f"{name}: {reason}; restore the newest copy of the whole schema, never a part of it",

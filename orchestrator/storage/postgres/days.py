@@ -1,9 +1,10 @@
-"""Daily partitions, so that old transactions are removed by `DROP TABLE` without dead rows.
+"""Daily partitions, which let `DROP TABLE` remove old transactions without leaving dead rows.
 
 A row belongs to the day (UTC) of its transaction's id. The first write transaction that needs a
-day's partitions creates them, without waiting for readers. An expired day is dropped. If a few of
-its rows must stay, such as those of a parked transaction, smaller partitions with those rows
-replace it. If many must stay, such as those of sleeping flows, the other rows are deleted instead.
+day's partitions creates them, without waiting for readers. An expired day's partitions are dropped.
+If a few rows must stay, such as those of a parked transaction, they are copied into smaller
+replacement partitions. If many rows must stay, such as those of sleeping flows, the partitions are
+kept and the expired rows are deleted instead.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -23,7 +24,8 @@ from raytx.orchestrator.wire.ids import oldest_id
 DAY_MS: Final = 86_400_000
 # A day divides evenly into buckets of the time index.
 _BUCKETS_A_DAY: Final = DAY_MS // 256
-# Examining a day reads all of its kept rows, and sleeping flows can leave very many of those.
+# An expired day with at least this many kept rows is examined less often, because each examination
+# reads all of those rows. Sleeping flows can leave very many kept rows.
 MANY_KEPT: Final = 1_000
 _PAUSE_MS_PER_MANY_KEPT: Final = 30_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
@@ -38,7 +40,7 @@ class Kept(NamedTuple):
 
 
 class Rewrites:
-    """Limits the rewriting of expired days, which copies all rows that have to stay.
+    """Limits how often expired days are rewritten, since a rewrite copies all rows that must stay.
 
     A day is rewritten when half of its rows can be dropped, and otherwise at most once a day.
     """
@@ -61,7 +63,7 @@ class Rewrites:
         day: int,
         watermark_ms: int,
     ) -> bool:
-        """Whether to drop the day's rows now; `kept` has the transaction of each row that stays."""
+        """Whether to drop the day's rows now; `kept` lists the transaction id of each kept row."""
         if not kept:
             self._last_ms.pop(day, None)
             return True
@@ -78,7 +80,7 @@ class Rewrites:
 
 
 def none_of(column: str, kind: str) -> str:
-    """Build the condition that a column equals no value of an array; use it in `unless_read`.
+    """Build the SQL condition that a column's value is not in an array, for use in `unless_read`.
 
     PostgreSQL 14 would compare every row with every value if this were written with `<> ALL`.
     """
@@ -92,7 +94,7 @@ def days_of(transactions: Iterable[str]) -> set[int]:
 
 
 def expired(days: Iterable[int], watermark_ms: int) -> list[int]:
-    """The days whose transactions, except late ones, all ended before the watermark."""
+    """Return the days whose transactions, except late ones, all ended before the watermark."""
     return sorted(day for day in days if (day + 1) * DAY_MS + LATE_MS <= watermark_ms)
 
 
@@ -156,7 +158,7 @@ def drop_day(
 
 @contextmanager
 def unless_read(connection: PostgresConnection) -> Iterator[None]:
-    """Roll the block back if a reader holds a table too long, so audits cannot stall writes."""
+    """Roll the block back if a reader locks a table for too long, so audits cannot stall writes."""
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
         # Only a custom plan can hash a large array of values.
         connection.script(
@@ -166,7 +168,7 @@ def unless_read(connection: PostgresConnection) -> Iterator[None]:
 
 
 def _is_mostly_kept(connection: PostgresConnection, suffix: str, kept: Mapping[str, Kept]) -> bool:
-    """Whether deleting the other rows is much quicker than copying the kept ones."""
+    """Whether deleting a day's expired rows is much quicker than copying its kept rows."""
     table, (_, _, values) = next(iter(kept.items()))
     query = f"SELECT 1 FROM {table}{suffix} OFFSET ? LIMIT 1"
     return len(values) >= MANY_KEPT and not connection.rows(query, [3 * len(values)])

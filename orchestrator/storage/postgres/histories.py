@@ -1,12 +1,14 @@
 """Protection against a database that has lost its latest commits.
 
-A lagging standby or a backup lacks the last commits. Its stores agree with each other, but shards
-remember decisions that it does not have, and would tell services to commit them. A new *history*
-therefore begins whenever the server process or the set of tables changes. Before any write, one
-transaction raises every epoch of the log and the services to a *floor* above all epochs ever
-issued. That fences every shard, and their successors start from the database's contents.
+A lagging standby or a backup lacks the last commits. Its stores agree with each other, but the
+shards remember decisions that the database no longer has, and would tell services to commit those
+transactions. A new *history* therefore begins whenever the server process or the set of tables
+changes. Before any write, one transaction raises every epoch of the log and the services to a
+*floor* above all epochs ever issued. The higher epochs fence every shard, and the shards'
+successors start from the database's contents.
 
-A plain restart also begins a history, because it looks the same as a restored volume snapshot.
+A plain restart of the server also begins a history, because a restart cannot be told apart from the
+restore of a volume snapshot.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -29,8 +31,8 @@ _LINEAGE: Final = (
     "(SELECT system_identifier FROM pg_control_system()) || '/' || "
     f"left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || {TABLES_ID}"
 )
-# Lost epochs are unknown, but epochs rise by less than one per second, so the clock gives an upper
-# bound. The margin allows for bursts and for a clock that is behind.
+# The epochs that a failover lost are unknown. However, epochs rise by less than one per second, so
+# the clock gives an upper bound. The margin allows for bursts and for a clock that is behind.
 _MARGIN: Final = 64
 _FLOOR: Final = f"""
 SELECT greatest(greatest(max(floor), (SELECT max(epoch) FROM partitions), ?) + {_MARGIN},
@@ -54,10 +56,10 @@ ORDER BY h.floor"""
 
 
 def enter_history(connection: PostgresConnection, ended: int = -_MARGIN) -> int:
-    """Return the floor of the current history, beginning a new one if the server has changed.
+    """Return the current history's floor, beginning a new history if the server has changed.
 
-    `ended` is a finished history that the database may have lost. The result is higher than
-    `ended`.
+    `ended` is the floor of a finished history that the database may have lost. The returned floor
+    is higher than `ended`.
     """
     present = f"SELECT floor FROM histories WHERE floor = {PRESENT} AND floor >= {ended + _MARGIN}"
     if (floor := connection.value(present)) is not None:
@@ -104,10 +106,12 @@ def report_loss(
 ) -> None:
     """Record and log how many of an owner's confirmed commits the database lacks.
 
-    The owner held the store during `history`. `turn` is its last confirmed number, and `decisions`
-    is the count up to that number. The connection must be in a later history.
+    The owner held the store during `history`. `turn` is the number of the owner's last confirmed
+    commit, and `decisions` is the number of decisions up to that commit. The connection must be in
+    a later history.
     """
-    # If the database has more than one unconfirmed commit, a successor has owned the store.
+    # Record no loss if the database is more than one commit ahead of this owner, because a
+    # successor has then owned the store.
     ((turns, lost_decisions),) = connection.rows(
         "UPDATE losses SET lost_turns = greatest(lost_turns, ? - turn, 0), "
         "lost_decisions = greatest(lost_decisions, ? - decisions, 0) "

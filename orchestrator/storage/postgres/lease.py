@@ -1,8 +1,9 @@
-"""The supervisor's lease: only one supervisor at a time writes the record and begins runs.
+"""The lease that lets only one supervisor at a time write the deployment record and begin runs.
 
-Every holder has a higher term than the previous one, and writes only while no higher term exists.
-Each renewal writes the record and the run again, so a failover cannot lose them. The lease only
-keeps supervisors from competing; correctness rests on the stores' own claims.
+Every holder has a higher term than the previous holder, and writes only while no higher term
+exists. Each renewal writes the deployment record and the run id again, so a failover cannot lose
+them. The lease only keeps supervisors from competing. Correctness depends on the stores' own
+claims, not on the lease.
 
 All functions in this module raise the same errors as `borrowed`.
 """
@@ -25,16 +26,18 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 
 RENEW_S = 1.0
-# A lease may be taken over if it goes unrenewed for this long while the database is reachable.
+# A lease may be taken over if it is not renewed for this long while the database is reachable.
 LEASE_S = 5.0
 # How often a waiting process polls. Notifications would not pass through a connection pooler.
 POLL_S = 0.25
-# Asks the lease holder to stop. Any other request names the code to reload.
+# The request that asks the lease holder to stop. Any other request is the name of a code copy to
+# reload.
 STOP: Final = "stop"
 # The term also follows the clock, because a failover may have lost the newest term.
 _NEXT_TERM: Final = "term = greatest(term + 1, (extract(epoch FROM now()) * 1000)::bigint)"
-# A record is valid in the database that it was written to, and under its writer's URL, which
-# survives a failover. A record found anywhere else is in a clone, and names the original's actors.
+# A deployment record is valid in the database that it was written to. It is also valid under the
+# URL that its writer used, because the URL stays the same after a failover. A record found anywhere
+# else belongs to a clone of the database, and names the actors of the original deployment.
 _HERE: Final = f"{ORIGIN} || '/' || current_database()"
 _READ: Final = f"""
 SELECT url = ? OR origin = {_HERE}, record, holder, term, renewals,
@@ -54,9 +57,9 @@ WHERE term <= $1 RETURNING request"""
 class LeaseState(NamedTuple):
     """The stored state of a deployment and its supervisor.
 
-    `record` is None before the first start, and `holder` is None after a release. `term` or
-    `renewals` changes whenever the lease is taken or renewed. `request` is a command's request to
-    the holder.
+    `record` is None before the first start, and `holder` is None after the lease is released.
+    `term` or `renewals` changes whenever the lease is taken or renewed. `request` is a request that
+    a CLI command has left for the holder.
     """
 
     record: DeploymentRecord | None = None
@@ -102,10 +105,11 @@ def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:
 
 
 class Lease:
-    """This process's lease; once it is taken, a thread renews it.
+    """This process's lease, which a background thread renews once the lease is taken.
 
-    That thread calls `must_stop` once, when another process has taken the lease (`is_lost`) or a
-    command asks to stop (`request`). `saw_renewal` means that `try_take` has seen a live holder.
+    The thread calls `must_stop` once, when another process has taken the lease (`is_lost`) or a
+    command asks the supervisor to stop (`request`). `saw_renewal` means that `try_take` has seen a
+    live holder.
     """
 
     def __init__(self, url: DatabaseUrl, must_stop: Callable[[], None] = lambda: None) -> None:
@@ -162,8 +166,8 @@ class Lease:
     ) -> bool:
         """Have the thread write these values; return whether they were stored within `wait_s`.
 
-        The thread keeps trying after that time. `answered` names a request that has been carried
-        out.
+        The thread keeps trying after `wait_s` has passed. `answered` names a request that has been
+        carried out.
         """
         with self._changed:
             self._record = _json(record) if record else self._record

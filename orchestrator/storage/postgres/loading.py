@@ -62,7 +62,7 @@ def _load(connection: PostgresConnection, store: StoreEntry, snapshot: StoreSnap
 def _as_stored(
     store: StoreEntry, table: Table, rows: list[Columns]
 ) -> Iterator[tuple[str, str, list[Columns]]]:
-    """Return the table, columns and rows to insert, adding the transaction to records and keys."""
+    """Return the table, columns and rows to insert; `records` and `keys` gain a transaction id."""
     if table.name == "state":
         _check_key(store, max((row[0] for row in rows), key=len))
     if table.name == "records":

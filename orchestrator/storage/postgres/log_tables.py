@@ -61,7 +61,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         return len(changes.committed) + len(changes.aborted)
 
     def _drop(self, connection: PostgresConnection, day: int, watermark_ms: int) -> bool:
-        """Drop the expired transactions of a day; returns whether it did."""
+        """Drop a day's expired transactions, and return whether they were dropped."""
         partition = "transactions" + suffix_of(connection, self._store, day)
         rows = connection.rows(
             f"{_KEPT} {partition} WHERE ended_sequence = 0 "

@@ -1,8 +1,8 @@
 """Upgrade the tables of an earlier release to this program's version.
 
-All stores are migrated in one transaction, so an upgrade that is interrupted leaves the old version
-and can be run again. Every process migrates before it opens or creates a store, which also repeats
-a migration that a failover has lost. Readers never migrate.
+All stores are migrated in one transaction, so an interrupted upgrade leaves the old version and can
+be run again. Every process migrates before it opens or creates a store. A migration that a failover
+has lost is therefore repeated. Readers never migrate.
 """
 
 from typing import Final
@@ -28,8 +28,8 @@ FROM turns ORDER BY store, number DESC"""
 def migrate(connection: PostgresConnection, url: DatabaseUrl) -> None:
     if not _outdated(connection, url):
         return
-    # This must come first, because the commits that a failover lost are counted from the last
-    # claims.
+    # Enter the history before fencing the owners, because the commits that a failover lost are
+    # counted from the last claims.
     enter_history(connection)
     with connection.driver.transaction():
         # The lock waits for write transactions in progress, and for any other process that is

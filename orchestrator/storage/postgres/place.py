@@ -51,15 +51,16 @@ from raytx.orchestrator.storage.tables import (
 
 # How long a supervisor waits for the database to store its record, and to store a new run.
 WRITE_S_MAX, BEGIN_S_MAX = 2.0, 30.0
-# A deployment that is tied to its supervisor counts as stopped once the supervisor has been silent
-# for this long.
+# A deployment that does not outlive its supervisor counts as stopped once the supervisor has been
+# silent for this long.
 SILENT_S_MAX = 15.0
 
 
 class PostgresPlace(Place):
     """A deployment in PostgreSQL; its directory on this machine holds nothing permanent.
 
-    A supervisor has a `lease`, under which it writes the record and the run.
+    In a supervisor, `lease` is the lease under which the deployment record and the run id are
+    written.
     """
 
     is_shared = True

@@ -1,9 +1,9 @@
 """Detect a connection pooler that shares server sessions between its clients.
 
 raytx sets parameters and prepares statements for a whole session. Behind PgBouncer in transaction
-or statement mode it would lose them, and other programs would inherit them. A pooler does not
-report its mode to ordinary clients, so this module opens two connections and compares their server
-processes.
+or statement mode, raytx would lose that session state, and other programs would inherit it. A
+pooler does not report its mode to ordinary clients, so this module opens two connections and
+compares their server processes.
 """
 
 import select
@@ -18,9 +18,9 @@ import psycopg
 ROUNDS: Final = 4
 # Limit the wait, because a full pool in session mode leaves the second connection waiting.
 WAIT_MS_MAX: Final = 500
-# The SET is undone afterwards. It makes a proxy such as RDS Proxy pin the session, as raytx's own
-# settings would. PgBouncer sets a client's application_name, and leaves it in place for the next
-# client that has none.
+# The SET makes a proxy such as RDS Proxy pin the session, as raytx's own settings would, and is
+# rolled back afterwards. The RESET is needed because PgBouncer leaves a client's application_name
+# in place for the next client that sets no name.
 _ASK: Final = (
     b"SELECT pg_backend_pid(); BEGIN; SET search_path = ''; ROLLBACK; RESET application_name"
 )
@@ -29,7 +29,8 @@ _ASK: Final = (
 def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str, Any]) -> None:
     """Raise `psycopg.NotSupportedError` if a new connection shares its server session.
 
-    Call it in autocommit mode, with the connection's options, before anything is set on it.
+    Call this function in autocommit mode, before changing any of the connection's settings, and
+    pass the options that the connection was opened with.
     """
     info = driver.info
     # A pooler announces a made-up process id, because it has to receive cancel requests itself.
@@ -52,7 +53,7 @@ def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str,
 def _is_shared(
     driver: psycopg.Connection[Any], process: int, other: psycopg.Connection[Any]
 ) -> bool:
-    """Whether the first connection loses its server process, or shares it with the second."""
+    """Whether the first connection's server process changes, or also serves the second one."""
     answer = select.poll()
     answer.register(other, select.POLLIN)
     for _ in range(ROUNDS):

@@ -24,7 +24,7 @@ SERVER_VERSION_MIN: Final = 14
 LATE_MS: Final = 3_600_000
 # The SQLSTATE of a claim that is refused.
 NOT_OWNER: Final = "RX001"
-# SQL expressions for `histories.py`. The first changes when the tables are restored from a dump.
+# SQL expressions for `histories.py`. `TABLES_ID` changes when the tables are restored from a dump.
 TABLES_ID: Final = "'histories'::regclass::oid"
 # Identifies the current server process and set of tables.
 ORIGIN: Final = f"extract(epoch FROM pg_postmaster_start_time()) || '/' || {TABLES_ID}"
@@ -234,7 +234,7 @@ def partitioned_tables(script: str) -> list[str]:
 
 
 def read_catalog(sql: Sql, url: DatabaseUrl) -> dict[str, StoreEntry]:
-    """The stores by kind, if a deployment exists; raises E_STORE_REFUSED for a newer version."""
+    """Return a deployment's stores by kind, if any; raise E_STORE_REFUSED for a newer version."""
     if sql.value("SELECT to_regclass(?) IS NULL", [f'"{url.schema}".histories']):
         return {}
     found = sql.value("SELECT schema FROM deployment")

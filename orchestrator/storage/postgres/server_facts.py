@@ -1,4 +1,4 @@
-"""The server properties that `raytx doctor` reads; this needs no privileges."""
+"""The server properties that `raytx doctor` reads. Reading them needs no privileges."""
 
 from typing import Any, Final
 

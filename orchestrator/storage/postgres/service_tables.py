@@ -35,8 +35,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
 
     def commit(self) -> None:
         super().commit()
-        # Purge only after the commit, because the watermark must be durable to reject messages for
-        # the purged rows.
+        # Purge only after the commit, because the watermark that rejects messages for the purged
+        # rows must be durable first.
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
             self._purged_ms = self._watermark_ms
             if self._rewrites.candidates(self._days, self._watermark_ms):

@@ -30,7 +30,7 @@ _idle: dict[int, list[tuple[DatabaseUrl, PostgresConnection]]] = {}
 
 
 class PostgresSnapshot(PostgresSql, StoreSnapshot):
-    """One snapshot of a store: the current one, or the exported one that `moment` names.
+    """A snapshot of a store, taken now or imported from the snapshot that `moment` names.
 
     Every method raises E_UNREACHABLE if the server does not answer.
     """
@@ -116,7 +116,8 @@ def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, StoreSnapshot]]:
 def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
     """Borrow a connection for a few statements.
 
-    Raises E_DATA_DIR if the server refuses one, and E_UNREACHABLE if it does not answer.
+    Raises E_DATA_DIR if the server refuses the connection, and E_UNREACHABLE if the server does not
+    answer.
     """
     try:
         connection = _borrow(url)

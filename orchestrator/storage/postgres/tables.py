@@ -1,11 +1,11 @@
 """The owner of a store in PostgreSQL: each write transaction claims the store's next number.
 
-The claims are the rows of the table `turns`. A number can be claimed once, and only by the owner of
-the previous number. This handles every failure:
+The claims are the rows of the table `turns`. A number can be claimed only once, and only by the
+owner of the previous number. Failures are handled as follows:
 
 - A successor claims the next number when it opens the store, so its predecessor's next write fails.
-- After a broken connection, the same write is sent again. If the first one was committed, this
-  owner already has the number, and nothing is written twice.
+- After a broken connection, the same write is sent again. If the first attempt was committed, this
+  owner has already claimed the number, so nothing is written twice.
 - The owner waits for a server that is unavailable or full, as if the call were slow.
 - If the database has lost commits, the owner reports how many and exits (`histories.py`).
 """
@@ -73,8 +73,8 @@ RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
 # A call that takes longer than this is reported as waiting for the server.
 SLOW_S = 2.0
 SIZE_EVERY_S = 30.0
-# Force index scans, because an owner always finds rows by key. Its plans are cached, and a plan
-# made while a day's tables were empty would otherwise scan them for the rest of that day.
+# Force index scans, because an owner always finds rows by key. Query plans are cached, so a plan
+# made while a day's tables were empty would otherwise scan those tables for the rest of the day.
 _BY_INDEX: Final = """
 SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off;
 SET enable_hashjoin = off; SET enable_mergejoin = off; SET max_parallel_workers_per_gather = 0"""
@@ -92,8 +92,8 @@ _SIZE: Final = (
 class PostgresTables(Tables, PostgresSql):
     """A store, open for its owner.
 
-    Opening raises E_STORE_REFUSED if the store is missing, damaged or belongs to another run, and
-    `StoreUnavailableError` if it can be retried.
+    Opening raises E_STORE_REFUSED if the store is missing, is damaged or belongs to another run. It
+    raises `StoreUnavailableError` for a failure that can be retried.
     """
 
     is_remote = True
@@ -108,14 +108,15 @@ class PostgresTables(Tables, PostgresSql):
         self._owner = secrets.randbits(63)
         # The last confirmed claim, and the number of decisions up to it.
         self._turn = self._decisions = 0
-        # The rows written since the newest day began, and that count when the queries were last
-        # planned.
+        # The number of rows written since the newest day began, and the value of that number when
+        # the queries were last planned.
         self._written = self._planned = 0
         self._rewrites = Rewrites()
         self._changes: LogChanges | ServiceChanges | None = None
         # When the current call began, and the reason for its last failure.
         self._call_s, self._problem = 0.0, ""
-        # Once this error is set, every call raises it, because a handler may have caught it before.
+        # Once this error is set, every call raises it again, because a handler may have caught and
+        # ignored the error the first time.
         self._ended: Exception | None = None
         self._size_bytes, self._size_due_s = 0, 0.0
         try:
@@ -136,8 +137,8 @@ class PostgresTables(Tables, PostgresSql):
         return self._call(lambda connection: connection.rows(query, values))
 
     def begin(self) -> None:
-        # No database transaction is open while Python runs. The claim later proves that the reads
-        # were current.
+        # No database transaction is open while the Python code runs. If the claim succeeds at
+        # commit, it proves that the reads were current.
         self._changes = None
 
     def write(self, changes: LogChanges | ServiceChanges) -> None:
@@ -232,7 +233,8 @@ class PostgresTables(Tables, PostgresSql):
                     ErrorCode.STORE_REFUSED,
                     f"{self.name}: the deployment has been restarted since this actor started",
                 )
-            # A predecessor's write in progress keeps its number, and is visible from here on.
+            # If a predecessor had a write in progress, that write keeps its number and is visible
+            # from here on.
             last = connection.rows(_LAST_TURN, [store.number]) or [(0, None, 0)]
             while last[0][1] != self._owner:
                 connection.rows(
@@ -250,7 +252,7 @@ class PostgresTables(Tables, PostgresSql):
         self._days: set[int] = {day for (day,) in days}
 
     def _plan_again(self, changes: LogChanges | ServiceChanges) -> None:
-        """Drop cached plans when the tables may have doubled; plans for tiny tables use scans."""
+        """Drop cached plans once the tables may have doubled, since tiny tables get scan plans."""
         self._written += sum(map(len, msgspec.structs.astuple(changes)))
         if self._written > 2 * self._planned:
             self._planned = self._written
@@ -301,8 +303,8 @@ class PostgresTables(Tables, PostgresSql):
                     self._give_up(connection)
                 raise
             if self._warnings:
-                # If its wait for the standby is cancelled, a commit reports success with only a
-                # warning.
+                # If a commit's wait for the standby is cancelled, PostgreSQL reports success with
+                # only a warning.
                 raise psycopg.OperationalError(self._warnings[0])  # noqa: TRY301 - retried like a lost answer
         except BaseException:
             # Also disconnect if a query's time limit interrupts the driver.
@@ -318,7 +320,7 @@ class PostgresTables(Tables, PostgresSql):
         self._problem = describe(error)
 
     def _give_up(self, connection: PostgresConnection) -> NoReturn:
-        """Stop this owner, because its last claim is no longer the store's latest."""
+        """Stop this owner, because the store's latest claim is no longer this owner's."""
         is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
         if not is_cut and present == [(self._history, self._origin)]:
@@ -380,8 +382,8 @@ class TurnFunction:
     """The SQL function that performs one write transaction: a claim, then each list of changes.
 
     Each column of a list is passed as one array, so any number of rows takes one round trip. The
-    function belongs to the program, not to the schema: every owner runs its `definition` again.
-    `call` takes the arguments of `claim`, followed by `arguments`.
+    function belongs to the program, not to the schema, so every owner recreates it by running
+    `definition`. The statement `call` takes the arguments of `claim`, followed by `arguments`.
     """
 
     def __init__(self, prefix: str, statements: Mapping[str, Statement]) -> None:

@@ -1,7 +1,7 @@
-"""The URL of a deployment in PostgreSQL, and the directory that belongs to it on this machine.
+"""The URL of a deployment in PostgreSQL, and the deployment's directory on this machine.
 
-The password is removed from the URL at once and kept only in the environment, where child processes
-inherit it. It therefore appears in no record, message or command line.
+The password is removed from the URL at once and kept only in the environment, which child processes
+inherit. The password therefore appears in no record, message or command line.
 """
 
 import hashlib
@@ -25,8 +25,8 @@ _SECRETS: Final = (
     "scram_client_key",
     "scram_server_key",
 )
-# Matches a URL with or without a SQLAlchemy-style driver name. It also matches libpq's key=value
-# form, so that it can be refused.
+# Matches a URL with or without a SQLAlchemy-style driver name. The pattern also matches libpq's
+# key=value form, so that this form can be recognized and refused.
 _SCHEME = re.compile(
     rf"\s*postgres(?:ql)?(?:\+\w+)?:/|(\w+=\S* +)+({'|'.join(_SECRETS)})=", re.IGNORECASE
 )
@@ -83,7 +83,7 @@ def has_password(data: str) -> bool:
 
 
 def find_url(data: Path | str) -> DatabaseUrl | None:
-    """Return the URL given by `--data` or by its directory; None for a SQLite data directory.
+    """Return the URL in `--data` or in the directory that it names; None for a SQLite directory.
 
     The E_DATA_DIR for an invalid URL does not show the URL, which may contain a password.
     """

@@ -3,17 +3,17 @@
 The checkpoint that SQLite makes after a commit ignores its own errors, and that can lose data:
 
 1. While a reader is open, only a part of the log is copied, and it is not synced.
-2. If the sync of the next checkpoint fails, the kernel marks those pages clean although they are
-   not on the disk. Nothing writes them again.
-3. The log, which still has them, is overwritten.
+2. If the sync of the next checkpoint fails, the kernel marks the copied pages clean although they
+   are not on the disk. Nothing writes those pages again.
+3. The log, which holds the only durable copy of those pages, is overwritten.
 
 Every raytx connection therefore disables automatic checkpoints (`Files.connect`), and the
-database's owner runs them here. An error makes the process exit like any other disk error, and its
-successor copies the database and the log (`disk_failure.py`). The log still has every page since
-the last complete checkpoint.
+database's owner runs checkpoints with this module. A failed checkpoint makes the process exit, like
+any other disk error, and its successor copies the database and the log (`disk_failure.py`). The log
+still has every page since the last complete checkpoint.
 
-SQLite also makes a checkpoint when the last connection is closed. After an error, the connection is
-therefore closed without one (`Files.abandon`).
+SQLite also runs a checkpoint when the last connection is closed. After an error, `Files.abandon`
+therefore closes the connection without a checkpoint.
 """
 
 import contextlib
@@ -27,7 +27,8 @@ from raytx.orchestrator.telemetry.event_log import log_event
 
 # While the disk is full, a checkpoint is due once the log has this many pages.
 WAL_PAGES_FULL: Final = 200
-# While readers prevent a complete checkpoint, it is retried after 1/16 of the usual pages.
+# While readers prevent a complete checkpoint, the checkpoint is retried whenever the log has grown
+# by 1/16 of its usual length.
 _RETRIES: Final = 16
 # When the write-ahead log reaches this multiple of its usual length, the owner waits for the
 # readers and reports them.
@@ -44,7 +45,7 @@ _READ_LOCKS: Final = range(123, 128)
 
 
 class WriteAheadLog:
-    """A database's write-ahead log, as seen by its writer, which must already have read once.
+    """A write-ahead log as seen by the database's writer, which must have run a query already.
 
     `held_bytes` is the log's length if readers have let it grow to several times its usual size,
     and otherwise 0.
@@ -79,15 +80,17 @@ class WriteAheadLog:
         If everything is copied, the next commit restarts the log from its beginning.
 
         Raises:
-            sqlite3.Error: either the disk is full and nothing is lost, or it failed and the kernel
+            sqlite3.Error: either the disk is full and nothing is lost, or the disk failed and the
+            kernel
                 may have marked unwritten pages as clean.
         """
-        # Set this first, so that it applies even if the checkpoint fails.
+        # Postpone the next checkpoint first, so that the delay applies even if this checkpoint
+        # fails.
         self._due += max(self._pages // _RETRIES, 1)
         _, pages, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if pages >= self._held:
-            # Short-lived readers soon leave a gap for the checkpoint; a long one, such as a backup,
-            # does not.
+            # Short-lived readers soon leave a gap in which the checkpoint can complete. A
+            # long-lived reader, such as a backup, does not.
             comes_and_goes = copied != self._copied
             copied = self._wait_for_readers(pages, READERS_MS_MAX if comes_and_goes else 0)
         self._copied = copied

@@ -1,12 +1,12 @@
 """SQLite databases with one owner, used by the transaction log and by every service.
 
-A database is created once, durably, by the deployment; an actor only opens it. One process writes
-it at a time: a lock file keeps others out, and every write transaction checks the owner epoch that
-is stored in the database. Any number of processes may read it meanwhile.
+The deployment creates a database once, durably; an actor only opens it. Only one process writes to
+a database at a time. A lock file keeps other writers out, and every write transaction checks the
+owner epoch that is stored in the database. Any number of processes may read the database meanwhile.
 
 A database is refused if it is missing, damaged, of another kind, or older than its high-water mark.
-A missing mark is refused too: the mark is created before the database, so its absence means that
-files were moved.
+A database without a mark is refused too. The mark is created before the database, so a missing mark
+means that files were moved.
 """
 
 import contextlib
@@ -56,8 +56,8 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
 
 SQLITE_VERSION = sqlite3.sqlite_version_info
-# Every database has this table. It stores the names below, plus any that are specific to the kind
-# of database.
+# Every database has this table. It stores the values named below, plus any values that are specific
+# to the kind of database.
 _META_TABLE = "CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;"
 _GET_META = "SELECT value FROM meta WHERE name = ?"
 _META_TYPES = {"kind": str, "uuid": str, "schema": int, "epoch": int, "sequence": int}
@@ -65,7 +65,7 @@ _META_TYPES = {"kind": str, "uuid": str, "schema": int, "epoch": int, "sequence"
 _PRAGMAS = (
     "PRAGMA journal_mode = WAL",
     "PRAGMA synchronous = FULL",
-    # The size is in KiB. It bounds memory use however long the history is.
+    # The cache size is in KiB. It limits memory use regardless of the size of the database.
     "PRAGMA cache_size = -24576",
     "PRAGMA journal_size_limit = 67108864",
     "PRAGMA temp_store = MEMORY",
@@ -110,9 +110,9 @@ def create_database(
 ) -> str:
     """Create a database durably, or find the existing one, and return its permanent uuid.
 
-    It can be called again after a crash. `schema_sql` creates the first schema, apart from the
-    table `meta`. Raises E_STORE_REFUSED if the existing files are not this complete database, and
-    E_DATA_DIR if the directory cannot be written.
+    This function can be called again after a crash. `schema_sql` creates the first schema, apart
+    from the table `meta`. Raises E_STORE_REFUSED if files exist but do not form a complete database
+    of this kind, and E_DATA_DIR if the directory cannot be written.
     """
     try:
         if files.identity(path):
@@ -133,7 +133,7 @@ def _existing_uuid(path: Path, kind: str, files: Files, migrations: tuple[Migrat
 
 
 def _refuse_remnants(path: Path, files: Files) -> None:
-    """Refuse to create a database next to a lost one's files, which would hide the loss."""
+    """Refuse to create a database beside a lost database's files, as that would hide the loss."""
     for suffix in ("-wal", "-shm"):
         if files.identity(path.with_name(path.name + suffix)):
             raise refused(path, f"it is missing, but {path.name + suffix} is still there")
@@ -165,7 +165,7 @@ def _create(
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     with contextlib.closing(files.open(draft)) as file:
         file.sync()
-    # Create the mark before the rename, so that a database never exists without one.
+    # Create the high-water mark before the rename, so that a database never exists without a mark.
     create_mark(mark_path(path), uuid, files)
     files.sync_directory(path.parent)
     files.rename(draft, path)
@@ -176,9 +176,10 @@ def _create(
 class OwnedDatabase:
     """An existing database, open for its only writer; use it from one thread at a time.
 
-    Opening applies the missing `migrations`, and checks `expected_uuid` unless that is empty. It
-    raises E_STORE_REFUSED, or an `sqlite3.Error` or `OSError` that can be retried. `reserved_bytes`
-    of disk space are reserved to finish transactions on a full disk.
+    Opening applies the missing `migrations`, and checks `expected_uuid` if one is given. Opening
+    raises E_STORE_REFUSED for a permanent failure, and `sqlite3.Error` or `OSError` for a failure
+    that can be retried. `reserved_bytes` of disk space are reserved to finish transactions on a
+    full disk.
 
     `connection` is in autocommit mode: write only between `begin` and `commit`. `epoch` rises at
     every opening, `restarts` counts the earlier openings in this run, and `sequence` counts the
@@ -220,8 +221,9 @@ class OwnedDatabase:
     def begin(self) -> None:
         """Start a write transaction, after a checkpoint if one is due.
 
-        A checkpoint here does not delay the answers to the previous commit. After any error this
-        process must exit; E_STORE_REFUSED means that another process has become the owner.
+        Running the checkpoint here avoids delaying the answers to the previous commit. After any
+        error this process must exit. E_STORE_REFUSED means that another process has become the
+        owner.
         """
         if self.wal.is_due():
             self._checkpoint()
@@ -244,7 +246,8 @@ class OwnedDatabase:
         except (sqlite3.Error, OSError) as error:
             self._note(error)
             if lacks_index(error):
-                # Release the reserved space, which the next owner needs to open the database.
+                # Release the reserved space, because the next owner needs free space to open the
+                # database.
                 self._reserved.release(error)
             raise
         self._committed = True
@@ -264,7 +267,7 @@ class OwnedDatabase:
         return self._reserved.held
 
     def make_room(self, error: BaseException) -> bool:
-        """Release the reserved space if this error means a full disk; roll back first.
+        """Release the reserved space if the error means a full disk. Call this after a rollback.
 
         Returns whether the failed work can be retried. The retry must not begin any new
         transactions.
@@ -354,8 +357,9 @@ class OwnedDatabase:
     def _checkpoint(self) -> bool:
         """Run a checkpoint, and return whether there was room for it.
 
-        If there was no room, the write-ahead log still has every commit. When readers hold the log,
-        the disk counts as full as soon as it has no room to copy the whole log into the database.
+        If there was no room, the write-ahead log still has every commit. While readers keep the log
+        from being copied, the disk counts as full as soon as there is no room to copy the whole log
+        into the database.
         """
         try:
             self.wal.checkpoint()
@@ -392,9 +396,9 @@ class OwnedDatabase:
     def _sync_mark_and_directory(self) -> None:
         """Sync the mark, and the directory that contains the write-ahead log.
 
-        SQLite also syncs the directory of a new log, but ignores errors there. A lack of space (a
-        thin volume, a server's quota) is raised as EIO: any failed sync leaves pages that are
-        wrongly marked clean, so it must not be treated as a full disk.
+        SQLite also syncs the directory of a new log, but ignores errors in that sync. A sync that
+        fails for lack of space (a thin volume, a server's quota) is raised as EIO instead of as a
+        full disk. The reason is that any failed sync leaves pages that are wrongly marked clean.
         """
         try:
             self._mark.sync()
@@ -550,9 +554,9 @@ def _snapshot(path: Path, files: Files) -> sqlite3.Connection:
     if not files.identity(path):
         raise refused(path, "it is missing")
     failure: sqlite3.Error | None = None
-    # Only a writer can recover a write-ahead log left by a crash, so "rw" is tried second. It is
-    # skipped after a disk error, because a writer would copy that log into the failed file on
-    # closing.
+    # Only a writer can recover a write-ahead log left by a crash, so "rw" mode is tried second.
+    # That mode is skipped after a disk error, because a writer would copy the log into the failed
+    # file on closing.
     modes: tuple[Literal["ro", "rw"], ...] = ("ro",) if has_failed(files, path) else ("ro", "rw")
     for mode in modes:
         try:
@@ -581,7 +585,7 @@ def _checked_meta(connection: sqlite3.Connection, path: Path, kind: str) -> dict
 
 @contextlib.contextmanager
 def refuse_damaged(path: Path) -> Iterator[None]:
-    """Raise E_STORE_REFUSED if the block cannot read the content; transient errors pass through."""
+    """Raise E_STORE_REFUSED if the block reads damaged data; transient errors pass through."""
     try:
         yield
     except (sqlite3.Error, StoreError) as error:

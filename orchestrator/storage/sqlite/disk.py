@@ -85,8 +85,9 @@ class Files(Protocol):
         return connection
 
     def abandon(self, connection: sqlite3.Connection, path: Path) -> None:
-        """Close a connection after a disk error, skipping SQLite's checkpoint on close."""
-        # Close a read-only connection last, because it does not run a checkpoint.
+        """Close a connection after a disk error, without the checkpoint that SQLite would run."""
+        # Make sure that the last connection to close is read-only, because such a connection runs
+        # no checkpoint.
         try:
             last = self.connect(path, "ro")
             last.execute("BEGIN")
@@ -107,7 +108,7 @@ class Files(Protocol):
         return OwnerLock(path)
 
     def identity(self, path: Path) -> int:
-        """The file's inode, or 0 if it is missing; this changes when the file is replaced."""
+        """Return the file's inode, which changes when the file is replaced; 0 if it is missing."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             return path.stat().st_ino
         return 0
@@ -125,7 +126,7 @@ class Files(Protocol):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def network(self, path: Path) -> str:
-        """The type of the file's file system if that is unsafe for SQLite, otherwise ""."""
+        """Return the type of a file's file system if it is unsafe for SQLite, otherwise ""."""
         return _network(path.parent)
 
     def held_elsewhere(self, path: Path) -> str:

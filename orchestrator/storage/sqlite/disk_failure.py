@@ -9,8 +9,8 @@ and copies every byte into fresh files. The note need not survive a power loss, 
 read after a power loss comes from the disk.
 
 The database and its write-ahead log are copied as bytes, and SQLite opens only the copy. Closing a
-connection to the failed file would copy the write-ahead log into it, which is safe only if that log
-is on the disk.
+connection to the failed file would copy the write-ahead log into that file, which is safe only if
+the log is really on the disk.
 
     NAME.rescue    an incomplete copy, which the next attempt deletes
     NAME.rescued   a complete copy, which takes precedence over any other file
@@ -48,12 +48,12 @@ class CopyError(Exception):
 
 
 def replace_failed(files: Files, path: Path) -> bool:
-    """Replace a database with a copy if its disk has failed, and return whether it had.
+    """Replace a database with a copy after a disk failure, and return whether it was replaced.
 
     The owner calls this before opening the database.
 
     Raises:
-        CopyError: it cannot be copied; nothing was changed.
+        CopyError: the database cannot be copied; nothing was changed.
         sqlite3.Error, OSError: the disk is full or failed again; the call can be retried.
     """
     if not has_failed(files, path):
@@ -170,8 +170,8 @@ def _beside(path: Path, suffix: str) -> Path:
 class ReservedSpace:
     """Disk space reserved beside a database, to finish open transactions when the disk is full.
 
-    New work may begin only while the space is `held`. It is released when the disk fills up, and
-    reserved again once there is room for all of it. A `size` of 0 reserves nothing.
+    New work may begin only while `held` is true. The space is released when the disk fills up, and
+    reserved again once the disk has room for the whole amount. A `size` of 0 reserves nothing.
     """
 
     def __init__(self, files: Files, path: Path, size: int) -> None:
@@ -213,7 +213,7 @@ class ReservedSpace:
         return self.held
 
     def _reserve(self) -> bool:
-        """Allocate the file even if it exists, since a copied directory may lack its blocks."""
+        """Allocate the file even if it exists, because a copied file may have no disk blocks."""
         if not self._size:
             return True
         is_new = not self._files.identity(self._path)
@@ -239,9 +239,9 @@ def is_full(error: BaseException) -> bool:
 def name_cause(files: Files, path: Path, error: BaseException) -> bool:
     """Turn a failed write's error into SQLITE_FULL if the cause was a lack of space.
 
-    SQLite reports a full disk only for ENOSPC; an exhausted quota or a file size limit looks like
-    any failed write. A trial write tells them apart. Returns False if the trial succeeds: the disk
-    was full only briefly, or just one file is broken.
+    SQLite reports a full disk only for ENOSPC. An exhausted quota or a file size limit looks like
+    any other failed write, so a trial write is used to find the cause. Returns False if the trial
+    write succeeds, which means that the disk was full only briefly or that just one file is broken.
     """
     if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_IOERR_WRITE:
         return True

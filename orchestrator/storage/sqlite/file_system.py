@@ -1,10 +1,10 @@
 """Finds a path's file system, and whether SQLite's write-ahead log is safe on it.
 
 The log has an index in shared memory, guarded by file locks, and every process that opens the
-database must see the same index and locks. On a network file system, each machine has its own
-(https://sqlite.org/wal.html, "Disadvantages"). Some file systems keep neither coherent even on one
-machine: folders that a virtual machine or Docker Desktop shares with its host, and most file
-systems in user space (FUSE).
+database must see the same index and locks. On a network file system, each machine has its own index
+(https://sqlite.org/wal.html, "Disadvantages"). Some file systems do not keep the index and locks
+coherent even on one machine. These include folders that a virtual machine or Docker Desktop shares
+with its host, and most file systems in user space (FUSE).
 """
 
 import contextlib
@@ -72,7 +72,7 @@ REMEDY: Final = (
 
 
 def check_directory(path: Path, *, is_new: bool) -> list[str]:
-    """Refuse a new data directory on an unsafe file system; return warnings for an existing one."""
+    """Refuse a new data directory on an unsafe file system, but only warn about an existing one."""
     kind = unsafe_file_system(path)
     if not kind:
         return []
@@ -106,7 +106,7 @@ def is_unsafe(kind: str) -> bool:
 
 
 def danger_of(kind: str) -> str:
-    """Return why a file system is unsafe, as a clause that follows its name."""
+    """Return why a file system is unsafe, as a clause to append to the file system's name."""
     if kind in UNSAFE:
         return "where SQLite's write-ahead log can lose and damage data"
     return (
@@ -153,7 +153,8 @@ def parse_mounts(text: str) -> list[Mount]:
 def mount_of(place: Path, mounts: Iterable[Mount], number: int = 0) -> Mount | None:
     """Return the mount of a resolved path: by its `number` if known, otherwise by mount point.
 
-    `mounts` are in mountinfo order: a later one hides an earlier one at the same mount point.
+    `mounts` must be in mountinfo order, in which a later mount hides an earlier mount at the same
+    mount point.
     """
     mounts = list(mounts)
     by_number = {mount.number: mount for mount in mounts}
@@ -189,7 +190,7 @@ def _unescape(text: str) -> str:
 
 
 def _mount_number(place: Path) -> int:
-    """Return the kernel's id of a path's mount, or 0. It is right even for hidden mounts."""
+    """Return the kernel's id of a path's mount, or 0. The id is correct even for hidden mounts."""
     fd = os.open(place, os.O_PATH | os.O_CLOEXEC)
     try:
         lines = Path(f"/proc/self/fdinfo/{fd}").read_text(encoding="ascii").splitlines()

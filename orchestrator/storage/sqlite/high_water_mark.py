@@ -1,10 +1,10 @@
-"""The high-water mark: how many commits a database had, kept outside its file.
+"""The high-water mark: a database's number of commits, stored in a separate file.
 
 A copy of the database that is older than its mark is refused.
 
-The mark file has two checksummed slots in separate sectors. They are overwritten alternately, so a
-torn write damages one slot and leaves the older value intact. The mark is written after each commit
-and not synced, so it may lag behind the database but is never ahead of it.
+The mark file has two checksummed slots in separate sectors. The slots are overwritten alternately,
+so a torn write damages one slot and leaves the older value intact. The mark is written after each
+commit and not synced, so the mark may lag behind the database but is never ahead.
 """
 
 import struct
@@ -50,7 +50,8 @@ def mark_path(database: Path) -> Path:
 def read_mark(path: Path, files: Files = REAL_FILES) -> tuple[str, int]:
     """The database's uuid and number of commits, from its mark file.
 
-    Raises OSError if that is missing or unreadable, and ValueError if neither slot is valid.
+    Raises OSError if the mark file is missing or unreadable, and ValueError if neither slot is
+    valid.
     """
     with closing(files.open(path)) as file:
         uuid, sequence, _ = _newest_slot(file)

@@ -1,7 +1,7 @@
 """Upgrade a database of an earlier release to this program's schema.
 
 Migrations run in the transaction in which the owner takes over the database. A new database gets
-the first schema and then every migration, so it cannot differ from a migrated one. The stored
+the first schema and then every migration, so new and migrated databases cannot differ. The stored
 schema number rises by one with every migration.
 """
 
@@ -39,8 +39,8 @@ def statements(*sql: str) -> Migration:
 def migrate(connection: sqlite3.Connection, found: int, migrations: tuple[Migration, ...]) -> int:
     """Apply the migrations after schema `found` in the open transaction; return the new schema.
 
-    After a `MigrationError`, a rollback undoes all of them. Disk errors pass through, since they
-    can be retried.
+    After a `MigrationError`, a rollback undoes all the migrations. Disk errors are raised
+    unchanged, because the migration can then be retried.
     """
     for number, apply in enumerate(migrations[found - FIRST_SCHEMA :], found + 1):
         try:
@@ -68,7 +68,7 @@ def refuse_newer(path: Path, schema: int, migrations: tuple[Migration, ...]) -> 
 def check_readable(
     path: Path, schema: object, migrations: tuple[Migration, ...], oldest: int
 ) -> None:
-    """Raise E_STORE_REFUSED unless a reader, which never migrates, accepts this schema."""
+    """Raise E_STORE_REFUSED unless this schema can be read without migrating it."""
     if type(schema) is not int:
         raise incompatible(path, f"it is damaged: its meta value 'schema' is {schema!r}")
     refuse_newer(path, schema, migrations)
@@ -81,5 +81,5 @@ def check_readable(
 
 
 def incompatible(path: Path, reason: str) -> DefiniteError:
-    """E_STORE_REFUSED for an intact file whose schema this program cannot use."""
+    """Build the E_STORE_REFUSED error for an intact file whose schema this program cannot use."""
     return DefiniteError(ErrorCode.STORE_REFUSED, f"{path}: {reason}")

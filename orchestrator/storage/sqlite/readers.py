@@ -1,4 +1,4 @@
-"""Readers of the log's and the services' databases: each has one snapshot, and takes no lock."""
+"""Readers of the log's and the services' databases. Each reads one snapshot without locking."""
 
 import sqlite3
 from collections.abc import Iterator, Sequence

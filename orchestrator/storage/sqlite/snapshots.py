@@ -1,10 +1,10 @@
-"""Snapshots of several databases that all show the same moment, taken while others write to them.
+"""Takes snapshots of several live databases, so that all snapshots show the same moment.
 
-A reader of SQLite's write-ahead log sees one snapshot, and no writer waits for it. However,
-snapshots opened one after the other show different moments: a later one may include the
-consequences of a commit that an earlier one lacks. Each snapshot is therefore compared with its
-database again, and renewed if the database has committed since. Once a pass finds every snapshot
-current, they all show the moment at which that pass began.
+A reader of SQLite's write-ahead log sees one snapshot, and never blocks a writer. However,
+snapshots opened one after the other show different moments. A later snapshot may include the
+consequences of a commit that an earlier snapshot lacks. Each snapshot is therefore compared with
+its database again, and renewed if the database has committed since. Once a pass finds every
+snapshot current, they all show the moment at which that pass began.
 """
 
 import sqlite3
@@ -104,8 +104,8 @@ def take_snapshots(paths: Sequence[Path], files: Files = REAL_FILES) -> list[Que
     """Take snapshots of databases that all show the same moment.
 
     Raises:
-        DefiniteError: E_STORE_REFUSED if a database cannot be read; E_OVERLOADED if they are
-            written so often that no common moment was found.
+        DefiniteError: E_STORE_REFUSED if a database cannot be read; E_OVERLOADED if the databases
+            are written so often that no common moment was found.
     """
     with ExitStack() as undo:
         snapshots = []

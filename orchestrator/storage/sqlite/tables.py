@@ -49,8 +49,8 @@ from raytx.orchestrator.telemetry.metrics import database_bytes
 from raytx.orchestrator.wire.ids import oldest_id
 
 _SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
-# Statements take a fixed number of values. Using only a few sizes lets prepared statements be
-# reused.
+# The numbers of values that a statement can take. Using only a few sizes lets prepared statements
+# be reused.
 _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1))
 _ROWS_AT_ONCE = 32
 # With FAIL, SQLite does not need a statement journal to undo a single statement.
@@ -71,8 +71,8 @@ def _statements_of(changes: type[LogChanges | ServiceChanges]) -> Mapping[str, s
 
 def _statement(write: Write) -> str:
     if write.verb in _ON_CONFLICT:
-        # Only PostgreSQL stores the `txn` column in these two tables, because it partitions them by
-        # it.
+        # Only PostgreSQL stores the `txn` column in these two tables, because it uses the column as
+        # their partition key.
         columns = write.columns.removesuffix(", txn" if write.table in ("records", "keys") else "")
         marks = ", ".join("?" for _ in columns.split(", "))
         verb = f"INSERT OR {_ON_CONFLICT[write.verb]}"
@@ -213,7 +213,7 @@ class SqliteTables(Tables):
 
     @contextmanager
     def _checking(self) -> Iterator[None]:
-        """Refuse, and close, a database whose content cannot be read within this block."""
+        """Refuse and close the database if the `with` block cannot read its content."""
         try:
             with refuse_damaged(self._path):
                 yield
@@ -230,7 +230,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
 
     def __init__(self, path: Path, run: str, **options: Any) -> None:
         super().__init__(path, LOG_KIND, run, **options)
-        # The purge resumes at this id, so that it scans old sleepers once rather than on every
+        # The purge resumes at this id, so that old sleepers are scanned once rather than on every
         # call.
         self._purged_to = ""
         with self._checking():
@@ -253,7 +253,8 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
     def _forget_transactions(self, watermark_ms: int, limit: int) -> int:
         """Delete ended transactions below the watermark; returns how many.
 
-        `_compact` deletes their records, except for records that it has already passed.
+        `_compact` deletes the records of these transactions later. Records that `_compact` has
+        already passed are deleted here.
         """
         base: int = self.meta("base_sequence")
         rows = self.sql.rows(
@@ -292,12 +293,12 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         """Scan up to `limit` of the oldest records, and delete those of deleted transactions.
 
         Other records, such as those of a transaction that is parked for weeks, remain below the
-        base and are deleted with their transaction. Only the index shows whether one of them is
-        missing.
+        base sequence and are deleted with their transaction. Only the index shows whether such a
+        record is missing.
 
-        The scan stops at the transaction that expires next. If it stopped at any unexpired
-        transaction, an id from a clock that was ahead would keep all later records from being
-        deleted.
+        The scan stops only at the transaction that expires next, not at every unexpired
+        transaction. Otherwise one id from a clock that was ahead would keep all later records from
+        being deleted.
         """
         base: int = self.meta("base_sequence")
         expiring = self.sql.rows(
@@ -347,8 +348,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
 
     def write(self, changes: ServiceChanges) -> None:
         self._write(changes)
-        # The purge may have scanned past these rows while they were open or absent, so it must
-        # revisit them.
+        # The purge may have scanned past these rows while they were open or absent, so the next
+        # pass must revisit them.
         written = [row[0] for row in changes.new + changes.replaced]
         written += [row[4] for row in changes.finished]
         if written and (oldest := (min(written), "")) < self._purged_to:
@@ -368,8 +369,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
             # Rows that were exempt may be purged now.
             self._next_pass = _START
         self._exempt, end = exempt, oldest_id(watermark_ms)
-        # Finish the current pass first. If the purge went back at once, it might never get past a
-        # long run of open rows.
+        # Finish the current pass before starting another. If the purge restarted at once, it might
+        # never get past a long run of open rows.
         if self._has_passed_all:
             self._purged_to, self._next_pass = min(self._purged_to, self._next_pass), _END
         if self._purged_to[0] >= end:
