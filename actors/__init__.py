@@ -1,4 +1,5 @@
-# If this package is imported under its name from the first release, reuse the modules in raytx.
+# The first release imported this package as `actors`. Under that name, reuse the modules of
+# `raytx.actors` instead of loading them twice.
 if __name__ == "actors":
     from raytx.old_names import alias
 

@@ -18,7 +18,10 @@ Sums = defaultdict[str, int]
 
 
 class DepositLine(Protocol):
-    """A deposit into one account; `blocked` is changed only if it is not None."""
+    """A deposit into one account.
+
+    The deposit also sets the account's `blocked` flag, unless `blocked` is None.
+    """
 
     account: str
     amount_minor: int
@@ -34,7 +37,8 @@ class StoredAccounts:
     names.
     """
 
-    # The field that says whether a deposit has committed. Until then, the account cannot be used.
+    # The name of the field that says whether any deposit into the account has committed. The
+    # account cannot be used before its first deposit commits.
     opened: str
     # The fields that hold the total amounts captured and deposited.
     captured: str
@@ -45,7 +49,10 @@ class StoredAccounts:
     def hold(
         self, state: State, name: str, amount_minor: int, currency: str = ""
     ) -> Refused | None:
-        """Reserve money, or return why the account cannot pay; `currency` may be ""."""
+        """Put money on hold, or return the reason why the account cannot pay.
+
+        `currency` may be an empty string.
+        """
         key = f"account/{name}"
         account: Any = state.get(key)
         refusal = self.check_usable(account, name, currency)
@@ -88,7 +95,10 @@ class StoredAccounts:
         return None
 
     def prepare_deposit(self, state: State, accounts: Mapping[str, Any]) -> None:
-        """Create a deposit's missing accounts with no money, so that its commit cannot fail."""
+        """Create the accounts that a deposit names but that do not exist yet.
+
+        The new accounts are empty. They are created at prepare so that the commit cannot fail.
+        """
         for name, account in accounts.items():
             account[self.open_deposits] += 1
             state[f"account/{name}"] = account
@@ -109,7 +119,7 @@ class StoredAccounts:
             state[key] = account
 
     def rollback_deposit(self, state: State, lines: Iterable[DepositLine]) -> None:
-        """Delete the accounts that this deposit created, unless another deposit needs them."""
+        """Delete each account that this deposit created, unless another deposit needs it."""
         for name in dict.fromkeys(line.account for line in lines):
             account = state[f"account/{name}"]
             account[self.open_deposits] -= 1
@@ -128,8 +138,8 @@ def refuse_currency(name: str, have: str, asked: str) -> Refused:
 class AuditChecks:
     """Compares the totals of one service, and collects violations.
 
-    If old ledger rows were `purged`, the remaining rows may add up to less than the state, but
-    never to more.
+    `purged` says that old ledger rows have been deleted. The remaining rows may then add up to less
+    than the totals in the state, but never to more.
     """
 
     def __init__(self, *, purged: bool) -> None:
@@ -168,8 +178,9 @@ class AuditChecks:
 class LedgerSums:
     """Totals of a service's ledger rows, by operation.
 
-    The totals are computed from the requests, so that an audit notices a wrong result. `amounts`
-    maps each operation to a function that lists a row's amounts by account or SKU.
+    The totals are computed from the requests rather than the results, so that an audit notices a
+    wrong result. `amounts` maps each operation to a function that lists a row's amounts by account
+    or SKU.
     """
 
     def __init__(
@@ -199,7 +210,11 @@ def moved_money(row: LedgerRow) -> Iterable[tuple[str, int]]:
 
 
 def deposited_money(row: LedgerRow) -> Iterable[tuple[str, int]]:
-    """Return a deposit's amounts by account if it is committed, or 1 per account if prepared."""
+    """Return the amount that a committed deposit has added to each account.
+
+    For a deposit that is only prepared, return 1 for each account, so that the sum counts the
+    account's open deposits.
+    """
     lines = row.request["lines"]
     if row.state == PREPARED:
         return [(account, 1) for account in {line["account"] for line in lines}]

@@ -52,16 +52,18 @@ class HttpService(Service):
         name: the service's name.
         url: an http or https URL. If it contains a user and password, they are sent as Basic
             authentication.
-        operations: the operations that it prepares, commits and rolls back. Give a list of names to
-            exchange plain JSON objects, or map each name to its (request, result) models.
-        after_commit: the operations that it performs after the commit, in the same form.
+        operations: the operations that the service prepares, commits and rolls back. Give a list of
+            names to exchange plain JSON objects, or map each name to its (request, result) models.
+        after_commit: the operations that the service performs after the commit, in the same form as
+            `operations`.
         secret: the key that signs the requests: `whsec_` followed by at least 24 random bytes in
             base64. The default is the environment variable RAYTX_NAME_SECRET, where NAME is the
             service's name in capitals. If neither is set, requests are not signed.
-        call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. The
-            request must take effect within this time or never.
-        transport: an httpx2 transport, such as a fake for tests or one with a client certificate.
-            It replaces the proxy in the environment variable RAYTX_PROXY.
+        call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. A request
+            must not take effect after this time has passed.
+        transport: an httpx2 transport, such as a fake for tests or a transport with a client
+            certificate. If a transport is given, the proxy in the environment variable RAYTX_PROXY
+            is not used.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the invalid argument; E_CONFIG if the secret or
@@ -104,8 +106,8 @@ class HttpService(Service):
             )
         if not prepared and not performed:
             raise _argument_error(name, "operations", "must name at least one operation")
-        # Only the bound operations refer to the participant. Storing it in an attribute would look
-        # like a service that keeps data outside its state.
+        # Only the bound operations refer to the participant. If the participant were stored in an
+        # attribute, this service would appear to keep data outside its state.
         self._bound = {
             **self._bound,
             **{
@@ -117,7 +119,10 @@ class HttpService(Service):
 
 
 class _Participant:
-    """Sends a service's messages and parses the answers; errors call the secret `variable`."""
+    """Sends a service's messages and parses the answers.
+
+    `variable` is the name by which error messages refer to the secret.
+    """
 
     def __init__(self, *, signer: Signer | None, variable: str, connections: Connections) -> None:
         self._signer, self._variable, self._connections = signer, variable, connections
@@ -129,7 +134,8 @@ class _Participant:
         try:
             body = _encode(message, call, request=request)
         except ValueError as error:
-            # The request cannot be encoded, so it was never sent and it is safe to refuse it.
+            # The request cannot be encoded, so it was never sent. Refusing the step is therefore
+            # safe.
             return Refused(
                 ErrorCode.INVALID_INPUT,
                 f"{message}: the request cannot be encoded as JSON: {error}",
@@ -144,8 +150,8 @@ class _Participant:
         try:
             read = read_model(result, {} if content is None else content)
             if message.endswith(".prepare"):
-                # Check that the result can be encoded, because commit and rollback must send it
-                # back.
+                # Check that the result can be encoded, because the commit or rollback must send the
+                # result back to the service.
                 _encode(message, call, result=read)
         except ValidationError as error:
             raise self._error(message, f"its result is invalid: {describe(error)}") from None
@@ -206,7 +212,7 @@ class _Participant:
         )
 
     def _read(self, message: str, call: Call, answer: HttpAnswer) -> dict[str, Any]:
-        """Parse an answer, and check that it carries the key of this step."""
+        """Parse an answer, and check that the answer carries the key of this step."""
         try:
             found = answer.json_object()
         except ValueError as error:

@@ -26,10 +26,10 @@ _DECIMALS: Final = {
 
 
 def omit_default(default: Any) -> Any:
-    """Declare a field that was added later, and is not encoded while it has its default.
+    """Declare a field that was added later. The field is not encoded if it has its default value.
 
-    An input without the field is thus stored exactly as earlier versions stored it, so a key that
-    was used before the upgrade still identifies the same transaction.
+    An input without the field is therefore stored exactly as earlier versions stored it, and an
+    idempotency key from before the upgrade still identifies the same transaction.
     """
     return Field(default=default, exclude_if=lambda value: value == default)
 
@@ -43,7 +43,7 @@ class ErrorMessage:
     def __get_pydantic_core_schema__(
         self, source: Any, handler: GetCoreSchemaHandler
     ) -> CoreSchema:
-        """Wrap the field's validator; pydantic calls this."""
+        """Wrap the field's validator. Pydantic calls this method."""
         return core_schema.custom_error_schema(
             handler(source), custom_error_type="invalid_text", custom_error_message=self.text
         )
@@ -62,8 +62,8 @@ Sku = Identifier
 Quantity = Annotated[int, Field(strict=True, gt=0, le=QUANTITY_MAX)]
 StockQuantity = Annotated[int, Field(strict=True, ge=0, le=STOCK_QUANTITY_MAX)]
 AmountMinor = Annotated[int, Field(strict=True, ge=0, le=AMOUNT_MINOR_MAX)]
-# The price of one unit. It may be a fraction of a minor unit, for goods sold by the hundred, and it
-# is negative for a voucher.
+# The price of one unit. A price may be a fraction of a minor unit, for goods sold by the hundred. A
+# voucher has a negative price.
 UnitPrice = Annotated[
     Annotated[int, Field(strict=True, ge=-AMOUNT_MINOR_MAX, le=AMOUNT_MINOR_MAX)]
     | Annotated[
@@ -152,7 +152,7 @@ class RefusalCode(StrEnum):
     SIMULATED_DECLINE = "SIMULATED_DECLINE"
 
 
-# The descriptions from which docs/reference/example-shop.md lists the codes.
+# The list of refusal codes in docs/reference/example-shop.md is generated from these descriptions.
 REFUSALS: dict[RefusalCode, str] = {
     RefusalCode.OUT_OF_STOCK: (
         "a SKU has fewer units available than ordered; the message names the SKU and the shortfall"

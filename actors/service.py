@@ -49,34 +49,35 @@ class Service:
     - `perform_x`, which runs after the commit and is never undone.
 
     These handlers are deterministic functions of the state and the request. Requests and results
-    are pydantic models. Reading from the state returns a copy, so assign a value to change it. A
-    handler's writes are discarded if it raises or refuses. Do not modify the request, because
-    commit and rollback may receive the same object.
+    are pydantic models. Reading a key from the state returns a copy, so assign to the key to change
+    its value. A handler's writes are discarded if it raises or refuses. Do not modify the request,
+    because commit and rollback may receive the same object.
 
-    To call an external provider, make all handlers of the operation `async def`. They receive a
-    `Call` instead of the state. If the prepare's effect is unknown, `rollback_x` gets None as the
-    result and must undo by the call's key. `commit_x` may return `Refused`, which parks the step
-    for an operator.
+    To call an external provider, make all handlers of the operation `async def`. Such handlers
+    receive a `Call` instead of the state. If the prepare's effect is unknown, `rollback_x` gets
+    None as the result, and must use the call's key to find and undo the effect. `commit_x` may
+    return `Refused`, which parks the step for an operator.
 
     To combine an external call with the state, add `async def ask_x`, which runs before the prepare
-    or perform. If it raises, its effect is unknown, so it is retried even after an abort, until it
-    returns or the step is parked. Return a definite failure instead, and let `prepare_x` turn it
-    into `Refused`.
+    or perform. If `ask_x` raises an exception, its effect is unknown. raytx then retries `ask_x`,
+    even after an abort, until it returns or the step is parked. So if the call has definitely
+    failed, return a value that says so instead of raising, and let `prepare_x` turn that value into
+    `Refused`.
 
     `query_x(state, request)` reads committed and held state without a transaction.
 
     Every actor imports the app, so the class must be importable. A subclass that defines `__init__`
-    must call `super().__init__()`. It may create asyncio clients there, which bind to the event
+    must call `super().__init__()`. `__init__` may create asyncio clients, which bind to the event
     loop of the `async def` methods.
 
     Raises:
-        DefiniteError: E_SERVICE_DEFINITION if a method or annotation is wrong, naming the class and
-            the method.
+        DefiniteError: E_SERVICE_DEFINITION if a method or annotation is wrong. The message names
+            the class and the method.
     """
 
     name: str = ""
-    # The timeout of an external call (`ask_x` or an `async def` handler), in ms. It also bounds how
-    # long an abandoned request may still be in flight to a provider.
+    # The timeout of an external call (`ask_x` or an `async def` handler), in ms. raytx also assumes
+    # that an abandoned request reaches the provider within this time or never.
     call_ms_max: int = CALL_MS_MAX
     # These attributes are documented in `Participant`.
     has_own_tables = False
@@ -100,8 +101,8 @@ class Service:
         """The operations by name.
 
         Raises:
-            DefiniteError: E_SERVICE_DEFINITION if the subclass's `__init__` did not call this
-                one.
+            DefiniteError: E_SERVICE_DEFINITION if the subclass's `__init__` did not call
+                `super().__init__()`.
         """
         try:
             return self._bound
@@ -124,10 +125,10 @@ class Service:
 
         raytx calls this method when a deployment starts, before anything is created, and again in
         the service's process. Commands that only read the data work without the settings. A
-        subclass may override it.
+        subclass may override this method.
 
         Raises:
-            DefiniteError: E_CONFIG if a setting is missing, saying what to set.
+            DefiniteError: E_CONFIG if a setting is missing. The message says what to set.
         """
 
     def audit(
@@ -194,9 +195,9 @@ class SerializableService(Service):
     writes, and applies them if the transaction commits.
 
     A handler must be a deterministic function of the state and the request, because it runs again
-    after it has waited for a lock. It sees the committed state, and the writes of its own
-    transaction's earlier steps. One step may use 10,000 keys and 4 MiB. Iteration, `len` and
-    `state.scan` also keep other transactions from creating or deleting keys.
+    after it has waited for a lock. A handler sees the committed state, and the writes of earlier
+    steps in the same transaction. One step may use up to 10,000 keys and 4 MiB. Iteration, `len`
+    and `state.scan` also keep other transactions from creating or deleting keys.
 
     `query_x(state, request)` reads the committed state and takes no locks. `audit` works as it does
     for a `Service`.

@@ -18,32 +18,33 @@ TIMEOUT_MS_MAX: Final = 3_600_000
 
 
 class SqlService(Service):
-    """Base class of a service on the app's own tables, in the database of the deployment.
+    """Base class of services whose state is in the app's own tables in the deployment's database.
 
-    It has the same methods as a `Service`, but they receive a psycopg connection instead of the
-    state. A handler runs in a savepoint of the transaction that writes its ledger row, so its
-    writes take effect exactly once. They are undone if it raises, or returns `Refused` or `NotYet`.
-    In those cases, and after a lost connection, the handler may be called again. It must not commit
-    or roll back.
+    A `SqlService` has the same methods as a `Service`, but the methods receive a psycopg connection
+    instead of the state. A handler runs in a savepoint of the database transaction that writes the
+    step's ledger row, so the handler's writes take effect exactly once. The writes are undone if
+    the handler raises an exception, or returns `Refused` or `NotYet`. In those cases, and after a
+    lost connection, the handler may be called again. A handler must not commit or roll back the
+    database transaction.
 
     Queries and the audit get a read-only connection.
 
     Attributes:
         lock_timeout_ms: how long a statement may wait for a lock before its step is retried.
         statement_timeout_ms: how long a statement may run before its step is retried.
-        batch_max: how many steps share one database transaction. They hold their locks until it
-            ends.
+        batch_max: how many steps share one database transaction. The steps hold their locks until
+            that transaction ends.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.
     """
 
     has_own_tables = True
-    # This is below PostgreSQL's `deadlock_timeout`, so that in a deadlock the step fails rather
-    # than the other program.
+    # This timeout is shorter than PostgreSQL's `deadlock_timeout`, so that in a deadlock with
+    # another program, the step fails and the other program continues.
     lock_timeout_ms: int = 500
     statement_timeout_ms: int = 5_000
-    # This leaves room for each handler to create one savepoint of its own.
+    # Using only half of the limit leaves room for each handler to create one savepoint of its own.
     batch_max: int = SUBTRANSACTIONS_MAX // 2
 
     def __init__(self) -> None:
@@ -69,7 +70,10 @@ class SqlService(Service):
         return ServiceAudit({}, [])
 
     def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
-        """Read a snapshot of the ledger. A copy in a data directory lacks the app's tables."""
+        """Return a reader for a snapshot of the ledger.
+
+        If the deployment was copied to a data directory, the copy lacks the app's tables.
+        """
         from raytx.orchestrator.storage.postgres.app_transaction import call_on_snapshot
         from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 

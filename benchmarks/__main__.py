@@ -32,7 +32,7 @@ HELP = (
     "Nothing else should use the machine meanwhile.\n\n"
     + "\n\n".join(f"{name}: {str(one.__doc__).splitlines()[0]}" for name, one in BENCHMARKS.items())
 )
-# The benchmarks that also show values per actor or database, and the prefixes of those values.
+# The benchmarks that also show values per actor or database, and the name prefixes of those values.
 DETAILED = frozenset({"memory", "recovery", "history"})
 _DETAILS = (
     *("bytes_on_disk_per_order.", "bytes_written_per_order.", "commits_per_order."),
@@ -66,7 +66,7 @@ class BenchmarkCommand(BenchmarkOptions):
 
 
 def render(name: str, comparison: Comparison, rounds: Rounds, once: Rounds) -> RenderableType:
-    """Build a comparison's tables; `once` holds the runs made before and after the rounds."""
+    """Build a comparison's tables. `once` holds the runs made before and after the rounds."""
     every_run = [run for runs in rounds.values() for run in runs]
     title = f"{name}: medians of {max(map(len, rounds.values()))} runs"
     parts: list[RenderableType] = [title, _medians(rounds, comparison.shown)]
@@ -141,6 +141,6 @@ def _number(value: float | None) -> str:
 
 
 if __name__ == "__main__":
-    # SIGTERM interrupts like Ctrl-C, so that temporary data is removed.
+    # Treat SIGTERM like Ctrl-C, so that temporary data is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     cli()

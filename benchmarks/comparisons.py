@@ -1,4 +1,4 @@
-"""The benchmarks: their options, the sides that each compares, and the values that it shows."""
+"""Defines each benchmark's options, the sides that it compares, and the values that it shows."""
 
 import importlib.util
 import shutil
@@ -32,7 +32,8 @@ THROUGHPUT = (
 )
 OTHERS = (System.FLOW, System.PLAIN_RAY, *sorted(ON_DBOS))
 FEW_IN_FLIGHT = 16
-# The concurrency levels that SmallBank tries: transactions for raytx, connections for PostgreSQL.
+# The concurrency levels that SmallBank tries. For raytx they count transactions in flight, and for
+# PostgreSQL they count connections.
 IN_FLIGHT_TRIED, CONNECTIONS_TRIED = (64, 256, 1_024), (2, 4, 8, 16, 32)
 # A rate below this fraction of the best rate counts as a real drop rather than noise.
 _FALLEN = 0.85
@@ -44,9 +45,9 @@ _SHOP_ACTORS = (LOG_ACTOR, shard_actor(0), *map(service_actor, shop.app.by_servi
 class Comparison(NamedTuple):
     """A set of named plans that are run in alternation.
 
-    If `base` is set, results are divided by the results of that plan. The table lists only the
-    `shown` values, while the JSON lists all of them. The plans in `first` run once before the
-    rounds, and the plans in `last` run once after them.
+    If `base` names a plan, all results are divided by the results of that plan. The table lists
+    only the `shown` values, while the JSON lists all values. The plans in `first` run once before
+    the rounds, and the plans in `last` run once after the rounds.
     """
 
     sides: Mapping[str, Plan]
@@ -58,7 +59,7 @@ class Comparison(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class BenchmarkOptions:
-    """The command line, from which Typer builds its flags."""
+    """The command-line options. Typer builds its flags from these fields."""
 
     name: Annotated[str, Argument(help="Name of the benchmark.", metavar="NAME")]
     orders: Annotated[
@@ -137,15 +138,15 @@ class BenchmarkOptions:
         )
 
 
-# Each benchmark prepares its comparison; `undo` removes its temporary data. The first line of its
-# docstring is shown by --help.
+# Each of the following functions prepares the comparison for one benchmark. The `undo` argument
+# removes the benchmark's temporary data. --help shows the first line of the function's docstring.
 
 
 def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """Compare a Saga with a Flow, with non-durable Ray actors, and with DBOS.
 
     The other systems are slower, so they get fewer orders, with the same number in flight. DBOS
-    with threads works on 20 of them at a time; the others wait in its queue.
+    with threads works on 20 orders at a time, and the remaining orders wait in its queue.
     """
     plan, fewer = asked.plan, min(asked.plan.orders, asked.other_orders)
     slower = replace(plan, orders=fewer, warm_up=min(plan.warm_up, fewer // 10), settings=[])
@@ -238,7 +239,7 @@ def steps(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 def sleepers(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
     """Measure a load and a restart while flows are sleeping, then approve the flows."""
     with_them = replace(asked.plan, history=_location(asked, undo), sleepers=asked.sleepers)
-    # The baseline first gets one ordinary order for each sleeper.
+    # The baseline first places one ordinary order for each sleeping flow of the other side.
     without = replace(asked.plan, history=_location(asked, undo), further=asked.sleepers)
     plans = {"no sleepers": without, f"{asked.sleepers:,} sleepers": with_them}
 
@@ -266,7 +267,7 @@ def progress(text: str) -> None:
 
 
 def missing(system: System) -> str:
-    """Return a message about the software that the system lacks, or "" if it can run."""
+    """Return a message that names the software a system lacks, or "" if the system can run."""
     for module, needed_by in (("dbos", ON_DBOS), ("psycopg", ON_POSTGRES)):
         if system in needed_by and importlib.util.find_spec(module) is None:
             return f"{module} is not installed: install the extra 'bench'"
@@ -289,7 +290,7 @@ def _others(asked: BenchmarkOptions, known: Sequence[System]) -> list[System]:
 
 
 def _fastest(plan: Plan, tried: Sequence[int]) -> Plan:
-    """Raise the number in flight, in short runs, until the commit rate falls."""
+    """Find the best concurrency level, by raising it in short runs until the commit rate falls."""
     short = replace(plan, orders=-(-plan.orders // 4), warm_up=plan.warm_up // 4)
     rates = {min(tried): 0.0}
     for count in sorted(tried) if len(tried) > 1 else ():

@@ -1,4 +1,4 @@
-"""The same `raytx load` on SQLite and on PostgreSQL, in alternating pairs.
+"""Runs the same `raytx load` on SQLite and on PostgreSQL, in alternating pairs.
 
 `python -m benchmarks.engines --pairs 3 -- --orders 20000 --concurrency 1024`. Each run has a new
 directory, or a new server with default settings on this machine.
@@ -26,7 +26,7 @@ _WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'p
 
 
 class Run(NamedTuple):
-    """A load that passed its audit and history check. CPU times are in microseconds per order."""
+    """A load run that passed its audit and history check. CPU times are in µs per order."""
 
     orders_per_s: float
     client_us: float
@@ -36,7 +36,10 @@ class Run(NamedTuple):
 
 
 def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -> Run:
-    """Run a load. The server's CPU time is counted from the first order to the end of the last."""
+    """Run a load.
+
+    The server's CPU time is counted from the start of the first order to the end of the last order.
+    """
     samples = [(0.0, server_cpu_s())]
     command = [str(Path(sys.executable).with_name("raytx")), "load", "--json", "--data", data]
     with subprocess.Popen([*command, *options], stdout=subprocess.PIPE) as load:  # noqa: S603 - raytx itself

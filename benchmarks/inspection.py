@@ -1,4 +1,4 @@
-"""Inspects a run from outside: measures its processes and files, and checks that it is valid."""
+"""Inspects a run from outside, measuring its processes and files and checking its validity."""
 
 import json
 from collections.abc import Iterable, Iterator
@@ -80,7 +80,9 @@ def event_times_s(data: Path, name: str) -> Iterator[float]:
 
 
 def figures(before: CounterReading, after: CounterReading, orders: int) -> dict[str, float]:
-    """Return the per-order differences between two readings, some also by database or actor.
+    """Return the differences between two readings, per order.
+
+    Some differences are also broken down by database or actor.
 
     `forgotten_s.NAME` is the span of history, in seconds, that a database purged between the
     readings.
@@ -152,7 +154,7 @@ def check_audit(measured: Measured, data: Path, app: App) -> AuditReport:
 
 
 def check_outcomes(measured: Measured, asked: int) -> None:
-    """Check that every order has committed, since none is declined or out of stock."""
+    """Check that every order has committed, as no benchmark order should be refused."""
     found, aborted = measured.orders, measured.orders - measured.committed
     problem = f"{asked} orders were placed, but only {found} have an outcome"
     measured.require(found == asked, f"{problem}: the others were refused or are unknown")

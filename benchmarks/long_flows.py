@@ -1,6 +1,6 @@
 """Flows with many steps, used to check that a flow's cost grows only linearly with its length.
 
-A flow has at most 256 stages, so each stage has four steps.
+A flow may have at most 256 stages, so these flows put four steps into each stage.
 """
 
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""The orders of a run, which are the same for every system, and the drivers that place them."""
+"""The orders of a run, which are the same for every system, and the drivers that place orders."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -25,7 +25,7 @@ def workload_of(plan: Plan) -> ShopWorkload:
 
 
 def arriving(plan: Plan) -> int:
-    """Return how many measured orders to generate; an open loop gets a few spare ones."""
+    """Return how many measured orders to generate. An open loop gets a few spare orders."""
     return _arrivals(plan).expected if plan.rate_per_s else plan.orders
 
 
@@ -41,7 +41,7 @@ def place(port: Port, workload: ShopWorkload, first: int, count: int, concurrenc
 
 
 def place_all(port: Port, works: Sequence[Work], concurrency: int) -> Tally:
-    """Place transactions of any sagas, each of which counts as an order."""
+    """Place transactions of any saga. Each transaction counts as one order."""
     feed = Feed(lambda number: works[number]._replace(number=number), range(len(works)))
     sagas = frozenset(work.saga for work in works)
     driver = Driver(port, feed, concurrency=concurrency, patience_s=PATIENCE_S, orders_are=sagas)
@@ -59,7 +59,7 @@ def measure(
 
 
 def expected_outcomes(plan: Plan, tally: Tally) -> int:
-    """Return how many orders must have an outcome. In an open loop, every arrival must."""
+    """Return how many orders must have an outcome. In an open loop, that is every arrival."""
     return tally.orders.outcomes.total() if plan.rate_per_s else plan.orders
 
 

@@ -26,7 +26,7 @@ _TAIL_LINES = 12
 
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
-# The module that runs each system, or each scenario in the case of raytx.
+# The module that runs each system. For raytx, there is a module for each scenario.
 _RUNNERS: dict[System | LoadKind, str] = {
     System.PLAIN_RAY: "systems.plain_ray",
     System.FLOOR: "systems.floor",
@@ -75,7 +75,7 @@ def alternate(
 
 
 def median_of(runs: Sequence[Measured], name: str) -> float | None:
-    """Return the median of a value over the runs; None if they did not measure it."""
+    """Return the median of a value over the runs, or None if the runs did not measure the value."""
     try:
         return median(run.value(name) for run in runs)
     except KeyError:
@@ -83,7 +83,10 @@ def median_of(runs: Sequence[Measured], name: str) -> float | None:
 
 
 def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
-    """Divide a side's value by the base's in each round; None if it is missing or the base is 0."""
+    """Divide a side's value by the base side's value in each round.
+
+    Returns None if the value is missing, or if the base side's value is 0.
+    """
     try:
         pairs = [
             (a.value(name), b.value(name)) for a, b in zip(rounds[side], rounds[base], strict=True)

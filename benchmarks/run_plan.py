@@ -13,8 +13,8 @@ class LoadKind(StrEnum):
     SHOP = "shop"
     SMALLBANK = "smallbank"
     STEPS = "steps"
-    # These kinds share a data location across runs. They place sleepers, put load on the shop, and
-    # approve the sleepers.
+    # These kinds of run share one data location. They place sleeping flows, put load on the shop,
+    # and approve the sleeping flows, respectively.
     FALL_ASLEEP = "fall-asleep"
     BESIDE_SLEEPERS = "beside-sleepers"
     APPROVE = "approve"
@@ -38,14 +38,19 @@ ON_POSTGRES = frozenset(system for system in System if "postgres" in system)
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """The plan of one run. If `lines` is empty, order sizes follow those of a real shop.
+    """The plan of one run. If `lines` is empty, order sizes are distributed as in a real shop.
 
-    `warm_up` orders come before the measured ones and are only audited; `further` orders come after
-    them, to show whether memory grows. With `floor`, `concurrency` is the number of orders per
-    group commit. A `rate_per_s` selects an open loop with Poisson arrivals. `seed` also determines
-    the simulated failures. `settings` (`NAME=VALUE`, as for `raytx up --set`) and `kill` (kill a
-    shard while all orders of a closed loop are open) apply to raytx only. The run continues from
-    the data location `history`, or else uses a temporary directory, in `scratch` if that is given.
+    Attributes:
+        warm_up: the number of orders before the measured ones. They are audited, but not measured.
+        further: the number of orders after the measured ones, to show whether memory grows.
+        concurrency: the number of orders in flight or, for the `floor` system, per group commit.
+        rate_per_s: if set, orders arrive in an open loop, as a Poisson process with this rate.
+        seed: the random seed, which also determines the simulated failures.
+        settings: `NAME=VALUE` pairs, as for `raytx up --set`. They apply only to raytx.
+        kill: whether to kill a shard while all orders of a closed loop are open (raytx only).
+        history: a data location from which the run continues. By default, the run uses a temporary
+            directory.
+        scratch: where to create that temporary directory.
     """
 
     system: System = System.RAYTX
@@ -71,12 +76,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Measured(msgspec.Struct, kw_only=True):
-    """The result of one run. `ok` means that the audit, or a rival's balance check, passed.
+    """The result of one run.
 
-    `orders` counts the measured orders with an outcome, and `wall_s` runs from the first submit to
-    the last outcome. `latency_ms` has p50, p90, p99, p999 and the mean, counted from the submit or,
-    in an open loop, the intended arrival. CPU is user and system time by role. The names in
-    `figures` include their units.
+    `ok` means that the audit passed or, for another system, that its balance check passed.
+
+    `orders` counts the measured orders that have an outcome. `wall_s` is the time from the first
+    submit to the last outcome. `latency_ms` has p50, p90, p99, p999 and the mean. A latency is
+    counted from the submit or, in an open loop, from the intended arrival. CPU time is the sum of
+    user and system time, and is given by role. The names in `figures` include their units.
     """
 
     ok: bool

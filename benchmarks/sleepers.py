@@ -1,13 +1,14 @@
 """Benchmark the shop while sleeping flows hold stock and money and wait for approval.
 
-Two data locations are kept for the whole comparison. One gets the sleepers, and the other gets the
-same number of ordinary orders, which fill the same bounded caches. The runs that place them report
-each actor's memory afterwards, and its `rss_growth`. Every measured run then restarts one location,
-warms it up and puts it under load.
+Two data locations are kept for the whole comparison. One location gets the sleeping flows. The
+other gets the same number of ordinary orders, so that the bounded caches are equally full in both.
+The two runs that fill the locations report each actor's memory afterwards, and the actor's
+`rss_growth`. Every measured run then restarts one location, warms it up and puts it under load.
 
 After a start, services ask about their holds once, in the background. The measured load runs during
-those inquiries, which is the worst case. `orders_per_s_growth` of the placing run compares a load
-after its inquiries with one before placing.
+those inquiries, which is the worst case. The run that places the flows also reports
+`orders_per_s_growth`. This value compares a load after the inquiries have finished with a load
+before the flows were placed.
 """
 
 import time
@@ -70,7 +71,7 @@ def _load(client: Client, plan: Plan) -> Measured:
 
 
 def _place(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
-    """Place the plan's sleepers, or else its `further` orders, and then load the shop again."""
+    """Place the plan's sleeping flows or `further` orders, and then put load on the shop again."""
     count = plan.sleepers or plan.further
     seeding = replace(plan, orders=count, warm_up=0, further=0)
     workload = orders.workload_of(seeding)

@@ -2,12 +2,12 @@
 
 The benchmark runs the product's core, ledgers, stores and messages without event loops, sockets or
 other processes. It measures the work that the client, shard, log and services do for groups of
-orders, including durable writes. It needs no Ray, takes seconds, and is hardly affected by other
-processes. To compare two versions of the code, run it with each in turn.
+orders, including durable writes. The benchmark needs no Ray, takes seconds, and is hardly affected
+by other processes. To compare two versions of the code, run the benchmark once with each version.
 
-`models` is the cost that no change to raytx can remove: the saga's models and request builders, the
-services' handlers on an in-memory state, and the encoding of requests and results. It excludes
-messages, ledgers, the log and databases.
+The row `models` shows the cost that no change to raytx can remove. This cost consists of the saga's
+models and request builders, the services' handlers on an in-memory state, and the encoding of
+requests and results. It excludes messages, ledgers, the log and databases.
 """
 
 import time
@@ -71,7 +71,10 @@ class Stages:
         self._lazy: list[Record] = []
 
     def place(self, inputs: Sequence[dict[str, Any]]) -> None:
-        """Place orders and run them until only Ended records are left for the next group."""
+        """Place a group of orders and run them to completion.
+
+        Only their Ended records remain, which are written with the next group.
+        """
         submits = self._timed("client", self._encode_submits, inputs)
         waiting = deque([self._timed("shard", self._submit, submits)])
         while waiting:
@@ -142,11 +145,11 @@ class Stages:
 
 
 class Models:
-    """Runs the same orders through the app's own code only."""
+    """Runs the same orders as `Stages`, but through the app's own code only."""
 
     def __init__(self, app: App, seed: Sequence[dict[str, Any]]) -> None:
         self._app = app
-        # There is no store behind the batch, so its pending writes are the whole state.
+        # There is no store behind the batch, so the batch's pending writes are the whole state.
         self._states = {service.name: BatchState(lambda _: None, tuple) for service in app.services}
         for data in seed:
             self.place(app.saga("open_books"), data)

@@ -1,4 +1,4 @@
-"""The stores of a data directory, opened by this process: without Ray, actors and messages."""
+"""Opens the stores of a data directory in this process, without Ray, actors or messages."""
 
 import os
 import time
@@ -38,7 +38,10 @@ DEADLINE_MS = 30_000
 
 
 class BaselineStores:
-    """The log and the four services, open for writing. A past `now_ms` writes old history."""
+    """The stores of the log and of the four services, open for writing.
+
+    Pass a `now_ms` in the past to write old history.
+    """
 
     def __init__(
         self, data: Path, now_ms: Callable[[], int], retention_ms: int = WEEK_MS, app: str = SHOP

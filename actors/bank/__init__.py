@@ -76,7 +76,7 @@ def sample_transfer(number: int) -> dict[str, Any]:
 
 
 def sample_accounts(number: int) -> dict[str, Any]:
-    """Make an example input of `open_accounts`; every fourth one opens a new account."""
+    """Make an example input of `open_accounts`; every fourth input opens a new account."""
     name = f"account-{number % ACCOUNTS}" if number % 4 else f"account-new-{number}"
     return {
         "north": [{"account": name, "amount_minor": 10_000 + number}],
@@ -85,7 +85,7 @@ def sample_accounts(number: int) -> dict[str, Any]:
 
 
 def _transfer(name: str, payer_bank: str, payee_bank: str) -> Saga:
-    """Define a transfer; neither bank needs the other's vote, so both are prepared at once."""
+    """Define a transfer. Both banks are prepared at once, as neither needs the other's vote."""
     return Saga(
         name=name,
         input=Transfer,

@@ -56,7 +56,10 @@ class Promised(Result):
 
 
 class OpeningLine(Message):
-    """A deposit that opens its account if necessary; `blocked` is changed only if given."""
+    """A deposit into one account, which is opened if it does not exist.
+
+    The deposit also sets the account's `blocked` flag, if `blocked` is given.
+    """
 
     account: Identifier
     amount_minor: AmountMinor
@@ -98,7 +101,7 @@ class Accounts(Service):
         _ACCOUNTS.release(state, request.account, request.amount_minor)
 
     def prepare_deposit(self, state: State, request: MoveRequest) -> Promised | Refused:
-        """Record the incoming amount. It cannot be spent until the commit, which cannot fail."""
+        """Record the incoming amount, which cannot be spent until the transfer commits."""
         key = f"account/{request.account}"
         account: Any = state.get(key)
         refusal = _ACCOUNTS.check_usable(account, request.account)

@@ -70,9 +70,10 @@ _QUERIES = msgspec.msgpack.Decoder(QueryBatch)
 class ServiceActor(Actor):
     """Runs one service; an asynchronous Ray actor, constructed within its event loop.
 
-    A restarted actor opens the same database and continues. A reply is sent only after its effects
-    are committed. If a commit fails, its outcome is unknown, so the process exits. If the database
-    is refused, the actor does not retry: it stays up and reports why.
+    A restarted actor opens the same database and continues. A reply is sent only after the effects
+    of its message are committed. If a database commit fails, its outcome is unknown, so the process
+    exits. If raytx refuses to use the database, the actor does not retry, but stays up and reports
+    the reason.
     """
 
     _process: ServiceProcess
@@ -103,8 +104,8 @@ class ServiceActor(Actor):
         self._active = asyncio.Event()
         # The batch that is running in the store's writer thread.
         self._batch: list[Work] = []
-        # How many messages have been reported as waiting, counting through `_batch` and then
-        # `_pending`.
+        # The number of messages whose senders have been told that they are still waiting. These are
+        # the first messages of `_batch` followed by `_pending`.
         self._reported = 0
         self._writer = process.make_writer(f"store-{spec.name}", self._failed)
         self._service: Participant
@@ -131,7 +132,9 @@ class ServiceActor(Actor):
         return f"ServiceActor({self._spec.name})"
 
     async def exchange(self, payload: bytes) -> bytes:
-        """Accept a shard's messages, and return all ready replies, including earlier ones.
+        """Accept a shard's messages, and return the replies that are ready.
+
+        These may include replies to the messages of earlier calls.
 
         The payload is a `CommandBatch` and the result a `ReplyBatch`, as msgpack. Any other payload
         raises E_INVALID_INPUT and changes nothing.
@@ -291,7 +294,7 @@ class ServiceActor(Actor):
             self._wounds = WoundSender(parts, self._locking)
 
     def _open_runner(self, operations: Mapping[str, Operation], provider: Provider) -> list[Key]:
-        """Create the batch runner, and return the first open steps."""
+        """Create the batch runner, and return the oldest steps that still await a decision."""
         self._runner = runner = runner_of(self._service, operations, self._store, provider)
         runner.check_kind()
         if isinstance(runner, SerializableRunner):
@@ -305,7 +308,7 @@ class ServiceActor(Actor):
             await self._call_thread.run(quarantine.watch_tasks)
 
     def _simulate_kill(self) -> None:
-        """Exit for a simulated fault, without blaming the running handler."""
+        """Exit to simulate a fault, without recording a crash against the running handler."""
         if self._runner.quarantine is not None:
             self._runner.quarantine.clear_marks()
         os._exit(1)
@@ -325,7 +328,10 @@ class ServiceActor(Actor):
         return store
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
-        """Whether to trust a sender's watermark; a failover can leave a stale one too high."""
+        """Whether the sender's watermark can be trusted for purging ledger rows.
+
+        After a failover, an outdated sender may have a watermark that is too high.
+        """
         if self._state != "serving":
             return False
         admits = self._runner.fence.admits
@@ -382,7 +388,10 @@ class ServiceActor(Actor):
             self._start_batch()
 
     def _track_kept_rows(self, outcomes: list[Handled]) -> None:
-        """Keep tracking the lock rows that the rollback of an earlier execution did not remove."""
+        """Keep tracking the steps that still have a lock row after a rollback.
+
+        The rollback of an earlier execution does not remove the rows of a later execution.
+        """
         commands = (outcome.work.command for outcome in outcomes)
         rolled_back = [(one.transaction, one.step) for one in commands if one.kind is _ROLLBACK]
         for key in self._runner.still_open(rolled_back):
@@ -396,8 +405,8 @@ class ServiceActor(Actor):
     def _deliver(self, outcomes: list[Handled]) -> None:
         """Send the replies to their senders, and track the steps that remain prepared.
 
-        All replies are handled in one loop, because Ray wraps an actor's methods, which makes each
-        call slow.
+        One loop handles all replies, instead of one method call per reply. Ray wraps an actor's
+        methods, so every method call is slow.
         """
         by_peer: dict[str, list[Reply]] = {}
         answered: set[Key] | None = None
@@ -407,8 +416,8 @@ class ServiceActor(Actor):
             if reply is None:
                 answered = self._answered(outcomes) if answered is None else answered
                 if (work.command.transaction, work.command.step) in answered:
-                    # The external call returned after this message was handled, so handle it again
-                    # against the new row.
+                    # The external call returned after this message was handled, so handle the
+                    # message again against the new row.
                     self._pending.append(work)
                 else:
                     self._ask(work, now_ms)
@@ -432,7 +441,7 @@ class ServiceActor(Actor):
             )
 
     def _answered(self, outcomes: list[Handled]) -> set[Key]:
-        """The steps whose external calls have returned, in this batch or for the next one."""
+        """Return the steps whose external call has returned, in this batch or among queued work."""
         return {
             (work.command.transaction, work.command.step)
             for work in (*self._pending, *(outcome.work for outcome in outcomes))
@@ -440,7 +449,7 @@ class ServiceActor(Actor):
         }
 
     def _ask(self, work: Work, now_ms: int) -> None:
-        """Start an external call; it may create a hold, so the step is tracked as if prepared."""
+        """Start an external call, and track its step as prepared, as the call may create a hold."""
         self._async_calls.start(work)
         if work.command.kind is Kind.PREPARE:
             self._in_doubt.refresh((work.command.transaction, work.command.step), now_ms)
@@ -459,7 +468,10 @@ class ServiceActor(Actor):
         )
 
     async def _register(self) -> None:
-        """Register the database with the log, which rejects an older copy or a different one."""
+        """Register this service's database with the transaction log.
+
+        The log rejects a database that is not the registered one, or is an older copy of it.
+        """
         tables = self._store.tables
         delay_s = REGISTER_RETRY_S_MIN
         while True:
@@ -489,7 +501,7 @@ class ServiceActor(Actor):
     async def _attend_waiting(self) -> None:
         """Periodically check messages that wait for replies, and steps that wait for decisions.
 
-        Senders that have waited for a while receive a report that their messages are still being
+        If a sender has waited for a while, it receives a report that its messages are still being
         processed.
         """
         pause_s = min(REPORT_AFTER_MS, self._settings.in_doubt_after_ms / 2) / 1_000
@@ -514,7 +526,7 @@ class ServiceActor(Actor):
         return working(new)
 
     def _obey(self, answers: list[CommandBatch]) -> None:
-        """Queue the commits and rollbacks that answer inquiries."""
+        """Queue the commits and rollbacks that the shards sent in reply to inquiries."""
         for batch in answers:
             if decided := [one for one in batch.commands if one.kind in (Kind.COMMIT, _ROLLBACK)]:
                 self._stamps.note(batch)
@@ -529,7 +541,11 @@ class ServiceActor(Actor):
         return (job, self._runner.handled)
 
     def _failed(self, error: BaseException) -> None:
-        """Report a refused database, which an operator must fix; otherwise exit for a restart."""
+        """Handle a failure by exiting, so that the actor is restarted.
+
+        If raytx has refused to use the database, report the problem instead, because only an
+        operator can fix it.
+        """
         if isinstance(error, DefiniteError):
             self._writer.call_on_loop(partial(self._refuse, error))
         else:

@@ -1,7 +1,7 @@
 """Runs a service's external calls: its `ask_x` methods and `async def` handlers.
 
-`AsyncCalls` makes the calls on a `CallThread`. `OutsideCalls`, which is pure, tracks the messages
-that wait for each call and decides when another call starts.
+`AsyncCalls` makes the calls on a `CallThread`. `OutsideCalls` does no I/O. It tracks the messages
+that wait for each call, and decides when another call starts.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 # The default limit on a service's concurrent external calls.
 CALLS_AT_ONCE_MAX = 256
 
-# After this time, the sender is sent a report that its message is still being processed.
+# When a message has waited this long, its sender receives a report that the message is still being
+# processed.
 REPORT_AFTER_MS = 250
 
 # An event loop that does not respond within this time counts as blocked.
@@ -55,14 +56,15 @@ class AsyncCalls:
     """Runs external calls; used from one event loop.
 
     Args:
-        resume: receives the messages that must be handled again. They carry the call's answer,
-            unless a rollback came first.
-        reply: receives the replies to messages whose call failed; nothing was written for them.
+        resume: receives the messages that must be handled again. The messages carry the call's
+            answer, unless a rollback arrived before the answer.
+        reply: receives the replies to messages whose call failed. Nothing was written for those
+            messages.
         failed: receives exceptions from `resume` and `reply`.
         at_once_max: the number of concurrency slots. Prepares and performs that are `async def`
             get at most three quarters of them.
-        confirm: returns only if this process still owns the store. It is None if no successor can
-            run at the same time.
+        confirm: a function that returns only if this process still owns the store. Pass None if a
+            successor process can never run at the same time as this one.
     """
 
     def __init__(
@@ -82,8 +84,8 @@ class AsyncCalls:
         self._resume, self._reply, self._crashed = resume, reply, failed
         self._thread, self._provider, self._confirm = thread, provider, confirm
         self._slots = asyncio.Semaphore(at_once_max)
-        # New work gets only some of the slots, so that commits and rollbacks can still run if it
-        # all hangs at the provider.
+        # Prepares and performs get only some of the slots, so that commits and rollbacks can still
+        # run when all new calls hang at the provider.
         self._new_slots = asyncio.Semaphore(max(1, at_once_max * 3 // 4))
         self._calls = OutsideCalls()
         self._running: dict[Key, set[asyncio.Task[None]]] = {}
@@ -104,8 +106,9 @@ class AsyncCalls:
         if command is None:
             return
         if command.kind is Kind.PREPARE:
-            # A delayed copy of the prepare has arrived after a failed rollback. It sends a new
-            # request, so the recorded time no longer applies.
+            # A delayed copy of the prepare has arrived after a failed rollback. The copy sends a
+            # new request to the provider, so the time recorded for the last request no longer
+            # applies.
             self._settled_s.pop((command.transaction, command.step), None)
         context = fresh_context()
         context.run(CALLING.set, work.command)
@@ -177,8 +180,9 @@ class AsyncCalls:
         begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
         waits = self._slots.locked() or (begins and self._new_slots.locked())
         async with self._new_slots if begins else nullcontext(), self._slots:
-            # While this call waited for a slot, a successor may have undone the step, and would not
-            # undo it again. So confirm that this process still owns the store.
+            # While this call waited for a slot, a successor process may have undone the step. The
+            # successor would not undo the step a second time, so confirm that this process still
+            # owns the store.
             if waits and self._confirm and operation.calls_outside and command.kind is Kind.PREPARE:
                 await self._confirm()
             return await self._run(operation, command, run)
@@ -186,7 +190,7 @@ class AsyncCalls:
     async def _run(
         self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
     ) -> Any:
-        """Make a call that has a slot; the wait for the slot does not count towards its timeout."""
+        """Make a call that has a slot. The call's timeout excludes the wait for the slot."""
         try:
             async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
                 return await self._thread.run(run)
@@ -209,8 +213,9 @@ class AsyncCalls:
     ) -> Any:
         """Undo a prepare whose effect is unknown, and return the answer of the final call.
 
-        A request of the prepare may still be in flight, and could take effect after the undo. The
-        undo is therefore repeated once the last request must have arrived.
+        One of the prepare's requests may still be in flight, and could take effect after the undo.
+        The undo is therefore repeated after the deadline by which the last request must have
+        reached the provider.
         """
         time_s = asyncio.get_running_loop().time
         settled_s = self._settled_s.setdefault(key, time_s() + operation.call_ms_max / 1_000)
@@ -227,9 +232,11 @@ class AsyncCalls:
         known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)
         message = known or describe_failure(error)
-        # An invalid request was never sent, so it says nothing about the provider.
+        # An invalid request is never sent, so this failure does not show whether the provider is
+        # available.
         if self._operations[command.operation].is_async and not isinstance(error, RefusedRequest):
-            # Other transactions will see this message, so omit this transaction's data.
+            # Other transactions will see this error message, so omit this transaction's data from
+            # the message.
             self._provider.failed(key[0], error, known or type(error).__name__)
         log_event(
             "ask_failed",
@@ -257,7 +264,7 @@ class _TooLongError(TimeoutError):
 def _expected_message(error: BaseException) -> str:
     """Return the message of an error that needs no traceback, or "" for other errors."""
     if isinstance(error, RefusedRequest):
-        # The request is invalid because its model has changed since the prepare.
+        # The request is invalid because the request model has changed since the prepare.
         return str(error.args[1])
     if isinstance(error, RaytxError):
         return clipped(redact(error.message))
@@ -269,7 +276,7 @@ def _now_ms() -> int:
 
 
 class Report(NamedTuple):
-    """A reply saying that a message is still being processed, and its recipient."""
+    """A reply saying that a message is still being processed, and the reply's recipient."""
 
     peer: str
     reply: Reply
@@ -295,7 +302,8 @@ class _Pending:
     made: int = 0
     running: int = 0
     newest_ms: int = 0
-    # The waiting messages, when each arrived, and how many have been reported as in progress.
+    # The waiting messages, their arrival times, and the number of them that have been reported as
+    # in progress.
     waiting: list[Work] = field(default_factory=list)
     since_ms: list[int] = field(default_factory=list)
     reported: int = 0
@@ -304,10 +312,10 @@ class _Pending:
 class OutsideCalls:
     """The calls that are running, and the messages that wait for them.
 
-    A retried message joins the call for its (transaction, step). If that call has taken longer than
-    `CALL_AGAIN_MS`, the retry starts a second call with the same request, and the first successful
-    answer is used. No second call starts while an unknown effect is being undone, since the undo
-    includes a deliberate wait. All times are monotonic, in ms.
+    A retried message waits for the call that is already running for its (transaction, step). If
+    that call has taken longer than `CALL_AGAIN_MS`, the retry starts a second call with the same
+    request, and the first successful answer is used. No second call starts while an unknown effect
+    is being undone, because the undo includes a deliberate wait. All times are monotonic, in ms.
     """
 
     def __init__(self) -> None:
@@ -330,8 +338,8 @@ class OutsideCalls:
         if pending is None:
             pending = self.pending[key] = _Pending(command, work.result)
         elif _is_later(command, pending.command):
-            # Keep the messages that waited for the prepare. They are answered from the row after
-            # the rollback.
+            # Keep the messages that waited for the prepare. After the rollback, they are answered
+            # from the step's ledger row.
             before, pending = pending, _Pending(command, work.result)
             pending.waiting, pending.since_ms = before.waiting, before.since_ms
             pending.reported = before.reported
@@ -354,16 +362,16 @@ class OutsideCalls:
     def answered(self, key: Key, answer: Any) -> list[Work]:
         """Accept the first successful answer, and return the messages that waited for it.
 
-        Rollbacks come first, followed by the latest attempt, because the row records the attempt
-        number.
+        Rollbacks are returned first. The latest attempt comes next, because the ledger row records
+        the attempt number.
         """
         pending = self.pending.pop(key, None)
         if pending is None:
             return []
         asked = pending.command.request
         is_only = pending.made == 1 and any(work.is_only for work in pending.waiting)
-        # The answer applies only to messages with the same request that `ask_x` received. Other
-        # messages are handled again without it.
+        # The answer applies only to messages whose request is the one that `ask_x` received. Other
+        # messages are handled again without the answer.
         works = [
             replace(
                 work,
@@ -405,12 +413,12 @@ def undoes_unknown(command: Command, result: object) -> bool:
 
 
 def _is_later(command: Command, other: Command) -> bool:
-    """Whether a message is the commit or rollback that follows the other message's prepare."""
+    """Whether `other` is a prepare, and `command` is the commit or rollback that follows it."""
     return other.kind is Kind.PREPARE and command.kind in (Kind.COMMIT, Kind.ROLLBACK)
 
 
 def call_failed(command: Command, code: str, message: str, retry_after_ms: int = 0) -> Reply:
-    """Reply that a call has failed; this does not mean that the service has failed."""
+    """Make the reply for a failed external call. The service itself has not failed."""
     return ledger.answer(
         command, Status.ERROR, code, message, calls=1, retry_after_ms=retry_after_ms
     )
@@ -436,11 +444,11 @@ class CallThread:
         return thread.ident or 0 if thread else 0
 
     def progress(self) -> object:
-        """Return None while the loop is responsive, or else the pending probe, for the watchdog."""
+        """Report to the watchdog: None if the loop is responsive, or else the unanswered probe."""
         return self._probe.progress() if self._probe else None
 
     async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        """Run the coroutine and return its result. Cancelling this call cancels it too."""
+        """Run the coroutine and return its result. Cancelling `run` also cancels the coroutine."""
         if self._loop is None:
             self._loop = take_app_loop()
             self._probe = LoopProbe(self._loop)
@@ -456,7 +464,8 @@ class CallThread:
         try:
             raise error
         finally:
-            # The error refers to this frame, so delete it to avoid a reference cycle.
+            # The error's traceback refers to this frame, so delete the variable to avoid a
+            # reference cycle.
             del error
 
     async def blocked_at(self) -> str:
@@ -473,7 +482,7 @@ class CallThread:
         return ""
 
     def close(self) -> None:
-        """Stop the thread, if there is one. Its calls must already be cancelled."""
+        """Stop the thread, if it was started. All calls must already have been cancelled."""
         if self._loop is not None and self._thread is not None:
             self._loop.call_soon_threadsafe(self._loop.stop)
             # Limit the wait, because a library may block the thread forever.
@@ -483,20 +492,23 @@ class CallThread:
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
     while True:
-        # If a task started by a call raises SystemExit, the loop stops. Restart it, so that the
-        # other tasks continue.
+        # If a task started by a call raises SystemExit, the loop stops. Restart the loop, so that
+        # the other tasks continue.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
             break
-    # Finalize generators as `asyncio.run` does, because a library may keep connections open in one.
+    # Finalize async generators as `asyncio.run` does, because a library may keep connections open
+    # inside a generator.
     loop.run_until_complete(loop.shutdown_asyncgens())
     loop.close()
 
 
 async def _caught(call: Callable[[], Coroutine[Any, Any, Any]]) -> tuple[Any, BaseException | None]:
-    """Return the result or the exception, because raising `SystemExit` would stop the loop."""
-    # Yield once, so that a call that was cancelled before it started stops here, before it has any
-    # effect.
+    """Return the coroutine's result or exception.
+
+    The exception is returned rather than raised, because `SystemExit` would stop the loop.
+    """
+    # Yield once, so that a call that is already cancelled stops here without having any effect.
     await asyncio.sleep(0)
     try:
         return await call(), None

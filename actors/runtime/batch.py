@@ -55,7 +55,8 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     peer: str
     # The value that the external call returned.
     answer: Any = UNASKED
-    # The message for the external call, built from the row's request. None means to use `command`.
+    # The message to use for the external call, built from the request in the ledger row. If this is
+    # None, `command` is used.
     call: Command | None = None
     # For a commit or rollback call, the result of the prepare, or None if it is unknown.
     result: bytes | None = None
@@ -64,7 +65,7 @@ class Work(msgspec.Struct, frozen=True, gc=False):
 
 
 class Handled(msgspec.Struct, frozen=True, gc=False):
-    """A message and its reply, which is None if an external call must be made first."""
+    """A message and its reply. The reply is None if an external call must be made first."""
 
     work: Work
     reply: Reply | None
@@ -75,8 +76,8 @@ def run_batch(
 ) -> list[Handled]:
     """Run a batch, even if the disk is full.
 
-    On a full disk, the batch runs again in reserved space: commits and rollbacks proceed, and new
-    work is refused.
+    If the disk is full, the batch runs again using reserved disk space. Commits and rollbacks then
+    proceed, but new work is refused.
 
     Raises:
         StoreError: the outcome is unknown, or the reserved space is used up; the process must exit.
@@ -141,20 +142,21 @@ class BatchRunner:
 
     @property
     def handled(self) -> int:
-        """How many messages of the latest batch are done; may be read from any thread."""
+        """The number of finished messages in the latest batch. Any thread may read this number."""
         return len(self._outcomes)
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
-        """Handle a batch, and return an outcome for each message once its effects are durable.
+        """Handle a batch, make its effects durable, and return an outcome for each message.
 
-        Commits and rollbacks run first; messages of one step keep their order. `now_ms` is Unix
-        time. Without `admitting`, the disk is full: prepares are refused and performs retried.
+        Commits and rollbacks run first, but the messages of one step keep their order. `now_ms` is
+        Unix time. `admitting` is False when the disk is full. Prepares are then refused, and
+        performs are retried later.
 
         Raises:
             SupersededError: another process owns the store; nothing was done.
-            DefiniteError: E_STORE_REFUSED: the store is damaged; nothing was done.
+            DefiniteError: E_STORE_REFUSED if the store is damaged. Nothing was done.
             StoreError: the outcome is unknown; the process must exit without replying.
         """
         self._store.begin()
@@ -180,7 +182,7 @@ class BatchRunner:
         return outcomes
 
     def open_keys(self, limit: int) -> list[Key]:
-        """Return the oldest steps that await a decision; the rest can be read from the store."""
+        """Return the oldest steps that await a decision. Newer ones can be read from the store."""
         return self._store.open_keys(limit=limit)
 
     def forget(self, keys: Iterable[Key]) -> None:
@@ -200,7 +202,7 @@ class BatchRunner:
         )
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
-        """Return the given steps that still await a decision, each with its inquiry."""
+        """Return those of the given steps that still await a decision, with an inquiry for each."""
         return self.inquiries(self._store.still_open(keys))
 
     def inquiries(self, holds: Iterable[Key]) -> dict[Key, Inquiry]:
@@ -208,7 +210,7 @@ class BatchRunner:
         return {key: Inquiry(*key, epochs.get(partition_of(key[0]), 0)) for key in holds}
 
     def check_kind(self) -> None:
-        """Raise E_SERVICE_DEFINITION if the other kind of service has left open steps."""
+        """Raise E_SERVICE_DEFINITION if the store has open steps of a different kind of service."""
         held = [(lock.row.transaction, lock.row.step) for lock in self._store.lock_rows()]
         self._refuse_other_kind(held, "SerializableService", "Service")
 
@@ -222,7 +224,10 @@ class BatchRunner:
             )
 
     def reload_epochs(self) -> None:
-        """Restore the stored epochs after a failed batch, whose retry will raise them again."""
+        """Reload the stored epochs after a batch has failed.
+
+        The retry of the batch then sees its epochs as new again, and stores them.
+        """
         self.fence = Fence(self._store.epochs())
 
     def _run(
@@ -243,7 +248,7 @@ class BatchRunner:
         self._outcomes.extend(Handled(work, self._handle(work, batch, runs)) for work in works)
 
     def _admit(self, works: Iterable[Work]) -> tuple[list[Work], list[Handled]]:
-        """Answer the messages of outdated senders, and return the others.
+        """Reject the messages whose epoch is outdated, and return the other messages.
 
         All epochs in the batch are read first, so that the order of the messages does not matter.
         """
@@ -303,7 +308,10 @@ class BatchRunner:
             return self._failed(work, error)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
-        """Whether app code will run; it does not for tombstones or resolved external calls."""
+        """Whether handling this message runs the app's code.
+
+        No app code runs for a tombstone, or for an external call that an operator has resolved.
+        """
         if command.resolved and row is not None:
             return row.state is RowState.PREPARED and not self._operation_of(row).is_async
         return action is not Action.TOMBSTONE
@@ -314,8 +322,8 @@ class BatchRunner:
             operation, request = self._read(command, accepted=row is not None)
         except RefusedRequest as error:
             code, message = error.args
-            # The row is ASKED, so the provider may have a hold that would never be undone after a
-            # refusal.
+            # The row is ASKED, so the provider may have a hold. Do not refuse the step, because the
+            # hold would then never be undone.
             if row is not None:
                 raise _NoOperationError(message) from None
             return self._refuse(command, batch, code, message)
@@ -356,7 +364,10 @@ class BatchRunner:
     def _call_first(
         self, work: Work, operation: Operation, row: Row | None, batch: ServiceBatch
     ) -> Reply | None:
-        """Record a prepare before its external call, unless the provider's breaker is open."""
+        """Write a prepare's ASKED row before its external call is made.
+
+        If the provider's circuit breaker is open, the prepare is held back instead.
+        """
         command = work.command
         if row is None and operation.calls_outside:
             if operation.is_async and self._provider and not self._provider.may_begin():
@@ -397,8 +408,8 @@ class BatchRunner:
     def _finish_outside(self, work: Work, row: Row, batch: ServiceBatch) -> Reply | None:
         """Commit or roll back by calling an `async def` handler, then update the row.
 
-        If an operator has resolved the step, the work was done by hand, so the handler is not
-        called.
+        If an operator has resolved the step, the handler is not called, because the operator has
+        done its work by hand.
         """
         command = work.command
         if not command.resolved:
@@ -414,9 +425,9 @@ class BatchRunner:
     def _rollback_asked(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Roll back a prepare for which `ask_x` may have had an external effect.
 
-        `ask_x` is called again to find out what happened. Then prepare and rollback run, to undo
-        the effect. If an operator has resolved the step, the effect was undone by hand, and nothing
-        is held locally yet.
+        `ask_x` is called again to find out what happened. The prepare and rollback handlers then
+        run to undo the effect. If an operator has resolved the step, no handler runs, because the
+        effect was undone by hand and nothing is held locally yet.
         """
         assert row is not None
         command = work.command
@@ -461,7 +472,10 @@ class BatchRunner:
         return operation
 
     def _calling_operation_of(self, row: Row) -> Operation:
-        """Return the operation of an ASKED row, which needs an external call to undo its effect."""
+        """Return the operation of an ASKED row, and check that it still makes external calls.
+
+        Only an external call can undo the effect of such a row.
+        """
         operation = self._operation_of(row)
         if not operation.calls_outside:
             raise _NoOperationError(
@@ -471,7 +485,7 @@ class BatchRunner:
         return operation
 
     def _request_and_result(self, operation: Operation, row: Row) -> tuple[BaseModel, BaseModel]:
-        """Return a prepared step's request and result, from the cache if it has this exact row."""
+        """Return a prepared step's request and result, using the cache if the row is unchanged."""
         key = (row.transaction, row.step)
         request = result = None
         prepared = self._prepared.get(key, None)
@@ -487,7 +501,10 @@ class BatchRunner:
         return batch.acknowledge(work.command, ledger.tombstone(work.command, batch.now_ms))
 
     def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply:
-        """Refuse new work without writing a row, which would need space; nothing is held."""
+        """Refuse new work because the disk is full.
+
+        No ledger row is written, because there is no space for it. Nothing is held for the step.
+        """
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
         message = f"the disk of service {self._service!r} is full: free some space"
         return ledger.answer(work.command, status, ErrorCode.DISK_FULL, message)
@@ -507,7 +524,8 @@ class BatchRunner:
     def _refuse(self, command: Command, batch: ServiceBatch, code: str, message: str) -> Reply:
         """Refuse a request or result that does not fit the service's code."""
         key = (command.transaction, command.step)
-        # An ASKED row must be replaced, since its external effect has been undone.
+        # If the step has an ASKED row, replace the row, because the external effect has been
+        # undone.
         has_row = key in batch.changed or key in batch.loaded
         is_provisional = command.may_park and code != ErrorCode.TOO_LARGE and not has_row
         if command.kind is Kind.PREPARE and not is_provisional:
@@ -531,7 +549,8 @@ class BatchRunner:
         )
         return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
 
-    # The method that runs for each action. The ledger answers all other actions by itself.
+    # The method that runs for each action. For actions that are not listed, the reply comes from
+    # the ledger alone.
     _runs: ClassVar[Runs] = {
         Action.RUN_PREPARE: _prepare,
         Action.ASK_AGAIN: _prepare_again,
@@ -548,7 +567,10 @@ class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
 
 
 class _NoOperationError(Exception):
-    """The service lacks the operation. The message is retried, and a deployment may add it."""
+    """The service lacks the operation.
+
+    The message is retried, because a later deployment may add the operation.
+    """
 
 
 def is_fatal(error: BaseException) -> bool:
@@ -561,8 +583,8 @@ def is_fatal(error: BaseException) -> bool:
 def read_request(operation: Operation, command: Command, *, accepted: bool) -> BaseModel:
     """Decode the request of a prepare or perform; raises `RefusedRequest` if it is invalid.
 
-    `accepted` means that `ask_x` may already have been called with this request. A date that had to
-    be in the future at that time may now be in the past.
+    `accepted` means that `ask_x` may already have been called with this request. The request then
+    stays valid even if a date that had to be in the future has since passed.
     """
     read = operation.read_stored_request if accepted else operation.read_request
     try:
@@ -586,8 +608,9 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
 class ServiceBatch:
     """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
 
-    `waiting` maps each step to its message that is waiting for an external call. `locks` maps each
-    step whose lock row has changed to the row it had before the batch.
+    `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
+    an entry for each step whose lock row has changed. The entry is the step's lock row from before
+    the batch.
     """
 
     __slots__ = ("changed", "loaded", "locks", "new_context", "now_ms", "state", "waiting")
@@ -636,7 +659,9 @@ _RUNS_DISK_FULL: Final[Runs] = {
 
 
 def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
-    """Wrap a method to refuse quarantined steps, which aborts or (if decided) parks them.
+    """Wrap a method so that it refuses quarantined steps.
+
+    A refusal aborts an undecided transaction. After the decision, a refusal parks the step.
 
     The refusal changes no row. An ASKED row remains, so that the rollback undoes the external
     effect.
@@ -654,7 +679,7 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
 
 
 def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]:
-    """Return each message's request; for a commit or rollback, it comes from the row."""
+    """Return each message's request. For a commit or rollback, read the request from its row."""
     for work in works:
         row = rows.get((work.command.transaction, work.command.step))
         yield work.command.request if row is None else row.request
@@ -709,9 +734,12 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
 
 
 def _held_back(command: Command, provider: Provider) -> Reply:
-    """Make a new prepare wait for the breaker's probes, or refuse it, without writing a row."""
+    """Reply to a new prepare while the provider's circuit breaker is open.
+
+    The prepare either waits for the breaker's probes or is refused. No ledger row is written.
+    """
     problem = clipped(provider.problem)
-    # Each prepare waits at least once, since a probe that started at the same time may be about to
+    # Never refuse the first attempt, because a probe that started at the same time may be about to
     # succeed.
     if command.attempt > 1 and provider.is_down():
         return ledger.answer(command, Status.NO, ErrorCode.UNAVAILABLE, problem)

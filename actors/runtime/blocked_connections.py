@@ -1,4 +1,4 @@
-"""Keeps the app's code from reaching other processes and machines while it is under test.
+"""Keeps the app's code from reaching other processes and machines during a test.
 
 An audit hook intercepts Python's sockets. Compiled drivers open their own sockets, so the
 PostgreSQL drivers are guarded at their Python entry points. The hook and the guards cannot be
@@ -47,7 +47,7 @@ def allow(connection: Any) -> None:
 
 
 def outside_call(address: object) -> OutsideCall:
-    """Build an error that names the address that was called, and says what to do instead."""
+    """Build the error for a blocked connection, naming the address and suggesting a remedy."""
     return _refusal(f"connects to {address!r}")
 
 
@@ -88,7 +88,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _guard_psycopg() -> None:
-    """Guard `wait`, which runs every statement, even on connections that were opened earlier."""
+    """Guard psycopg's `wait`, which runs every statement, even on connections opened earlier."""
     psycopg: Any = import_module("psycopg")
     for kind in (psycopg.Connection, psycopg.AsyncConnection):
         kind.connect = classmethod(_guarded(kind.connect.__func__, "psycopg"))
@@ -97,7 +97,10 @@ def _guard_psycopg() -> None:
 
 
 def _guard_psycopg2() -> None:
-    """Guard `_connect`, which `connect` looks up each time; the connection class is compiled."""
+    """Guard psycopg2's `_connect`, which `connect` looks up on every call.
+
+    The connection class cannot be guarded, because it is compiled.
+    """
     psycopg2: Any = import_module("psycopg2")
     psycopg2._connect = _guarded(psycopg2._connect, "psycopg2")  # noqa: SLF001
 

@@ -1,4 +1,4 @@
-"""Reduces reads from the store, with bounded caches and by guessing the keys a batch will read."""
+"""Reduces reads from the store by caching values and by guessing which keys a batch will read."""
 
 import re
 from collections import defaultdict
@@ -14,8 +14,9 @@ K = TypeVar("K")
 V = TypeVar("V")
 _NOTHING: Final[Any] = object()
 
-# The limit on guesses per batch. A key built from two fields would otherwise cause another wrong
-# guess at every cache miss.
+# The maximum number of times per batch that `KeyGuesser` predicts which keys will be read. Keys
+# that are built from two request fields cannot be predicted, so without a limit every cache miss
+# would cause another useless read.
 GUESSES_MAX = 16
 # Within a key, a field is assumed to start and end at the boundary of a word or number.
 _BORDERS = re.compile(r"[^\W\d_]+|\d+|.", re.DOTALL)
@@ -28,8 +29,9 @@ class LruCache(Generic[K, V]):
     """A cache of recently used values, in two generations.
 
     A value that is used moves to the young generation. When the young generation is full, it
-    replaces the old one. This is faster than reordering entries on each use. At least the most
-    recent half of `entries_max` is kept. Hot paths may read `young` directly.
+    replaces the old generation. Swapping generations is faster than reordering entries on each use.
+    The cache keeps at least the `entries_max / 2` most recently used values. Hot paths may read
+    `young` directly.
     """
 
     __slots__ = ("_half", "_old", "young")
@@ -52,7 +54,7 @@ class LruCache(Generic[K, V]):
         return value
 
     def peek(self, key: K, default: V) -> V:
-        """Like `get`, but does not count as a use."""
+        """Return a value like `get`, but without marking the value as recently used."""
         value: V = self.young.get(key, _NOTHING)
         return self._old.get(key, default) if value is _NOTHING else value
 
@@ -79,7 +81,7 @@ class LruCache(Generic[K, V]):
 
 
 class RecentIds:
-    """Tracks recent ids, to tell without a query that an id is not stored.
+    """Tracks recent ids, so that most new ids are known to be absent without a database query.
 
     Every stored id above a limit is kept in memory. The limit starts at the highest stored id, and
     rises when too many ids are in memory. Ids increase with time, so almost every new id is above
@@ -119,11 +121,11 @@ class RecentIds:
 
 
 class KeyGuesser:
-    """Guesses which keys a batch will read, from its encoded requests and the first cache miss.
+    """Guesses which keys a batch will read, given the batch's requests and its first cache miss.
 
-    Keys usually consist of a constant and a request field, such as `sku/85123A`. The same field of
-    the batch's other requests then gives the other keys, and one round trip reads them all. A wrong
-    guess wastes a read; a key that is not guessed is read separately.
+    Keys usually consist of a constant and a request field, such as `sku/85123A`. The other keys can
+    then be built from the same field of the batch's other requests, and read in one round trip. A
+    wrong guess only wastes a read. A key that was not guessed is read separately.
     """
 
     def __init__(self, requests: Iterable[bytes]) -> None:
@@ -153,7 +155,7 @@ def _splits(key: str) -> list[tuple[str, str, str]]:
 
 
 def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
-    """Yield each field's texts, collected from the same position in all requests."""
+    """Yield, for each request field, the texts that the field has in all the requests."""
     by_type: dict[type, list[Any]] = defaultdict(list)
     for value in values:
         by_type[type(value)].append(value)
@@ -167,7 +169,8 @@ def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
         yield from _fields(list(chain.from_iterable(by_type[list])), depth - 1)
     if maps := by_type[dict]:
         names = list(dict.fromkeys(chain.from_iterable(maps)))
-        # If the names in a nested dict vary, they are data, as in a dict of quantities by SKU.
+        # If the keys of a nested dict differ between requests, treat them as data rather than as
+        # field names. An example is a dict of quantities by SKU.
         if depth < _DEPTH_MAX and len(names) > min(_FIELDS_MAX, *map(len, maps)):
             yield from _fields(names, 0)
         if len(names) > _FIELDS_MAX:

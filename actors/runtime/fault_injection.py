@@ -1,7 +1,7 @@
 """Simulated failures of a service, for tests and load runs.
 
-The failures are injected by wrapping the service's operations, so they cost nothing when they are
-off. Every random draw is derived from the seed.
+The failures are injected by wrapping the service's operations, so there is no overhead when
+injection is off. Every random draw is derived from the seed.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ class Draws:
     opening: int
 
     def hits(self, fault: str, message: Command | Reply) -> bool:
-        """Whether a fault occurs at this attempt; its name is that of its probability setting."""
+        """Whether a fault occurs at this attempt. `fault` names the fault's probability setting."""
         probability: float = getattr(self.settings, fault)
         if probability == 0:
             return False
@@ -61,7 +61,7 @@ class FaultyOperation(Operation):
 
     @property
     def asks(self) -> bool:
-        """Whether an asynchronous call is needed; simulated latency needs one without `ask_x`."""
+        """Whether an asynchronous call is needed, either for `ask_x` or to simulate latency."""
         settings = self.draws.settings
         return (
             self.inner.asks
@@ -121,11 +121,11 @@ class FaultyService:
         }
 
     def filter_commands(self, commands: list[Command]) -> list[Command]:
-        """Drop the commands that hang: they have no effect and never get a reply."""
+        """Drop the commands chosen to simulate a hang. They have no effect and get no reply."""
         return [command for command in commands if not self._draws.hits("hang", command)]
 
     def filter_replies(self, replies: list[Reply]) -> list[Reply]:
-        """Drop the replies that are lost.
+        """Drop the replies that are chosen to simulate a lost message.
 
         The process may also crash here, when the effects are durable but not yet reported.
         """

@@ -11,8 +11,9 @@ ASK_AGAIN_MS_MAX = 60_000
 class InDoubtTracker:
     """Schedules inquiries about the decisions of a service's prepared steps.
 
-    A step is in doubt `after_ms` after its last message. A service never rolls it back on its own:
-    it asks, with backoff and jitter, until it gets a decision. All times are monotonic.
+    A step is in doubt `after_ms` after its last message. A service never rolls back such a step on
+    its own. Instead, the service asks the shard, with backoff and jitter, until it gets a decision.
+    All times are monotonic.
     """
 
     def __init__(self, after_ms: int) -> None:
@@ -20,8 +21,8 @@ class InDoubtTracker:
         self._backoff = RetryPolicy(
             backoff_ms=after_ms, backoff_ms_max=max(ASK_AGAIN_MS_MAX, after_ms)
         )
-        # The due time of each step that has had no inquiry yet. The times increase in insertion
-        # order.
+        # For each step that has had no inquiry yet, the time when its first inquiry is due. The
+        # times increase in insertion order.
         self._waiting: dict[Key, int] = {}
         # For each step that has had an inquiry, the number of inquiries and the time of the next
         # one.
@@ -48,7 +49,10 @@ class InDoubtTracker:
         return sum(1 for key, (times, _) in asked if times and key not in self._explained)
 
     def asking(self, keys: Iterable[Key]) -> None:
-        """Record inquiries. Until its first one is answered, a step is not counted as in doubt."""
+        """Record that inquiries about these steps are being sent.
+
+        A step does not count as in doubt until its first inquiry has been answered.
+        """
         self._explained.update(key for key in keys if self._asked[key][0] == 1)
 
     def answered(self, keys: Iterable[Key], waiting: Collection[Key]) -> list[Key]:
@@ -58,7 +62,10 @@ class InDoubtTracker:
         return doubted
 
     def add_recovered(self, keys: Iterable[Key], now_ms: int) -> None:
-        """Add steps found at startup, with random due times since services start together."""
+        """Add the steps that were found open at startup.
+
+        Their inquiries are due at random times, because all services start together.
+        """
         for key in keys:
             self._asked[key] = (0, now_ms + self.after_ms + self._backoff.delay_ms(1, key[0]))
 
@@ -73,7 +80,11 @@ class InDoubtTracker:
             self._asked.pop(key, None)
 
     def remove_unless_refreshed(self, key: Key) -> None:
-        """Remove a due step that had no row; a later execution may have given it one since."""
+        """Stop tracking a step that had no row when its inquiry was due.
+
+        A step that has been refreshed since then is kept, because a later execution may have
+        written a row for it.
+        """
         self._asked.pop(key, None)
 
     def due(self, now_ms: int, keys_max: int) -> list[Key]:
@@ -86,8 +97,8 @@ class InDoubtTracker:
         for key in due:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1
-            # Wait at least half of the maximum delay, because full jitter could make it almost
-            # zero.
+            # Wait at least half of the maximum delay, because full jitter could make the delay
+            # almost zero.
             floor_ms = min(self._backoff.backoff_ms_max, self.after_ms << min(times - 1, 20)) // 2
             self._asked[key] = (
                 times,

@@ -1,6 +1,7 @@
 """Asks the shards for the decisions of steps that a service has held for too long.
 
-This finds the steps whose commit or rollback was lost. `in_doubt` decides when to ask.
+The inquiries find steps whose commit or rollback was lost. The `in_doubt` module decides when to
+ask.
 """
 
 import asyncio
@@ -20,12 +21,13 @@ from raytx.orchestrator.wire.messages import CommandBatch, Kind
 
 # The maximum number of rows in one call to the shards.
 INQUIRIES_MAX = 256
-# How many open steps are tracked from startup. The rest are read in pages, with a pause after each
-# page. They are tracked only if their flow is not asleep and fewer than `OVERDUE_MAX` steps are
-# overdue.
+# The number of open steps that are tracked from startup. Any further open steps are read in pages,
+# with a pause after each page. Such a step is tracked only if its flow is not asleep and fewer than
+# `OVERDUE_MAX` steps are overdue.
 RECOVERED_MAX = 1_024
 OVERDUE_MAX = 4_096
-# The sweep only finds steps whose commit or rollback was lost, so it must not slow down new work.
+# The pause keeps the sweep from slowing down new work. The sweep is not urgent, because it only
+# finds steps whose commit or rollback was lost.
 SWEEP_PAUSE_S = 0.5
 SWEEP_AGAIN_S = 60.0
 
@@ -36,7 +38,7 @@ class Inquirer:
     Args:
         calling: contains the steps whose external call is running.
         now_ms: a monotonic clock.
-        wake: tells an idle actor that it has steps to track again.
+        wake: notifies an idle actor that there are steps to track again.
     """
 
     def __init__(
@@ -56,13 +58,13 @@ class Inquirer:
         self._inquiry: asyncio.Task[None] | None = None
 
     def sweep_after(self, held: list[Key]) -> None:
-        """Start sweeping the remaining open steps, if `held` may be incomplete."""
+        """Start sweeping the open steps after `held`, if the store may have more of them."""
         if len(held) >= RECOVERED_MAX:
             self._parts.spawn(self._count_open_rows())
             self._parts.spawn(self._sweep_open_steps(held[-1]))
 
     def ask_if_due(self) -> None:
-        """Start an inquiry about the steps that are due, unless one is still running."""
+        """Start an inquiry about the steps that are due, unless an inquiry is still running."""
         if self._inquiry is None or self._inquiry.done():
             due = self._due()
             self._inquiry = self._parts.spawn(self._inquire_all(due)) if due else None
@@ -121,10 +123,10 @@ class Inquirer:
         self._parts.obey(answers)
 
     def _let_sleep(self, held: Iterable[Key], answers: list[CommandBatch]) -> list[Key]:
-        """Stop tracking the holds of sleeping flows, and return them.
+        """Stop tracking the steps of sleeping flows, and return those steps.
 
-        Their steps are in the log, so a shard will finish them without an inquiry. That does not
-        apply to lock rows, whose steps are not logged.
+        These steps are in the transaction log, so a shard will finish them without an inquiry.
+        Locking steps are not logged, so they remain tracked.
         """
         asleep = {transaction for batch in answers for transaction in batch.asleep}
         keys = [key for key in held if key[0] in asleep and self._compensates]
@@ -143,7 +145,7 @@ class Inquirer:
             )
 
     async def _sweep_open_steps(self, after: Key) -> None:
-        """Ask about the open steps that were too many to track from the start."""
+        """Ask about the open steps that did not fit into the tracker at startup."""
         newest = await self._parts.writer.result(self._store.tables.newest_transaction)
         await asyncio.sleep(self._in_doubt.after_ms / 1_000)
         start: Key | None = after
@@ -164,7 +166,10 @@ class Inquirer:
         return again
 
     async def _sweep_page(self, keys: list[Key]) -> bool:
-        """Ask about steps and track those not asleep; return False if the tracker is full."""
+        """Ask about a page of steps, and track those whose flow is not asleep.
+
+        Returns False if the steps could not be tracked because the tracker is full.
+        """
         self._parts.meter.inquiries += len(keys)
         held = self._runner.inquiries(keys)
         answers = await self._parts.owner.ask_holders(list(held.values()))

@@ -1,7 +1,7 @@
-"""A service's ledger: one row for each (transaction, step), and what each message does to it.
+"""A service's ledger, with one row per (transaction, step), and the rules for changing rows.
 
-`TABLE` has every transition. A message that it does not allow changes nothing.
-docs/explanation/protocol.md has the same table, generated from this one. All functions are pure.
+`TABLE` lists every transition. A message that `TABLE` does not allow changes nothing. The table in
+docs/explanation/protocol.md is generated from `TABLE`. All functions are pure.
 """
 
 from collections.abc import Collection
@@ -97,8 +97,8 @@ _COMMITTED, _ROLLED_BACK = RowState.COMMITTED, RowState.ROLLED_BACK
 _STORED_VOTE, _ASK_AGAIN = Action.STORED_VOTE, Action.ASK_AGAIN
 _YES, _NO, _ACK = Status.YES, Status.NO, Status.ACK
 
-# The actions for a transaction older than the watermark, which has ended and whose rows may have
-# been purged.
+# The actions for a transaction that is older than the watermark. Such a transaction has ended, and
+# its rows may have been purged.
 EXPIRED_TABLE: Final[dict[Kind, Action]] = {
     Kind.PREPARE: Action.EXPIRED,
     Kind.COMMIT: Action.ACK,
@@ -151,7 +151,7 @@ def decide(
     """Decide what a message does, given the row of its step.
 
     Rows of transactions that began before `watermark_ms` (Unix time) may have been purged, unless
-    they are `exempt`.
+    the transaction is `exempt`.
     """
     if row is None:
         if began_ms_of(command.transaction) < watermark_ms and command.transaction not in exempt:
@@ -200,7 +200,7 @@ def vote(command: Command, row: Row) -> Reply:
 
 
 def ack(command: Command, row: Row | None) -> Reply:
-    """Acknowledge a message; for a commit or perform, with the stored result."""
+    """Acknowledge a message. The reply to a commit or perform includes the stored result."""
     result = row.result if row is not None and command.kind is not _ROLLBACK else b""
     if result.startswith(BEGINS_EXACT):
         result = plain_result(result)
@@ -233,15 +233,18 @@ def fenced(command: Command) -> Reply:
 
 
 def asked(command: Command, now_ms: int) -> Row:
-    """Make the row that is durable before `ask_x` is called for a prepare.
+    """Make the ASKED row, which must be durable before `ask_x` is called for a prepare.
 
-    It tells a rollback that there may be an external effect to undo.
+    The row tells a later rollback that there may be an external effect to undo.
     """
     return _first(command, _ASKED, b"", now_ms)
 
 
 def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
-    """Build a message for an external call from the row's request; by default, a prepare."""
+    """Build the message for an external call from the request in a row.
+
+    By default, the message is a prepare.
+    """
     return Command(
         row.transaction, row.step, kind, command.attempt, command.epoch, row.operation, row.request
     )
@@ -256,7 +259,7 @@ def performed(command: Command, result: bytes, now_ms: int) -> Row:
 
 
 def refused(command: Command, code: str, message: str, now_ms: int) -> Row:
-    """Make the row of a refused step, from which a retried prepare gets the same answer."""
+    """Make the row of a refused step, so that a retried prepare gets the same refusal."""
     return _first(command, RowState.REFUSED, b"", now_ms, (code, message))
 
 
@@ -303,9 +306,10 @@ class Fence:
         self._raised: dict[int, int] = {}
 
     def see(self, partition: int, epoch: int) -> None:
-        """Raise the partition's epoch if this one is higher.
+        """Record an epoch if it is higher than the partition's current epoch.
 
-        `take_raised` returns the new epoch, which must be durable before any reply is sent.
+        `take_raised` then returns the new epoch. The caller must make the epoch durable before
+        sending any reply.
         """
         if epoch > self.epochs.get(partition, 0):
             self.epochs[partition] = self._raised[partition] = epoch

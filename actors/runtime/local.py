@@ -59,7 +59,8 @@ _STATE_NAMES = [state.name for state in RowState]
 class LocalService:
     """A `LocalParticipant`: one process of a service, with its ledger in a journal.
 
-    For a `SqlService`, `open_tables` must return tables that also lend it a database connection.
+    For a `SqlService`, `open_tables` must return tables that also provide a database connection for
+    the handlers.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class LocalService:
         return self._mail(outcomes, now_ms)
 
     def answer(self, key: Key) -> None:
-        """Make a step's external call, unless a rollback or another answer came first."""
+        """Make a step's external call, unless the step was rolled back or already has an answer."""
         pending = self._calls.pending.get(key)
         if pending is None:
             return

@@ -3,12 +3,12 @@
 Transaction ids sort by age, so a smaller id is an older transaction. Only the methods for reports
 and repeated wounds iterate over all locks or all waiters.
 
-A waiter *claims* the one key that blocks it: no younger step may take that key in a conflicting
-mode, so a stream of readers cannot starve a writer. The waiter's other keys stay available, because
-otherwise one large order would block every order that shares an item with it. When the claimed key
-becomes free, the waiter may therefore be blocked by another key. After a bounded number of such
-*setbacks* it claims all its keys, and then waits only for older transactions and for the current
-holders, which it wounds.
+A waiter *claims* the one key that blocks it. No younger step may take a claimed key in a
+conflicting mode, so a stream of readers cannot starve a writer. The waiter's other keys stay
+available, because otherwise one large order would block every order that shares an item with the
+large one. When the claimed key becomes free, the waiter may therefore be blocked by another key.
+This is called a *setback*. After a bounded number of setbacks, the waiter claims all its keys. It
+then waits only for older transactions and for the current holders, and it wounds those holders.
 """
 
 from __future__ import annotations
@@ -24,15 +24,17 @@ import msgspec
 from raytx.actors.runtime.ledger import Key, Row
 from raytx.orchestrator.wire.messages import LockWait
 
-# Modes are bit flags. Holding both weaker modes excludes all other transactions, as EXCLUSIVE does.
+# Modes are bit flags. A transaction that holds both of the weaker modes excludes all other
+# transactions, as if it held EXCLUSIVE.
 SHARED: Final = 1
 INSERT: Final = 2
 EXCLUSIVE: Final = SHARED | INSERT
-# This lock key represents the set of all keys. Iteration reads that set, and creating or deleting a
-# key changes it.
+# This lock key represents the set of all keys. Iteration reads the set, and creating or deleting a
+# key changes the set.
 KEY_SET: Final = None
-# A waiter tolerates as many setbacks as there are waiters, but at least this many. With a fixed
-# limit, all waiters in a long queue would reach it, and would then run strictly one at a time.
+# A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
+# were fixed, all waiters in a long queue would reach the limit, and would then run strictly one at
+# a time.
 SETBACKS_MIN: Final = 8
 
 LockKey = str | None
@@ -49,7 +51,7 @@ def conflict(mode: int, other: int) -> bool:
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The yes vote of a locking step, stored as msgpack in the `data` column of table `locks`."""
 
-    # The step's PREPARED row. It is written to the ledger at the commit or the final rollback.
+    # The step's PREPARED row, which is written to the ledger at the commit or the final rollback.
     row: Row
     execution: int
     # The order in which this step ran within its transaction.
@@ -68,20 +70,24 @@ class Waiter(msgspec.Struct, gc=False):
     work: Any
     # When the step began to wait, in Unix ms.
     since_ms: int
-    # The key that blocks this waiter, which is checked again only when that key is released.
+    # The key that blocks this waiter. The waiter is checked again only when this key is released.
     blocked_on: LockKey = None
     setbacks: int = 0
 
 
 class Contest(NamedTuple):
-    """A held key that other transactions wait for, and whether any of them is older."""
+    """A locked key that has waiters, and whether any waiter is older than the holder."""
 
     key: LockKey
     wounds: bool
 
 
 class _Queue:
-    """One key's waiters, oldest first: those that claim it (by mode), and those blocked on it."""
+    """The waiters of one key, oldest first.
+
+    The waiters that claim the key are listed by mode. The waiters that are blocked on the key are
+    listed separately.
+    """
 
     __slots__ = ("blocked", "by_mode")
 
@@ -101,8 +107,8 @@ class _Queue:
 class LockTable:
     """Lock rows and waiters, with the changes that are not durable yet.
 
-    The holders of a key never conflict with each other. If there are several, they all have the
-    same mode, so checking any one of them shows whether a request conflicts.
+    The holders of a key never conflict with each other. If a key has several holders, they all have
+    the same mode, so checking any one holder shows whether a request conflicts.
 
     Attributes:
         changed: the previous row of each step whose row has changed since `settle`.
@@ -185,7 +191,10 @@ class LockTable:
         return None
 
     def hold(self, lock: LockRow) -> None:
-        """Grant locks that have no `blocker`; the row replaces one of an earlier execution."""
+        """Grant a step's locks, for which `blocker` must have returned None.
+
+        The step's lock row replaces any row from an earlier execution.
+        """
         transaction, step = lock.row.transaction, lock.row.step
         if earlier := self._rows.get(transaction, _NOBODY).get(step):
             self._drop(transaction, [earlier])
@@ -218,13 +227,16 @@ class LockTable:
         self._unclaim(waiter)
 
     def set_back(self, waiter: Waiter, setbacks: int, blocked_on: LockKey) -> None:
-        """Record a setback: a queued waiter was retried, but is blocked again."""
+        """Record a setback, which means that a queued waiter was retried but is blocked again."""
         self._unclaim(waiter)
         waiter.setbacks, waiter.blocked_on = setbacks + 1, blocked_on
         self._claim(waiter)
 
     def unblocked(self) -> Iterator[Waiter]:
-        """Yield waiters that can get their locks, oldest first; run each before the next."""
+        """Yield the waiters that can get their locks, oldest first.
+
+        The caller must run each waiter before taking the next one.
+        """
         candidates: list[Key] = []
         while self._freed or candidates:
             while self._freed:
@@ -253,7 +265,7 @@ class LockTable:
         return found
 
     def settle(self) -> None:
-        """Clear the record of changes, which are now durable."""
+        """Clear the record of changes, once the changes are durable."""
         self.changed, self._waited = {}, {}
 
     def undone(self) -> LockTable:
@@ -266,7 +278,10 @@ class LockTable:
         return table
 
     def _blocker_of(self, transaction: str, key: LockKey, mode: int) -> str:
-        """Return a conflicting holder, or else an older waiter with a conflicting claim, or ""."""
+        """Return the transaction that blocks a lock request, or "" if there is none.
+
+        The blocker is a conflicting holder, or else an older waiter with a conflicting claim.
+        """
         holders = self._holders.get(key, _NOBODY)
         for holder, held in holders.items():
             if holder != transaction:
@@ -283,21 +298,21 @@ class LockTable:
     def _first_in_line(self, key: LockKey) -> list[Key]:
         """Return the waiters that a change to this key may have unblocked.
 
-        Waiters behind the oldest one want the same mode or a conflicting mode, so they wait until
-        it has left the queue.
+        The waiters behind the oldest waiter want either the same mode or a conflicting mode. They
+        therefore keep waiting until the oldest waiter has left the queue.
         """
         queue, holders = self._queues.get(key), self._holders.get(key, _NOBODY)
         if queue is None:
             return []
         if len(holders) != 1:
             return queue.blocked[:1]
-        # The sole holder may be waiting to upgrade its lock, queued behind steps that are waiting
-        # for it.
+        # The sole holder may be waiting to upgrade its lock. The holder is then queued behind steps
+        # that cannot run until it finishes.
         own = self.waiters_of(next(iter(holders))).values()
         return queue.blocked[:1] + [waiter.key for waiter in own]
 
     def _review(self, waiter: Waiter) -> bool:
-        """Return True if a waiter is unblocked; otherwise move it to the key that blocks it."""
+        """Return True if a waiter is unblocked. Otherwise, queue the waiter on its blocking key."""
         transaction = waiter.key[0]
         if self._blocker_of(transaction, waiter.blocked_on, waiter.modes[waiter.blocked_on]):
             return False

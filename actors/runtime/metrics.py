@@ -17,7 +17,7 @@ _KINDS, _STATUSES = list(Kind), list(Status)
 class ServiceMeter:
     """The counters of one service process; used from its event loop.
 
-    The caller updates `refused`, which counts refused connections by reason. `began_s` is the
+    The caller updates `refused`, which counts the refused connections by reason. `began_s` is the
     monotonic start time of the running batch.
     """
 
@@ -40,7 +40,7 @@ class ServiceMeter:
         pending: int,
         locking: SerializableRunner | None = None,
     ) -> dict[str, Any]:
-        """Return all metrics of a service. Without a store, report only that it is not serving."""
+        """Return a service's metrics. If there is no store, report only that it is not serving."""
         metrics, service = MetricsSnapshot(self.since_ms), self._service
         metrics.value("serving", int(store is not None))
         metrics.refused(self._refused)
@@ -49,7 +49,8 @@ class ServiceMeter:
         metrics.value("restarts", store.tables.restarts)
         metrics.value("epoch", store.tables.epoch)
         metrics.value("pending", pending, service=service)
-        # A locking step has no ledger row before its decision, and never belongs to a sleeper.
+        # A locking step has no ledger row before its decision, so count the tracked steps instead.
+        # All locking steps are tracked, because a sleeping flow has none.
         held = store.open_rows.count if locking is None else len(in_doubt)
         metrics.value("held", held, service=service)
         metrics.value("in_doubt", in_doubt.in_doubt, service=service)

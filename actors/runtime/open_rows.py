@@ -12,7 +12,7 @@ class OpenRows:
     A batch adjusts the count only for rows in the pages that have already been counted.
 
     Attributes:
-        count: the open rows up to `counted_to`.
+        count: the number of open rows up to `counted_to`.
         counted_to: the last key of the last page; None once all rows are counted.
     """
 
@@ -21,7 +21,7 @@ class OpenRows:
         self.counted_to: Key | None = ("", "")
 
     def add_page(self, keys: Sequence[Key], limit: int) -> None:
-        """Count the next page of open rows. A page shorter than its limit is the last."""
+        """Count the next page of open rows. A page with fewer rows than the limit is the last."""
         self.count += len(keys)
         self.counted_to = keys[-1] if len(keys) == limit else None
 

@@ -47,8 +47,8 @@ _STATE_AND_REQUEST = 2
 _NAME_RULE = "name may contain only lower-case letters, digits and _"
 _BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
 _HAS_YIELD = "contains a yield, but raytx does not iterate over handlers: use return instead"
-# For each kind of method that takes the state and a request: the error text for a bad name, and the
-# reason why it cannot be `async def`.
+# For each kind of method that takes the state and a request, this table has the error text for an
+# invalid name, and the reason why the method cannot be `async def`.
 _STATE_METHODS = {
     "query": (f"is not a query: a query's {_NAME_RULE}", "a query only reads the state"),
     "transact": (
@@ -56,22 +56,22 @@ _STATE_METHODS = {
         "a serializable service makes no external calls (move them to a Service)",
     ),
 }
-# A name that is at least this similar to an expected name counts as a misspelling of it; see
-# `difflib.SequenceMatcher.ratio`.
+# A name counts as a misspelling of an expected name if the two are at least this similar, as
+# measured by `difflib.SequenceMatcher.ratio`.
 _SIMILARITY_MIN = 0.8
 
 
 @dataclass(frozen=True, slots=True)
 class Refused(NoResult):
-    """A refusal for a business reason; a handler returns it instead of a result.
+    """A refusal for a business reason, which a handler returns instead of a result.
 
     A prepare that refuses aborts the transaction; a perform that refuses parks its step.
 
     Args:
-        code: a stable identifier such as OUT_OF_STOCK, at most 64 characters. It appears in the
-            outcome.
-        message: human-readable text. It is stored and displayed, so leave secrets out. It is
-            truncated to 1,000 characters.
+        code: a stable identifier such as OUT_OF_STOCK, at most 64 characters. The code appears in
+            the transaction's outcome.
+        message: human-readable text, which is truncated to 1,000 characters. The message is stored
+            and displayed, so leave secrets out.
 
     Raises:
         ValueError: the code is empty, too long or has control characters.
@@ -93,7 +93,7 @@ class Refused(NoResult):
 
 @dataclass(frozen=True, slots=True)
 class NotYet(NoResult):
-    """A handler's reply that it cannot decide yet. Nothing is written, and it is retried.
+    """A handler's reply that it cannot decide yet. Nothing is written, and the step is retried.
 
     Args:
         reason: shown to operators while the step waits.
@@ -119,12 +119,14 @@ class Call:
     """The identifiers that an `async def` handler receives instead of the state.
 
     Attributes:
-        key: identifies the step, as `TRANSACTION-STEP`. It is the same in all of the step's calls.
-        request_key: the idempotency key to send to the provider. It differs between prepare,
-            commit, rollback and perform, and stays the same across retries. The exception is a
-            rollback whose result is None: it must run again, so it gets a new key each time.
-        attempt: the attempt number, from 1. It restarts at 1 when a shard restarts, so attempt 1
-            may not be the first call.
+        key: identifies the step, as `TRANSACTION-STEP`. The key is the same in all of the step's
+            calls.
+        request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
+            perform each have their own key, which stays the same across retries. The exception is a
+            rollback that receives None as the result. Such a rollback gets a new key each time,
+            because the provider must execute it again.
+        attempt: the attempt number, from 1. Counting starts again when a shard restarts, so attempt
+            1 may not be the first call.
         transaction: the transaction's id.
         step: the step's name.
     """
@@ -137,7 +139,10 @@ class Call:
 
     @classmethod
     def of(cls, command: Command, *, undoes_unknown: bool = False) -> Call:
-        """Build the `Call` for a message, given whether it is a rollback with no result."""
+        """Build the `Call` for a message.
+
+        `undoes_unknown` marks the rollback of a prepare whose result is unknown.
+        """
         key = f"{command.transaction}-{command.step}"
         again = f"-{token_hex(4)}" if undoes_unknown else ""
         return cls(
@@ -160,8 +165,8 @@ class Operation:
     prepares: bool
     request: type[BaseModel]
     result: type[BaseModel]
-    # The prepare, perform or transact handler. It also receives the answer of `ask`, if there is
-    # one.
+    # The prepare, perform or transact handler. If the operation has an `ask`, this handler also
+    # receives the answer of `ask`.
     run: Callable[..., Any]
     commit: Callable[..., Any] | None = None
     rollback: Callable[..., Any] | None = None
@@ -169,7 +174,7 @@ class Operation:
     # Whether the handlers are `async def`, and take a `Call` instead of the state.
     is_async: bool = False
     call_ms_max: int = CALL_MS_MAX
-    # Whether it is a `transact_x`, which has no commit and no rollback.
+    # Whether the operation is a `transact_x`, which has no commit and no rollback.
     locks: bool = False
     # If the request is frozen, the commit can reuse the request object of its prepare.
     request_is_frozen: bool = field(init=False)
@@ -243,7 +248,7 @@ class Operation:
     def read_stored_request(self, payload: bytes) -> BaseModel:
         """Decode a request that was accepted before.
 
-        A date that had to be in the future at that time may now be in the past.
+        The request stays valid even if a date that had to be in the future has since passed.
         """
         request: BaseModel = self.request_codec.decode(payload)
         return request
@@ -257,7 +262,8 @@ class Operation:
         """Encode a result. A prepare's result is also decoded, for commit and rollback.
 
         Returns:
-            The encoded bytes, and the result of `read_result` for them (None for a perform).
+            The encoded result, and the value that `read_result` decodes from those bytes. For a
+            perform, the decoded value is None.
 
         Raises:
             TypeError: the value is not a result of this operation.
@@ -273,7 +279,10 @@ class Operation:
 
 
 def operation_names(cls: type) -> dict[str, str]:
-    """Find and check the operations of a class; each maps to "prepare", "perform" or "transact"."""
+    """Find and check the operations of a class.
+
+    The result maps each operation's name to "prepare", "perform" or "transact".
+    """
     found = _find_handlers(cls)
     if getattr(cls, "is_serializable", False) is True:
         return dict.fromkeys(_locking_operation_names(cls, found), "transact")
@@ -469,7 +478,7 @@ def names_after(cls: type, prefix: str) -> list[str]:
 
 
 def _check_complete(cls: type, name: str, have: set[str]) -> None:
-    """Reject an operation that lacks a method, or has one too many."""
+    """Reject an operation that lacks a required method, or has a method that is not allowed."""
     if "prepare" in have and "perform" in have:
         raise definition_error(
             cls,
@@ -506,7 +515,7 @@ def _is_async(cls: type, method: str) -> bool:
 
 
 def _check_method(cls: type, part: str, name: str, arguments: int, *, is_async: bool) -> None:
-    """Reject a handler of the wrong kind, or one that does not take `arguments` after self."""
+    """Reject a handler of the wrong kind, or with the wrong number of arguments after self."""
     method = f"{part}_{name}"
     function = _plain_method(cls, method)
     functions = list(_wrapped(function))
@@ -528,7 +537,10 @@ def _check_method(cls: type, part: str, name: str, arguments: int, *, is_async: 
 
 
 def _suggest_rename(cls: type, *names: str) -> str:
-    """Suggest renaming a member that may be a misspelling of one of these names, or return ""."""
+    """Return a hint to rename a member that looks like a misspelling of one of these names.
+
+    Returns "" if there is no such member.
+    """
     others = [
         member
         for member in dir(cls)
@@ -545,7 +557,7 @@ def _check_ran(returned: object) -> str:
     if not (inspect.isawaitable(returned) or isinstance(returned, _GENERATORS)):
         return ""
     if inspect.iscoroutine(returned):
-        # Close it, or Python would warn that the coroutine was never awaited.
+        # Close the coroutine, or Python would warn that it was never awaited.
         returned.close()
     return (
         f"returned a {type(returned).__name__} and did nothing: "
@@ -610,7 +622,10 @@ def _first_argument(function: Any) -> inspect.Parameter | None:
 
 
 def _is_call(argument: inspect.Parameter) -> bool:
-    """Whether an argument is annotated as `Call`. One merely named `call` may be the state."""
+    """Whether an argument is annotated as `Call`.
+
+    The name is not enough, because an argument named `call` may still receive the state.
+    """
     hint = argument.annotation
     hint = getattr(hint, "__forward_arg__", hint)
     hint = hint if isinstance(hint, str) else getattr(hint, "__name__", "")
@@ -654,8 +669,8 @@ def _check_arguments(cls: type, method: str, name: str, function: Any, arguments
                 method,
                 f"must take {parameter.name!r} as a positional argument: drop the * before it",
             )
-    # A decorator that uses `functools.wraps` reports the wrapped function's signature, so check its
-    # own signature too.
+    # A decorator that uses `functools.wraps` reports the wrapped function's signature, so also
+    # check the signature of the wrapper itself.
     try:
         signature_of(function, follow_wrapped=False).bind(*[None] * (arguments + 1))
     except TypeError as error:

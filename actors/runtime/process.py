@@ -1,4 +1,4 @@
-"""How a service's actor loads its app and opens its database; the simulator replaces this."""
+"""Loads a service's app and opens its database. The simulator replaces this module's class."""
 
 from collections.abc import Mapping
 
@@ -32,12 +32,15 @@ class ServiceProcess(Process):
 
         Raises:
             StoreError: the disk or the database server failed; the caller may retry.
-            DefiniteError: the database is refused.
+            DefiniteError: raytx refuses to use the database.
         """
         return Store(tables_of(service, spec))
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
-        """Load the quarantine from the last process's crash marks; None if it never crashed."""
+        """Load the quarantine from the previous process's crash marks.
+
+        Returns None if the service has never crashed.
+        """
         marks = place_at(spec.data_dir).path / "marks" / spec.name
         return Quarantine.open(spec.name, store, spec.run, marks)
 

@@ -1,4 +1,4 @@
-"""Tracks whether an external provider is available, from the calls of `async def` handlers."""
+"""Tracks whether an external provider is available, judging by the calls of async handlers."""
 
 import errno
 import socket
@@ -56,8 +56,8 @@ class Provider:
     The breaker opens when the calls of several transactions fail in a row because the provider is
     unreachable, times out or answers with a status of 500 or more. Commits and rollbacks continue,
     and a few new prepares probe whether the provider has recovered. Other new prepares wait for
-    those probes, because the failures may have been specific to individual requests. They are
-    refused only while the probes keep failing too.
+    those probes, because the failures may have been specific to individual requests. The waiting
+    prepares are refused only while the probes keep failing too.
 
     If one transaction keeps failing while others succeed, the provider may just be replaying a
     stored error. That transaction's failures therefore count only until the next successful call.
@@ -94,14 +94,15 @@ class Provider:
         return self._breaker.may_begin(self._now_ms())
 
     def answered(self) -> None:
-        """Record a call that returned, or failed for a reason unrelated to availability."""
+        """Record that the provider was available for a call, even if the call failed otherwise."""
         self._answers += 1
         self._failed_probes = 0
         self._breaker.on_good_answer(self._now_ms())
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
         if _is_replay(error) or _is_replay(error.__cause__):
-            # A replayed answer says nothing about the provider's current state.
+            # The provider has only replayed a stored answer, which does not show whether it is
+            # healthy now.
             return
         if not is_unreachable(error):
             self.answered()
@@ -157,7 +158,7 @@ def _is_unreachable(error: BaseException | None) -> bool:
 
 
 def _is_replay(error: BaseException | None) -> bool:
-    """Whether the provider has marked its answer as the one stored for an idempotency key."""
+    """Whether the provider has marked its answer as a replay for a known idempotency key."""
     for one in (error, _attribute(error, "response")):
         headers = _attribute(one, "headers")
         if isinstance(headers, Mapping | Message) and any(

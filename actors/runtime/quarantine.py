@@ -1,14 +1,16 @@
-"""Finds the step or query whose code crashes or hangs a service, and stops running it.
+"""Finds the step or query that crashes or hangs a service, and stops running that code.
 
-After a restart, the service writes a mark for each message while the app's code handles it. If the
-next process finds a mark, it records a crash against that step in the store. After `CRASHES_MAX`
-crashes the step is quarantined: the service refuses it with E_QUARANTINED, so that its shard aborts
-the transaction or parks the step. An operator's retry or a new run of the deployment lets the step
-run again, and one more crash puts it back in quarantine.
+After a restart, the service writes a mark for each message while the app's code handles the
+message. If the next process finds a mark, that process records a crash against the marked step in
+the store. After `CRASHES_MAX` crashes the step is quarantined. The service then refuses the step
+with E_QUARANTINED, so that the shard aborts the transaction or parks the step. An operator's retry
+or a new run of the deployment lets the step run again, and one more crash puts it back in
+quarantine.
 
-An external kill may also leave a mark, but rarely for the same step repeatedly. A mark is set only
-while the step's own code executes, not while it awaits or waits for its batch, and a final reply
-resets the count. A service that has never crashed has no quarantine.
+A process that is killed from outside may also leave a mark, but rarely for the same step
+repeatedly. A mark is set only while the step's own code executes, not while the step awaits
+something or waits for its batch. A final reply resets the step's crash count. A service that has
+never crashed has no quarantine.
 """
 
 from __future__ import annotations
@@ -35,12 +37,12 @@ from raytx.orchestrator.user_code import is_app_error
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Command, Kind, QueryRequest, Reply, Status
 
-# Each slot starts with one byte for the length of its content, which is 0 if it is empty. The first
-# slot holds the id of the deployment's run.
+# Each slot starts with one byte that gives the length of the slot's content, or 0 for an empty
+# slot. The first slot holds the id of the deployment's run.
 _SLOT_BYTES: Final = 256
 
 CRASHES_MAX: Final = 3
-# The message for which the current task makes an external call. Child tasks inherit it.
+# The message for which the current task makes an external call. Child tasks inherit this variable.
 CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
 
 _META: Final = "suspects"
@@ -51,7 +53,7 @@ T = TypeVar("T")
 
 
 class Lane(IntEnum):
-    """A thread that runs the app's code; the value is the offset of its slot."""
+    """A thread that runs the app's code. The enum value is the offset of the thread's slot."""
 
     BATCHES = _SLOT_BYTES
     CALLS = 2 * _SLOT_BYTES
@@ -80,15 +82,16 @@ class CrashMarks:
     """Reads the marks that the previous process left (`found`), and starts a new file.
 
     The file is memory-mapped, so a mark needs no system call and survives any exit of the process.
-    It does not survive a machine failure, but handlers do not cause those. Marks from another `run`
-    were left by a shutdown, and are ignored. Raises `OSError` if the file cannot be created.
+    A mark does not survive a machine failure, but handlers do not cause machine failures. Marks
+    from another `run` are ignored, because they were left by a shutdown. Raises `OSError` if the
+    file cannot be created.
     """
 
     def __init__(self, path: Path, run: str) -> None:
         header = run.encode()[:_SLOT_BYTES].ljust(_SLOT_BYTES, b"\0")
         self.found = _read(path, header)
-        # Replace the file, so that a predecessor that is merely suspended keeps writing to the old
-        # one.
+        # Replace the file instead of overwriting it. If the previous process is merely suspended,
+        # it then keeps writing to the old file.
         path.unlink(missing_ok=True)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(0o600)
@@ -127,7 +130,8 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         mark: the mark of the latest crash.
         crashes: the number of crashes.
-        run: the deployment's run at the latest crash; "" once an operator has retried the step.
+        run: the id of the deployment's run in which the latest crash happened, or "" once an
+            operator has retried the step.
     """
 
     mark: Mark
@@ -141,7 +145,7 @@ class Quarantine:
     def __init__(self, service: str, store: Store, run: str, marks: CrashMarks) -> None:
         self._service, self._store, self._run, self._marks = service, store, run, marks
         self._suspects = _stored_suspects(store, run)
-        # Only one suspect runs at a time, so that a crash never counts against two of them.
+        # Only one suspect runs at a time, so that one crash never counts against two suspects.
         self._alone = threading.Lock()
         for mark in marks.found:
             self._count_crash(mark)
@@ -150,7 +154,10 @@ class Quarantine:
 
     @classmethod
     def open(cls, service: str, store: Store, run: str, path: Path) -> Quarantine | None:
-        """Load the marks that the last process left at this path; None if it never crashed."""
+        """Load the marks that the previous process left at this path.
+
+        Returns None if the service has never crashed.
+        """
         if not store.tables.restarts and not _stored_suspects(store, run):
             return None
         try:
@@ -161,7 +168,10 @@ class Quarantine:
         return cls(service, store, run, marks)
 
     def refusal(self, mark: Mark, *, retried: bool = False) -> str:
-        """Return why a message must not run, or "". `retried` marks an operator's retry."""
+        """Return the reason why a message must not run, or "" if it may run.
+
+        `retried` says that an operator has retried the step.
+        """
         key = (mark.transaction, mark.step)
         suspect = self._suspects.get(key)
         if (
@@ -177,7 +187,7 @@ class Quarantine:
         return self._describe(suspect)
 
     def run(self, lane: Lane, mark: Mark, code: Callable[..., T], *arguments: Any) -> T:
-        """Call the app's code with the mark set."""
+        """Call the app's code while the crash mark is set."""
         if self._suspects and (mark.transaction, mark.step) in self._suspects:
             with self._alone:
                 return self._run_marked(lane, mark, code, arguments)
@@ -232,7 +242,8 @@ class Quarantine:
         try:
             result = code(*arguments)
         except BaseException as error:
-            # Any other error makes the process exit, so keep the mark to count it as a crash.
+            # Any other error makes the process exit, so keep the mark in order to count the exit as
+            # a crash.
             if is_app_error(error) or (
                 lane is Lane.CALLS and isinstance(error, asyncio.CancelledError)
             ):
@@ -307,7 +318,10 @@ class _MarkedCoroutine(Coroutine[Any, Any, Any]):
 
 
 def _stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
-    """Load the suspects, except queries from another run and expired transactions."""
+    """Load the stored suspects.
+
+    Queries from another run and steps of expired transactions are left out.
+    """
     stored: list[Suspect] = []
     # If the data is damaged, only crash counts are lost, and further crashes will restore them.
     with suppress(msgspec.DecodeError):

@@ -21,7 +21,7 @@ from raytx.orchestrator.values.redaction import redact
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """One query, bound to its service; `name` is without `query_`."""
+    """One query, bound to its service. `name` omits the prefix `query_`."""
 
     name: str
     request: type[BaseModel]
@@ -41,7 +41,9 @@ class Query:
         raise invalid_input(f"{self.name}: {problem}")
 
     def ask(self, state: State, request: BaseModel) -> tuple[Any, bytes]:
-        """Run the query, and return its answer and the encoded answer (b"" for a `Refused`).
+        """Run the query, and return its answer both as a value and encoded.
+
+        The encoding of a `Refused` is b"".
 
         Raises:
             TypeError: the query's return value does not match its annotation.
@@ -69,8 +71,9 @@ class Query:
         """Answer an encoded request, and return the encoded answer.
 
         Raises:
-            DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; E_SERVICE_ERROR, with file and line, if
-                the query raised; E_NOT_READY if the database failed; the code of a `Refused`.
+            DefiniteError: E_INVALID_INPUT or E_TOO_LARGE; E_SERVICE_ERROR, with the file and line,
+                if the query raised an exception; E_NOT_READY if the database failed; or the
+                refusal's code if the query returned a `Refused`.
         """
         context = fresh_context()
         request = context.run(self.read_request, payload)
@@ -88,7 +91,10 @@ class Query:
 
 
 def failed_read(what: str, error: BaseException) -> DefiniteError:
-    """Report an exception from app code that only reads; clients retry if the store raised it."""
+    """Make the error for an exception from app code that only reads.
+
+    If the exception came from the store, the error tells clients to retry.
+    """
     if isinstance(error, StoreError | SupersededError):
         problem = f"the service cannot read its database: {clipped(redact(str(error)))}"
         return DefiniteError(ErrorCode.NOT_READY, problem)
@@ -98,8 +104,8 @@ def failed_read(what: str, error: BaseException) -> DefiniteError:
 class Queries(dict[str, Query]):
     """The queries of a service by name.
 
-    A method named `query_x` may just be a helper. If it is not a valid query, that is an error only
-    when a client calls it. `misfits` stores these errors.
+    A method named `query_x` may just be a helper. A method that is not a valid query therefore
+    causes an error only when a client calls it. `misfits` stores these errors.
     """
 
     def __init__(self) -> None:
@@ -120,7 +126,10 @@ def bind_queries(service: object) -> Queries:
 
 @lru_cache(maxsize=256)
 def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
-    """Check a query's signature; cached, since `raytx test` starts a service thousands of times."""
+    """Check a query's signature.
+
+    The result is cached, because `raytx test` starts a service thousands of times.
+    """
     check_state_method(cls, f"query_{name}")
     return models_of(cls, f"query_{name}", "answer", (Refused,))
 
@@ -129,8 +138,9 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
     """Return a query by its name.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT if there is no such query, listing the existing ones;
-            E_SERVICE_DEFINITION if the method is not a valid query, explaining how to fix it.
+        DefiniteError: E_INVALID_INPUT if there is no such query (the message lists the existing
+            queries); E_SERVICE_DEFINITION if the method is not a valid query (the message explains
+            how to fix the method).
     """
     found = queries.get(name)
     if found is None:

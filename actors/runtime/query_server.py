@@ -1,4 +1,4 @@
-"""Answers a service's queries between its batches, so that they see only committed data."""
+"""Answers a service's queries between batches, so that queries see only committed data."""
 
 import asyncio
 import time
@@ -24,11 +24,12 @@ from raytx.orchestrator.wire.messages import Position, QueryReply, QueryRequest
 # The maximum number of queued queries, across all clients.
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
-# A query that takes longer than this is interrupted, because batches are waiting for it.
+# A query that takes longer than this is interrupted, because it holds up the batches.
 QUERY_S_MAX = 1.0
 # After queries have run for this long, a waiting batch runs before the next query.
 TURN_S = 0.005
-# A snapshot has more queries, so it needs a longer time slice to finish while writes continue.
+# A snapshot has more queries than a plain call, so it gets a longer time slice. Otherwise it might
+# not finish while writes continue.
 SNAPSHOT_TURNS = 4
 # One call answers at most this many of a snapshot's queries, within about this time. The client
 # then asks for the rest, so that a snapshot neither fills the queue nor exceeds the call's timeout.
@@ -41,7 +42,7 @@ _FULL = (ErrorCode.NOT_READY, "the answer is full")
 
 
 class SnapshotAt(NamedTuple):
-    """The position of a snapshot, and a function that makes its view in the writer."""
+    """The position of a snapshot, and a function that builds the view in the writer's thread."""
 
     position: Position
     make_view: Callable[[], View]
@@ -54,7 +55,7 @@ class _Call:
     queries: Sequence[QueryRequest]
     snapshot: SnapshotAt | None
     done: asyncio.Future[None]
-    # The loop time after which the call returns with the replies that it has so far.
+    # The loop time after which the call returns, even if only some of its replies are ready.
     until_s: float = inf
     view: View | None = None
     # The error code and message, if the view could not be built.
@@ -82,8 +83,8 @@ class QueryServer:
         self._service, self._queries = service, queries
         self._store, self._writer, self._quarantine = store, writer, quarantine
         self._calls: deque[_Call] = deque()
-        # The views of snapshots that have more parts, with their expiry timers, by history and
-        # sequence.
+        # The views of snapshots whose remaining parts have not been requested yet, each with its
+        # expiry timer. The key is (history, sequence).
         self._kept: dict[tuple[str, int], tuple[View, asyncio.TimerHandle]] = {}
         self._waiting = 0
         self._running = False
@@ -168,7 +169,10 @@ class QueryServer:
             self._answer_call(call, state, until_s)
 
     def _finished(self, view: View) -> View:
-        """Run a view's handlers first, so that no query is blamed if they hang or crash."""
+        """Run the commit and rollback handlers of a view, and return the view.
+
+        The handlers run before any query, so that no query is blamed if a handler hangs or crashes.
+        """
         finished = self._limit.run(partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler.

@@ -1,7 +1,8 @@
 """Runs the batches of a serializable service: a step runs first, and then takes its locks.
 
-A yes vote is a lock row with the step's buffered writes. A commit applies the rows of the decided
-execution without calling the app's code. Only then does a step get a ledger row.
+A yes vote is stored as a lock row that contains the step's buffered writes. A commit applies the
+lock rows of the decided execution without calling the app's code. A step gets a ledger row only at
+that point.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -67,7 +68,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SerializableRunner(BatchRunner):
-    """Runs the batches of a `SerializableService`; `locks` is rebuilt from the stored rows."""
+    """Runs the batches of a `SerializableService`. `locks` is rebuilt from the stored lock rows."""
 
     locks: LockTable
 
@@ -114,11 +115,17 @@ class SerializableRunner(BatchRunner):
         return self._inquiries(self.locks.take_wounds())
 
     def repeated_wounds(self) -> list[Inquiry]:
-        """Return inquiries about all blocking holders, wounding the younger ones."""
+        """Return an inquiry about each lock holder that blocks a step.
+
+        The inquiry carries a wound if the holder is younger than the waiter.
+        """
         return self._inquiries(self.locks.in_the_way())
 
     def waits(self, limit: int) -> list[dict[str, Any]]:
-        """The oldest waiters, for the service's status; the key None is the set of all keys."""
+        """List the oldest lock waiters, for the service's status.
+
+        A key of None stands for the set of all keys.
+        """
         found = []
         for waiter in nsmallest(limit, self.locks.waiters(), key=attrgetter("key")):
             transaction, step = waiter.key
@@ -128,7 +135,10 @@ class SerializableRunner(BatchRunner):
         return found
 
     def _inquiries(self, holders: Mapping[str, Contest]) -> list[Inquiry]:
-        """Return one inquiry per execution of a holder, as the answer covers all its rows."""
+        """Return one inquiry for each execution that holds locks.
+
+        One inquiry is enough, because the answer covers all lock rows of the execution.
+        """
         return [
             self._inquiry(lock, contest)
             for holder, contest in holders.items()
@@ -169,8 +179,8 @@ class SerializableRunner(BatchRunner):
             return ledger.fenced(command)
         reply = self._handle(waiter.work, batch, runs)
         if again := self.locks.waiters_of(command.transaction).get(command.step):
-            # The values have changed, and the step now needs other keys. Keep its original waiting
-            # time.
+            # The step read different values this time, and now needs other keys. Keep the time at
+            # which it first began to wait.
             again.since_ms = waiter.since_ms
             self.locks.set_back(again, waiter.setbacks, again.blocked_on)
         else:
@@ -188,7 +198,7 @@ class SerializableRunner(BatchRunner):
         return super()._handle(work, batch, runs)
 
     def _answer_known(self, work: Work) -> Reply | None:
-        """Answer a prepare whose step holds or awaits locks; return None if it has to run."""
+        """Answer a prepare whose step holds or awaits locks. Return None if the step must run."""
         command = work.command
         lock = self.locks.rows_of(command.transaction).get(command.step)
         waiter = self.locks.waiters_of(command.transaction).get(command.step)
@@ -213,7 +223,7 @@ class SerializableRunner(BatchRunner):
         return _waiting(command, blocker)
 
     def _transact(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
-        """Run a step, and vote if it can lock every key that it has used."""
+        """Run a step, and vote if every key that the step has used can be locked."""
         command = work.command
         operation, request = self._read(command, accepted=False)
         # A serializable operation makes an asynchronous call only to simulate latency.
@@ -223,8 +233,8 @@ class SerializableRunner(BatchRunner):
         try:
             result = used.run(operation, command, request, work.answer)
         except BaseException as error:
-            # Like a refusal, the exception may be caused by a value that another transaction is
-            # changing, so wait for the locks first.
+            # The exception may be caused by a value that another transaction is changing. So wait
+            # for the locks before reporting the exception, as is done for a refusal.
             if not is_fatal(error) and (reply := self._wait(work, used.modes(command), batch)):
                 return reply
             raise
@@ -257,15 +267,21 @@ class SerializableRunner(BatchRunner):
         return _waiting(command, blocker)
 
     def _refuse(self, command: Command, _batch: ServiceBatch, code: str, message: str) -> Reply:
-        """Refuse without a row, since a refusal holds no locks and may be superseded."""
+        """Refuse a step without writing a row.
+
+        A refused step holds no locks, and a later execution may supersede the refusal.
+        """
         return ledger.answer(command, Status.NO, code, message)
 
     def _commit(self, command: Command, batch: ServiceBatch) -> Reply:
-        """Apply all rows of the decided execution in the order in which they ran; drop the rest."""
+        """Apply the lock rows of the decided execution, in the order in which their steps ran.
+
+        The lock rows of all other executions are dropped.
+        """
         key = (command.transaction, command.step)
         own = self.locks.rows_of(command.transaction).get(command.step)
-        # Skip this check for an inquiry reply (attempt 0), which may concern a step that the
-        # decided execution does not have.
+        # Check that the decided execution has prepared this step. An inquiry reply (attempt 0) is
+        # exempt, because it may concern a step that the decided execution does not have.
         if command.attempt and (own is None or own.execution != command.execution):
             row, action = self._ledger_action(command, batch)
             if action is Action.VIOLATION:
@@ -277,7 +293,10 @@ class SerializableRunner(BatchRunner):
         return ledger.ack(command, batch.changed.get(key) or batch.loaded.get(key))
 
     def _rollback(self, command: Command, batch: ServiceBatch) -> Reply:
-        """Drop the rows up to an execution; only the final rollback leaves ledger rows."""
+        """Drop the lock rows of an execution and of all earlier ones.
+
+        Only the transaction's final rollback writes ledger rows.
+        """
         if 0 < command.execution < ALL_EXECUTIONS:
             self.locks.release(command.transaction, command.execution)
             return ledger.ack(command, None)
@@ -285,11 +304,11 @@ class SerializableRunner(BatchRunner):
         if action is Action.VIOLATION:
             return reply_for(action, row, command)
         dropped = self.locks.release(command.transaction, ALL_EXECUTIONS)
-        # An expired transaction needs no rows. They would be purged, and the watermark already
-        # rejects its late prepares.
+        # An expired transaction needs no ledger rows, because they would be purged and the
+        # watermark already rejects any late prepare.
         if not self._has_expired(command.transaction):
-            # An inquiry reply (attempt 0) names no operation, so leave the tombstone to the shard's
-            # own rollback, which follows.
+            # An inquiry reply (attempt 0) names no operation, so it cannot write a tombstone. The
+            # shard's own rollback follows, and writes the tombstone.
             if action is Action.TOMBSTONE and command.attempt:
                 batch.put(ledger.tombstone(command, batch.now_ms))
             for lock in dropped:
@@ -325,7 +344,10 @@ class KeysUsed:
     def run(
         self, operation: Operation, command: Command, request: BaseModel, answer: Any
     ) -> bytes | Refused:
-        """Run the handler and encode its result, since encoding may read the state too."""
+        """Run the handler and encode its result.
+
+        The result is encoded here because encoding may also read keys from the state.
+        """
         state = OperationState(self)
         try:
             result = operation.start(command, state, request, answer)
@@ -357,7 +379,7 @@ class KeysUsed:
             yield key, value
 
     def modes(self, command: Command, committed: BatchState | None = None) -> Modes:
-        """Return the locks that the step needs, or raise `RefusedRequest` if there are too many."""
+        """Return the locks that the step needs, or raise `RefusedRequest` if it needs too many."""
         modes = dict.fromkeys(self.reads, EXCLUSIVE) if command.exclusive else dict(self.reads)
         modes.update(dict.fromkeys(self.writes, EXCLUSIVE))
         self._check_count(modes)

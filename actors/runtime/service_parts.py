@@ -13,7 +13,7 @@ from raytx.orchestrator.wire.messages import CommandBatch
 
 @dataclass(frozen=True, slots=True)
 class ServiceParts:
-    """Shared by `Inquirer` and `WoundSender`, which both ask shards about open steps.
+    """The parts that `Inquirer` and `WoundSender` both use to ask shards about open steps.
 
     Args:
         owner: reaches the shard that owns a transaction.

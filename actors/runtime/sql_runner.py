@@ -28,14 +28,15 @@ from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
 from raytx.orchestrator.user_code import describe_failure
 from raytx.orchestrator.wire.messages import Reply, Status
 
-# After a lock wait times out, steps stop waiting for locks for this multiple of `lock_timeout_ms`.
+# After a lock wait times out, steps do not wait for locks for a while. That period is
+# `lock_timeout_ms` times this factor.
 NO_WAIT_FACTOR: Final = 10
 # The shortest possible `lock_timeout`, since 0 disables the timeout.
 NO_WAIT_MS: Final = 1
 # If the connection is lost this many times during one step, that step is assumed to be the cause.
 LOSSES_MAX: Final = 2
-# This is below the query time limit, so that the server cancels a slow statement before the
-# connection has to be closed.
+# This timeout is shorter than the query time limit, so that the server cancels a slow statement
+# before the connection has to be closed.
 QUERY_STATEMENT_MS_MAX: Final = int(QUERY_S_MAX * 900)
 
 
@@ -66,8 +67,8 @@ class SqlBatchRunner(BatchRunner):
         # ms.
         self._now_ms, self._no_wait_ms = 0, range(0)
         self._savepoint: _Savepoint | None = None
-        # How often the database transaction was lost during each step of this batch, and the steps
-        # that are therefore skipped.
+        # These two attributes count how often the database transaction was lost during each step of
+        # this batch, and list the steps that are skipped as a result.
         self._losses: Counter[Key] = Counter()
         self._left_out: dict[Key, Reply] = {}
 
@@ -84,8 +85,8 @@ class SqlBatchRunner(BatchRunner):
             except TransactionLostError:
                 self._store.rollback()
             if self._losses.total() == blamed:
-                # The commit failed. Pause, since it will keep failing while the server's disk is
-                # full.
+                # The commit failed. Pause before retrying, because commits will keep failing while
+                # the server's disk is full.
                 time.sleep(pause_s)
                 pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
             self.reload_epochs()
@@ -164,7 +165,10 @@ def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]
 
 
 def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
-    """The queries of a `SqlService`; each gets a read-only transaction instead of the state."""
+    """Return the queries of a `SqlService`.
+
+    Each query receives a read-only transaction instead of the state.
+    """
     statement_ms = min(service.statement_timeout_ms, QUERY_STATEMENT_MS_MAX)
     timeouts = Timeouts(service.lock_timeout_ms, statement_ms)
 
@@ -187,8 +191,8 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
 class _Savepoint(OperationState):
     """Takes the place of the state for one step of a `SqlService`.
 
-    `unsettled` is the database transaction, set from the moment a handler is called (`began_s`, in
-    monotonic time) until its writes are kept.
+    `unsettled` holds the database transaction from the moment a handler is called until the
+    handler's writes are kept. `began_s` is the monotonic time at which the handler was called.
     """
 
     def __init__(

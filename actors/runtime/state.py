@@ -1,4 +1,4 @@
-"""A service's state as its handlers see it. A handler's writes are kept only if it succeeds."""
+"""A service's state as its handlers see it. The writes of a failed handler are discarded."""
 
 from __future__ import annotations
 
@@ -25,20 +25,21 @@ _UNREAD: Final = b"\xc1"
 _BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 # Up to this many new keys are inserted into a sorted list one by one.
 _INSERTS_MAX = 64
-# A scan without a limit begins with a short page, because its caller may stop early.
+# A scan without a limit begins with a short page, because the caller may stop early.
 _PAGE_MIN, _PAGE_MAX = 16, 1_024
 
 # Keys with their encoded values, in key order.
 Items = Iterator[tuple[str, bytes]]
 # A function with the arguments of `State.scan`. The limit is only a hint, so the iterator continues
-# past it if the caller wants more.
+# past the limit if the caller wants more items.
 Scan = Callable[[str, str | None, int], Items]
 
 
 class State(MutableMapping[str, Any]):
     """A service's data: a mapping from text keys to values, iterated in key order.
 
-    Reading returns a copy, so assign a value to change it. Queries and audits cannot write.
+    Reading a key returns a copy of its value. To change the value, assign to the key. Queries and
+    audits cannot write.
     """
 
     __slots__ = ()
@@ -49,8 +50,8 @@ class State(MutableMapping[str, Any]):
         """Iterate over the keys that start with a prefix, with their values, in key order.
 
         Keys are ordered by code point, like Python's strings, so pad numbers with zeros. The cost
-        follows the number of items read, not the size of the state. A scan sees the writes that
-        were made before this call, and none that are made while it runs.
+        depends on the number of items read, not on the size of the state. A scan sees the writes
+        that were made before this call, but not the writes that are made during the iteration.
 
         Args:
             prefix: the text that the keys start with; by default, all keys are returned.
@@ -58,7 +59,7 @@ class State(MutableMapping[str, Any]):
             limit: the maximum number of items; by default, there is no limit.
 
         Raises:
-            TypeError, ValueError: an argument is invalid; the message names it.
+            TypeError, ValueError: an argument is invalid. The message names the argument.
         """
         prefix = _checked_bound("prefix", prefix)
         if after is not None:
@@ -87,7 +88,7 @@ def _checked_bound(name: str, text: object) -> str:
 
 
 def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Scan:
-    """Build a scan from a function that reads one page; pages grow as the caller reads on."""
+    """Build a scan from a function that reads one page. Each page is larger than the last."""
 
     def scan(prefix: str, after: str | None, limit: int) -> Items:
         size = _PAGE_MIN if limit == ALL_ROWS else max(min(limit, _PAGE_MAX), 1)
@@ -102,7 +103,7 @@ def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Sc
 
 
 def checked_key(key: object) -> str:
-    """Return a key as plain text, which for a `(str, Enum)` member is its value.
+    """Return a key as plain text. A `(str, Enum)` member is replaced by its value.
 
     Keys of any other type are rejected, because a database would treat 42 as "42" but a cache would
     not.
@@ -114,10 +115,10 @@ def checked_key(key: object) -> str:
 
 
 def encode_value(key: str, value: Any) -> bytes:
-    """Encode a value so that `decode_value` returns an equal one of the same type.
+    """Encode a value so that `decode_value` returns an equal value of the same type.
 
-    A model comes back as a dictionary of its fields. Raises `TypeError`, naming the key and a
-    remedy, for a value that could not be decoded.
+    A model is decoded as a dictionary of its fields. If a value could not be decoded again, this
+    function raises a `TypeError` that names the key and suggests a remedy.
     """
     try:
         return _encode(with_extensions(value))
@@ -126,7 +127,11 @@ def encode_value(key: str, value: Any) -> bytes:
 
 
 class Layer(Protocol):
-    """The data beneath an operation's state. `writes` overrides `stored`; None means absent."""
+    """The data on which an operation's state is based.
+
+    The values in `writes` override the values from `stored`. A value of None means that the key is
+    absent.
+    """
 
     writes: dict[str, bytes | None]
     key_length_max: int
@@ -145,8 +150,9 @@ class Layer(Protocol):
 class BatchState:
     """A `Layer`: the stored state, with the writes of one batch.
 
-    With `stored_scan`, `stored_keys` must be in order. Without it they are sorted on each use,
-    which suits only small amounts of data. No key is ever removed from `writes`.
+    If `stored_scan` is given, `stored_keys` must return the keys in order. Otherwise the keys are
+    sorted on each use, which suits only small amounts of data. No key is ever removed from
+    `writes`.
     """
 
     __slots__ = ("_index", "_stored_keys", "_stored_scan", "key_length_max", "stored", "writes")
@@ -181,7 +187,10 @@ class BatchState:
         return _overlaid(stored, self._written(prefix, after))
 
     def layered(self, writes: dict[str, bytes | None], index: list[str]) -> BatchState:
-        """Overlay more writes. `index` must be empty, or must belong to these writes."""
+        """Return a state that overlays this one with more writes.
+
+        `index` caches the sorted keys of `writes`. It must be empty or belong to the same `writes`.
+        """
         above = BatchState(self.value, self.keys, self.key_length_max, self.scan)
         above.writes, above._index = writes, index
         return above
@@ -193,7 +202,10 @@ class BatchState:
 def _writes_in_range(
     writes: dict[str, bytes | None], index: list[str], prefix: str, after: str | None
 ) -> Iterator[tuple[str, bytes | None]]:
-    """Yield the writes in a key range, in order. `index` caches their sorted keys between calls."""
+    """Yield the writes in a key range, in key order.
+
+    `index` caches the sorted keys of the writes between calls.
+    """
     new = list(islice(reversed(writes), len(writes) - len(index)))
     if len(new) > _INSERTS_MAX:
         index += new
@@ -213,7 +225,7 @@ def _in_range(keys: list[str], prefix: str, after: str | None) -> Iterator[str]:
 def _overlaid(
     below: Iterable[tuple[str, bytes | None]], writes: Iterable[tuple[str, bytes | None]]
 ) -> Items:
-    """Merge two sorted sequences; a write replaces or deletes the item with its key."""
+    """Merge sorted items and writes. A write replaces or deletes the item with the same key."""
     last = None
     for key, value in heapq.merge(writes, below, key=itemgetter(0)):
         if key != last and value is not None:
@@ -245,7 +257,7 @@ class QueryState(State):
         self._stored = BatchState(read, keys, ANY_LENGTH, scan)
 
     def end(self) -> None:
-        """Reject any further use, which would fall outside the query's view of the data."""
+        """Reject any further use of this state, because the query's view of the data has ended."""
         self.__class__ = _EndedQueryState
 
     def __getitem__(self, key: str) -> Any:
@@ -278,8 +290,8 @@ def _refuse_write(key: object) -> NoReturn:
 class OperationState(State):
     """The state as one operation sees it.
 
-    `merge` adds the operation's writes to the batch; otherwise they are discarded. Keys are text. A
-    value is copied when it is read and when it is assigned.
+    `merge` adds the operation's writes to the batch. If `merge` is not called, the writes are
+    discarded. Keys are text. A value is copied when it is read and when it is assigned.
     """
 
     __slots__ = ("_batch", "_index", "_stored", "_writes", "_written")
@@ -294,7 +306,7 @@ class OperationState(State):
         self._written.update(self._writes)
 
     def end(self) -> None:
-        """Refuse any further use, which no lock would cover."""
+        """Reject any further use of this state, because later accesses would not be locked."""
         self.__class__ = _EndedOperationState
 
     def __getitem__(self, key: str) -> Any:
@@ -335,8 +347,9 @@ class OperationState(State):
         except TypeError:
             packed = encode_value(key, value)
         else:
-            # msgpack packs a bytearray as bytes, but it needs an extension type to keep its type.
-            # Searching for the three markers is faster than a regular expression.
+            # msgpack packs a bytearray as bytes, so a bytearray needs an extension type in order to
+            # be decoded as a bytearray. Searching for each of the three binary markers is faster
+            # than using a regular expression.
             if _BIN_8 in packed or _BIN_16 in packed or _BIN_32 in packed:
                 packed = encode_value(key, value)
         self._writes[key] = packed
@@ -350,8 +363,8 @@ class OperationState(State):
         return _overlaid_keys(self._batch.keys(), self._own_writes("", None, ALL_ROWS))
 
     def clear(self) -> None:
-        # The inherited method is slow, because it would rescan all deleted keys to find each next
-        # key.
+        # The inherited `clear` is slow, because it would rescan all deleted keys every time it
+        # looks for the next key.
         for key in self:
             del self[key]
 
@@ -392,7 +405,11 @@ def refuse_late_use(*_: object) -> NoReturn:
 
 
 class _Ended:
-    """A state's class is switched to this when it ends, so that live states need no check."""
+    """Rejects all access to a state that has ended.
+
+    A state object is switched to this class when it ends, so that the methods of a live state need
+    not check whether it has ended.
+    """
 
     __slots__ = ()
     __getitem__ = __setitem__ = __delitem__ = __contains__ = __iter__ = refuse_late_use

@@ -1,8 +1,8 @@
-"""A service's store: its ledger, state and lock rows, and the highest epochs it has seen.
+"""A service's store, which holds the ledger, state, lock rows and highest known epochs.
 
-It adds checksums and caches to the tables of any engine. A batch is one write transaction: `begin`,
-reads, `write`, `commit`. The caches hold only committed data, because the process exits if a commit
-fails.
+The store adds checksums and caches to the tables of any database engine. A batch is one write
+transaction, which calls `begin`, reads, and then calls `write` and `commit`. The caches hold only
+committed data, because the process exits if a commit fails.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ NEW_IDS_MAX = 40_000
 READ_TRANSACTIONS_MAX = 10_000
 # How many state keys are read in one query.
 KEYS_PAGE = 1_000
-# How many values are read ahead at once. The cache must be able to keep them until the batch uses
-# them.
+# The maximum number of values that are read ahead at once. The cache must be large enough to keep
+# the values until the batch uses them.
 READ_AHEAD_MAX = 12_000
 # These members are cached, because looking them up for every row would be slower.
 _ASKED, _PREPARED = RowState.ASKED, RowState.PREPARED
@@ -62,8 +62,9 @@ class Retention(msgspec.Struct, frozen=True):
     def joined(self, watermark_ms: int, exempt: Iterable[str]) -> Retention:
         """Merge another sender's retention into this one; the newer watermark wins.
 
-        If the watermarks are equal, the exempt sets are combined. A transaction may begin below the
-        watermark if its shard's clock is behind, and the other shards learn of it only later.
+        If the watermarks are equal, the exempt sets are combined. This is needed because a shard
+        whose clock is behind may begin a transaction below the watermark, and the other shards
+        learn of that transaction only later.
         """
         if watermark_ms > self.watermark_ms:
             return Retention(watermark_ms, frozenset(exempt))
@@ -101,16 +102,17 @@ def lock_of(columns: Columns) -> LockRow | None:
 class Store:
     """A service's store, open for its only writer; used from one thread.
 
-    It owns and closes `tables`. Opening raises E_STORE_REFUSED, or a `StoreError` that can be
-    retried. Reads raise E_STORE_REFUSED if the data is damaged.
+    The store owns `tables`, and closes them. Opening the store raises E_STORE_REFUSED, or a
+    `StoreError` after which the caller may try again. Reads raise E_STORE_REFUSED if the data is
+    damaged.
     """
 
     def __init__(self, tables: ServiceTables) -> None:
         self.tables = tables
         self._values: LruCache[str, bytes | None] = LruCache(STATE_ENTRIES_MAX)
         self._prepared: LruCache[Key, Row | None] = LruCache(PREPARED_ROWS_MAX)
-        # The names of all stored steps of each transaction whose rows have been read. Without this
-        # cache, every step of a saga would reread the rows of all earlier steps.
+        # For each transaction whose rows have been read, the names of all its stored steps. Without
+        # this cache, every step of a saga would reread the rows of all earlier steps.
         self._steps: dict[str, set[str]] = {}
         self._guesser: KeyGuesser | None = None
         self._locks: Mapping[Key, LockRow | None] = {}
@@ -170,7 +172,7 @@ class Store:
         self.tables.rollback()
 
     def expect(self, requests: Iterable[bytes]) -> None:
-        """Record a batch's requests, so that a remote store can read their keys together."""
+        """Record a batch's requests, so that a remote store can prefetch the keys they need."""
         if self.tables.is_remote:
             self._guesser = KeyGuesser(requests)
 
@@ -231,7 +233,7 @@ class Store:
             start = page[-1] + "\0"
 
     def scan(self, prefix: str, after: str | None, limit: int) -> Items:
-        """See `state.Scan`. This fills the cache, since handlers often update scanned keys."""
+        """See `state.Scan`. Scanned values are cached, because handlers often update them."""
         return paged(self._cache_page)(prefix, after, limit)
 
     def scan_for_query(self, prefix: str, after: str | None, limit: int) -> Items:
@@ -244,7 +246,11 @@ class Store:
         values: Mapping[str, bytes | None],
         epochs: Mapping[int, int],
     ) -> None:
-        """Write the changes of a batch; `was` has the stored rows, and None deletes a key."""
+        """Write the changes of a batch.
+
+        `was` has the ledger rows as they were stored before the batch. A value of None deletes its
+        key.
+        """
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
@@ -300,13 +306,16 @@ class Store:
             self._prepared.forget(key)
 
     def retain(self, retention: Retention) -> bool:
-        """Store the retention and purge some rows; return whether that needs a commit."""
+        """Store the retention and purge some rows. Return whether a commit is needed."""
         self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
         purged = self.tables.purge(joined.watermark_ms, joined.exempt)
         return purged or joined is not self._stored_retention
 
     def save_meta(self, name: str, value: bytes) -> None:
-        """Commit a named value separately, unless the disk is full. See `commit` for errors."""
+        """Store a named metadata value in a separate commit, unless the disk is full.
+
+        The errors are the same as for `commit`.
+        """
         for _ in range(2):
             try:
                 self.tables.begin()
@@ -349,7 +358,7 @@ class Store:
         return self._checked(*rows[0]) if rows else None
 
     def _read_ahead(self, key: str, guesser: KeyGuesser) -> bytes | None:
-        """Read a value together with those that the rest of the batch will probably ask for."""
+        """Read a value, along with the values that the rest of the batch will probably need."""
         if len(key) > self.tables.key_length_max:
             return self._read_value(key)
         peek = self._values.peek

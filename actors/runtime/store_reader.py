@@ -1,4 +1,4 @@
-"""Reads a service's ledger rows and state, and audits them, whether or not it is running."""
+"""Reads and audits a service's ledger rows and state, whether or not the service is running."""
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
@@ -31,9 +31,10 @@ _MODE_NAMES = {SHARED: "shared", INSERT: "insert", EXCLUSIVE: "exclusive"}
 
 
 class StoreReader:
-    """A `LedgerReader` over one snapshot of a service's store, which it closes.
+    """A `LedgerReader` over one snapshot of a service's store. The reader closes the snapshot.
 
-    `audit` is the service's `Service.audit`; without it, only checksums are verified.
+    `audit` is the service's `Service.audit` method. If it is not given, only checksums are
+    verified.
     """
 
     def __init__(
@@ -43,7 +44,10 @@ class StoreReader:
         self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
-        """All rows, or those of one transaction, in id order; `audit` names the damaged ones."""
+        """Yield all ledger rows, or the rows of one transaction, in id order.
+
+        Damaged rows are reported by `audit`.
+        """
         return self._rows([]) if transaction is None else self.rows_of([transaction])
 
     def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
@@ -75,19 +79,22 @@ class StoreReader:
         return filter(None, map(ledger_row, rows))
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
-        """All lock rows, or one transaction's, in id order; `audit` names the damaged ones."""
+        """Yield all lock rows, or the lock rows of one transaction, in id order.
+
+        Damaged rows are reported by `audit`.
+        """
         rows = load_lock_rows(self._sql, None if transaction is None else [transaction])
         return filter(None, map(locked_step, rows))
 
     def state(self) -> State:
-        """The service's state, read on demand, until the reader is closed."""
+        """The service's state. It is read on demand, so use it before closing the reader."""
         return SnapshotState(self._sql)
 
     def epochs(self) -> dict[int, int]:
         return dict(self._sql.stream(f"SELECT partition, epoch FROM {self._sql.prefix}epochs"))
 
     def purged(self) -> bool:
-        """Whether rows were purged, so that the remaining ones do not add up to the state."""
+        """Whether rows were purged, in which case the remaining rows do not add up to the state."""
         return PURGED in self._sql.meta
 
     def audit(self) -> ServiceAudit:
@@ -220,7 +227,10 @@ def _plain_row(row: Row) -> LedgerRow:
 
 
 def _decode_if_valid(payload: bytes) -> Any:
-    """Decode plain data; a request that was refused because it is not msgpack stays as bytes."""
+    """Decode msgpack to plain data, or return the bytes unchanged if they are not msgpack.
+
+    The ledger has such bytes if a request was refused for its invalid encoding.
+    """
     try:
         return decode_with_types(payload)
     except msgspec.DecodeError:

@@ -1,4 +1,4 @@
-"""A service's spans: one for each message, from its arrival until its effect is durable."""
+"""A service's tracing spans. Each lasts from a message's arrival until its effect is durable."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -125,7 +125,7 @@ def open_service_spans(path: str, service: str, data_dir: Path) -> ServiceSpans 
 
 
 def _current(span: Span) -> Any:
-    """Make a span current, without recording exception texts, which may contain secrets."""
+    """Make a span current. Exception texts are not recorded, as they may contain secrets."""
     return trace.use_span(span, record_exception=False, set_status_on_exception=False)
 
 

@@ -1,7 +1,8 @@
 """A service's part in a snapshot: a view of its state at one position of the log.
 
-The service may be ahead of the position, so it keeps an undo log of its recent batches. It may also
-be behind, so the view commits the steps that are decided, and rolls back all other holds.
+The service may be ahead of the position, so it keeps an undo log of its recent batches. The service
+may also be behind the position, so the view commits the steps that were decided by then, and rolls
+back all other holds.
 """
 
 import asyncio
@@ -25,7 +26,8 @@ from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, 
 UNDO_MS: Final = 2_000
 # A service stops keeping an undo log after this time without a snapshot.
 UNDO_IDLE_S: Final = 60.0
-# The number of holds is limited, because each needs a handler call while transactions wait.
+# The number of holds in a view is limited, because each hold needs a handler call, during which
+# transactions must wait.
 HOLDS_MAX: Final = 10_000
 
 
@@ -44,7 +46,7 @@ class UndoLog:
     Attributes:
         history: the history id of the log's database, to which all stamps belong.
         floor: the lowest position that the undo log can restore.
-        views: the views in use, which keep their state for as long as they are needed.
+        views: the views in use. Each view keeps its state for as long as the view is needed.
         stamp: the running batch's stamp, which is the highest log sequence that any shard had
             reported.
     """
@@ -72,7 +74,7 @@ class UndoLog:
         )
 
     def back_to(self, position: Position) -> Before:
-        """Undo all batches, starting with the first whose stamp is above the position."""
+        """Return the data needed to undo every batch whose stamp is above the position."""
         found = Before({}, {}, {})
         for stamp, _, before in reversed(self._batches):
             if stamp <= position.sequence:
@@ -121,7 +123,10 @@ class Stamps:
         return self.undo
 
     async def _start(self) -> None:
-        """Start at the log's current position, which is at least as high as any earlier stamp."""
+        """Start the undo log at the transaction log's current position.
+
+        That position is at least as high as any earlier stamp.
+        """
         heard: dict[str, int] = {}
         self._heard = heard
         try:
@@ -146,8 +151,8 @@ class Stamps:
 class View:
     """The state at one position, on a scratch copy that later batches do not change.
 
-    Call `finish` before the next batch. `finished` lists the marks of the handlers that the view
-    has run under a quarantine.
+    Call `finish` before the next batch runs. If the service has a quarantine, `finished` lists the
+    crash marks of the handlers that the view has run.
 
     Raises:
         DefiniteError: E_EXPIRED (retry at a new position) or E_OVERLOADED.
@@ -182,7 +187,7 @@ class View:
         undo.views.add(self)
 
     def finish(self, quarantine: Quarantine | None) -> Self:
-        """Commit or roll back the holds; raises `DefiniteError` if a handler cannot."""
+        """Commit or roll back the holds. Raises `DefiniteError` if a handler fails to do so."""
         self._finish_holds(quarantine)
         return self
 
@@ -192,7 +197,10 @@ class View:
             self._scratch.writes.setdefault(key, value)
 
     def state(self) -> QueryState:
-        """Return the state, valid until the next batch; E_EXPIRED if the undo log stopped."""
+        """Return the view's state, which is valid until the next batch.
+
+        Raises E_EXPIRED if the undo log has been stopped.
+        """
         if not self._undo.is_valid:
             raise _expired(self._service)
         return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
@@ -224,7 +232,10 @@ class View:
                 self._scratch.writes.update(lock.writes)
 
     def _finish_holds(self, quarantine: Quarantine | None) -> None:
-        """Roll back newest first, then commit oldest first."""
+        """Roll back the undecided or aborted holds, and then commit the other holds.
+
+        Rollbacks run newest first, and commits run oldest first.
+        """
         commits = [(Kind.COMMIT, row) for row in self.holds if self._commits(row)]
         rollbacks = [(Kind.ROLLBACK, row) for row in reversed(self.holds) if not self._commits(row)]
         new_context = context_maker()

@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class _Skipping(selectors.DefaultSelector):
-    """Checks for events without waiting, and adds up the time that it has skipped."""
+    """A selector that checks for events without waiting, and adds up the time it has skipped."""
 
     skipped_s = 0.0
 

@@ -1,6 +1,7 @@
 """Sends the wounds of a serializable service to the shards.
 
-A wound asks a younger transaction to give up its locks, because an older one waits for them.
+A wound asks a younger transaction to give up its locks, because an older transaction is waiting for
+those locks.
 """
 
 from typing import Any
@@ -31,7 +32,10 @@ class WoundSender:
             self._parts.spawn(self._send_unsent())
 
     def repeat(self) -> None:
-        """Repeat the wounds and ask about every blocking holder, in case its shard has crashed."""
+        """Resend the wounds, and ask about every holder that blocks a step.
+
+        This is needed because a holder's shard may have crashed.
+        """
         if self._runner.locks.waiting:
             self._parts.spawn(self._repeat())
 

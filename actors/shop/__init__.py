@@ -4,10 +4,10 @@ An order reserves stock (inventory), holds money (payment) and creates a shipmen
 the commit the customer is notified (notification). Data directories of the first release name the
 app `actors.orders:app`.
 
-Card tokens: the transaction log stores an order's input, including the card processor's token. Only
-this merchant can use the token, and only at that processor. Log lines and `raytx show` redact it,
-and the payment service receives only its digest. An order that has a card number instead of a token
-is refused.
+The transaction log stores an order's input, including the card processor's token. Only this
+merchant can use the token, and only at that processor. Log lines and `raytx show` redact the token,
+and the payment service receives only a digest of the token. An order that has a card number instead
+of a token is refused.
 """
 
 import re
@@ -53,7 +53,7 @@ class PlaceOrder(Message):
     """
 
     order_id: Identifier
-    # This is also the id of the paying account.
+    # The customer's id is also the id of the paying account.
     customer: Identifier
     lines: Lines
     amount_minor: AmountMinor
@@ -88,9 +88,9 @@ class PlaceOrder(Message):
 class ReturnItems(Message):
     """A return of goods from an earlier order, with a refund.
 
-    `amount_minor` is the total refund, and no line is refunded for more than it cost. A return
-    without lines refunds only money, for example for a lost parcel. With `restock=False` the goods
-    are broken and do not go back into stock.
+    `amount_minor` is the total refund. The refund for a line cannot exceed what the line cost. A
+    return without lines refunds only money, for example for a lost parcel. `restock=False` means
+    that the goods are broken and do not go back into stock.
     """
 
     return_id: Identifier
@@ -243,8 +243,8 @@ place_order = Saga(
         Step(name="reserve", service="inventory", request=_reserve, compensation="release"),
         Step(name="authorize", service="payment", request=_authorize, compensation="void"),
         # This step needs only the result of `reserve`. It also waits for `authorize`, so that no
-        # shipment is created for an order that cannot be paid. That costs no time, because those
-        # two steps are prepared concurrently.
+        # shipment is created for an order that cannot be paid. The extra dependency costs no time,
+        # because `reserve` and `authorize` are prepared concurrently.
         Step(
             name="ship",
             service="shipping",
@@ -288,7 +288,10 @@ open_books = Saga(
 
 
 def _first_version(saga: Saga, step_name: str, *fields: str) -> Saga:
-    """Return version 1, which sends no costs to inventory; its open transactions still use it."""
+    """Return version 1 of a saga, which sends no costs to the inventory service.
+
+    Transactions that began with version 1 still need it in order to finish.
+    """
 
     def request(context: Context) -> Any:
         lines = [(line.sku, line.quantity) for line in context.input.lines]

@@ -1,11 +1,11 @@
 """The `cards` service, which charges customers' cards at an external payment provider.
 
-An order has two steps here: `authorize` calls the provider, and `record` stores the payment for
-later returns. A return claims its refund from that record, and `pay_back` requests the refund from
-the provider after the commit.
+An order has two steps at this service: `authorize` calls the provider, and `record` stores the
+payment for later returns. A return claims its refund from the stored payment, and `pay_back`
+requests the refund from the provider after the commit.
 
-State: `payment/<order id>` is HELD, then CAPTURED. It stores the provider's payment id and the
-amount claimed by refunds.
+State: `payment/<order id>` stores the provider's payment id and the amount claimed by refunds. The
+payment is first HELD, and then CAPTURED.
 """
 
 import time

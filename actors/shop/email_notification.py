@@ -29,11 +29,11 @@ from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent,
 from raytx.orchestrator.errors import config_error
 
 URL_VARIABLE, SENDER_VARIABLE = "RAYTX_SMTP_URL", "RAYTX_SMTP_FROM"
-# The timeout for each reply from the server. RFC 5321, 4.5.3.2.6, requires this long after the end
-# of the data, because a client that gives up earlier would resend a message that the server has
-# accepted.
+# The timeout for each reply from the server. RFC 5321, 4.5.3.2.6, requires a client to wait this
+# long after sending a message's data. A client that gave up earlier might resend a message that the
+# server has accepted.
 ANSWER_S_MAX = 600
-# The reply to QUIT does not affect the outcome, so the wait for it is short.
+# The reply to QUIT does not affect the outcome, so wait only briefly.
 QUIT_S_MAX = 2
 CONNECTIONS_MAX = 16
 # The default port of each URL scheme.
@@ -46,7 +46,8 @@ _LOCAL_PART = re.compile(rf'{_ATOM}(\.{_ATOM})*|"([^"\\]|\\.)+"')
 _DOMAIN = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*|\[[A-Za-z0-9.:]+\]")
 # Mail clients decode any text that starts with this prefix (RFC 2047).
 _ENCODED_WORD = "=?"
-# A line may have at most 998 characters, so longer subjects are encoded, which also folds them.
+# A line may have at most 998 characters. Longer subjects are therefore encoded, because encoding
+# also folds them into several lines.
 _PLAIN_SUBJECT_CHARS_MAX = 900
 
 
@@ -185,8 +186,8 @@ class EmailNotification(Notification):
     async def ask_send(self, request: EmailRequest) -> str | Refused:
         """Send the confirmation, and return its Message-ID, or "" if it was not sent.
 
-        A retry waits for a send that is still running. Otherwise it sends the message again, with
-        the same Message-ID.
+        If an earlier attempt is still sending the message, a retry waits for that attempt's result.
+        Otherwise the retry sends the message again, with the same Message-ID.
         """
         if not self.server:
             return ""
@@ -199,7 +200,7 @@ class EmailNotification(Notification):
         )
         return refused or request.message_id
 
-    # Unlike the base method, this one also receives the answer of `ask_send`.
+    # Unlike the base class's method, this override also receives the answer of `ask_send`.
     def perform_send(  # type: ignore[override]
         self, state: State, request: EmailRequest, answer: str | Refused
     ) -> Delivered | Refused:
@@ -216,7 +217,7 @@ class EmailNotification(Notification):
 
 
 class _Sends:
-    """The sends that are running, or whose result no attempt has collected yet.
+    """Tracks the e-mails that are being sent, and results that no attempt has collected yet.
 
     A send may outlast the attempt that started it, since `call_ms_max` is below `ANSWER_S_MAX`.
     """
@@ -230,7 +231,7 @@ class _Sends:
     async def run(
         self, server: MailServer, address: str, subject: str, text: str, message_id: str
     ) -> Refused | None:
-        """Start sending a message unless that is already in progress, and await the result."""
+        """Start sending a message unless it is already being sent, and await the result."""
         send = self._by_id.get(message_id)
         if send is None:
             send = self._by_id[message_id] = asyncio.get_running_loop().run_in_executor(
@@ -245,7 +246,10 @@ class _Sends:
 
 
 def _mailbox(address: str) -> str:
-    """Return the address with an ASCII domain (IDNA 2008), or "" unless it is one valid address."""
+    """Return an e-mail address with its domain converted to ASCII (IDNA 2008).
+
+    Returns "" unless the text is exactly one valid address.
+    """
     local_part, _, domain = address.strip().rpartition("@")
     try:
         domain = domain if domain.isascii() else idna.encode(domain, uts46=True).decode()
@@ -259,8 +263,8 @@ def _mailbox(address: str) -> str:
 def _message(sender: str, recipient: str, subject: str, text: str, message_id: str) -> bytes:
     """Encode a message. The result is pure ASCII unless an address has a non-ASCII local part.
 
-    The headers are written without `EmailMessage`, because it would decode encoded words in their
-    values, including line breaks.
+    The headers are written without `EmailMessage`, because that class would decode any encoded
+    words in the header values, and the decoded text could contain line breaks.
     """
     is_plain = subject.isascii() and subject.isprintable() and _ENCODED_WORD not in subject
     if not is_plain or len(subject) > _PLAIN_SUBJECT_CHARS_MAX:

@@ -1,6 +1,7 @@
 """Example orders, returns and opening balances, for `raytx test`, `raytx load` and other tests.
 
-Most of them commit. The rest are refused at various steps, so that every kind of rollback occurs.
+Most of the examples commit. The rest are refused at various steps, so that every kind of rollback
+occurs.
 """
 
 from typing import Any
@@ -54,7 +55,7 @@ def sample_order(number: int) -> dict[str, Any]:
 
 
 def sample_return(number: int) -> dict[str, Any]:
-    """Make an example return of one to three units of the order in `OPENING`."""
+    """Make an example return of one to three units from the order that `OPENING` places."""
     lines = [_line(RETURNED_SKU, 1 + number % 3)]
     return {
         "return_id": f"return-{number}",
@@ -66,7 +67,7 @@ def sample_return(number: int) -> dict[str, Any]:
 
 
 def sample_books(number: int) -> dict[str, Any]:
-    """Make an example input of `open_books`; every fourth one opens a new account."""
+    """Make an example input of `open_books`; every fourth input opens a new account."""
     skus = list(PRICES_MINOR)
     account = f"customer-{number % CUSTOMERS}" if number % 4 else f"customer-new-{number}"
     return {

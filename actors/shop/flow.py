@@ -1,7 +1,8 @@
 """The shop with its order written as a `Flow`, `raytx.actors.shop.flow:app`.
 
-The services, requests and results are the same as in `raytx.actors.shop:app`. As a flow, an order
-can also wait for a review. `serializable_app` is the equivalent for the serializable shop.
+The services, requests and results are the same as in `raytx.actors.shop:app`. Because an order is a
+flow here, it can also wait for a review. `serializable_app` is the same app with the services of
+the serializable shop.
 """
 
 from datetime import timedelta

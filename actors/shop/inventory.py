@@ -1,10 +1,10 @@
-"""The inventory service: stock is reserved at prepare, sold at commit, and taken back by returns.
+"""The inventory service, which reserves stock at prepare, sells it at commit, and takes returns.
 
 State: `sku/<SKU>` is [on hand, reserved, sold, returned, received] in units. Sold and returned are
 running totals that never decrease. `order/<order id>` is RESERVED at first, and then a dictionary:
 
 - `sold`, `claimed`, `broken`: units by SKU that were sold, returned to stock, or returned broken;
-- `returns`: ids of its returns;
+- `returns`: the ids of the order's returns;
 - `costs`: [quantity, minor units] of each line, by SKU; fees are under "";
 - `refunded`: minor units that were refunded, by SKU; fees are under "".
 
@@ -113,9 +113,9 @@ class Stock(Result):
 
 
 class SoldOrder(Result):
-    """The units of each SKU that an order has bought, and has returned or is returning.
+    """The units of each SKU that an order has bought, and the units claimed by its returns.
 
-    Both are empty while the stock is only reserved.
+    Both fields are empty while the stock is only reserved.
     """
 
     sold: dict[str, int]
@@ -186,7 +186,7 @@ class Inventory(Service):
     def prepare_restock(
         self, state: State, request: RestockRequest
     ) -> Restocked | Refused | NotYet:
-        """Claim the returned units from the order; they are added to the stock at commit."""
+        """Claim the returned units from the order. The units are added to the stock at commit."""
         order = state.get(f"order/{request.order_id}")
         if order is None:
             return _refuse_unknown(request.order_id)
@@ -316,7 +316,10 @@ def _refuse_unknown(order_id: str) -> Refused:
 
 
 def _refuse_shortage(state: State, units: Mapping[str, int]) -> Refused:
-    """Name the SKUs that are short. This second pass runs only for orders with a shortage."""
+    """Refuse an order, naming the SKUs that are short.
+
+    This function makes a second pass over the lines, which only orders with a shortage need.
+    """
     stock: dict[str, Any] = {sku: state.get(f"sku/{sku}") for sku in units}
     unknown = [sku for sku in units if stock[sku] is None]
     if unknown:
@@ -433,13 +436,19 @@ class _OrderSums:
 
 
 def _units_of(row: LedgerRow) -> Iterable[tuple[str, int]]:
-    """Return the units of a reservation or return by SKU, except broken goods (never restocked)."""
+    """Return the units of a reservation or return, by SKU.
+
+    Broken goods are left out, because they never go back into stock.
+    """
     lines: list[tuple[str, int]] = row.request["lines"]
     return lines if row.request.get("to_stock", True) else ()
 
 
 def _units_received(row: LedgerRow) -> Iterable[tuple[str, int]]:
-    """Return the received units by SKU. They count only after the commit, as nothing is held."""
+    """Return the received units by SKU.
+
+    The units count only after the commit, because the prepare holds nothing.
+    """
     lines = row.request["lines"] if row.state == COMMITTED else ()
     return [(line["sku"], line["quantity"]) for line in lines]
 

@@ -1,4 +1,4 @@
-"""The notification service: after the commit, it writes messages to the customer into an outbox.
+"""The notification service, which writes messages for customers to an outbox after the commit.
 
 State: `outbox/<order id>/<channel>` is [address, text], with one entry for each order and channel.
 A program that delivers these messages uses the entry's key as its idempotency key.
@@ -24,13 +24,13 @@ from raytx.actors.service import Service, State
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 EMAIL, SMS = "email", "sms"
-# The states of rows that have written messages. COMMITTED occurs in the serializable shop, where
-# this step commits together with its order.
+# The states of ledger rows whose step has written messages. COMMITTED occurs in the serializable
+# shop, where this step commits together with its order.
 _WRITTEN = (DONE, COMMITTED)
 
 
 class SendRequest(Message):
-    """Confirm an order by e-mail, and by SMS if it has a phone number."""
+    """Confirm an order by e-mail, and also by SMS if the order has a phone number."""
 
     order_id: Identifier
     tracking: ShortText
@@ -41,7 +41,10 @@ class SendRequest(Message):
 
 
 class Sent(Result):
-    """The channels for which this step wrote a message, excluding any that already had one."""
+    """The channels for which this step wrote a message.
+
+    Channels that already had a message for the order are not listed.
+    """
 
     channels: list[str]
 

@@ -1,8 +1,8 @@
 """The payment service: money is held at prepare, captured at commit, and given back by refunds.
 
 State: `account/<id>` stores the balance, holds and totals in minor units (see
-`raytx.actors.accounting`). `payment/<order id>` is HELD, then CAPTURED, and stores the amount
-claimed by refunds. Requests carry a digest of the card token, never the token itself.
+`raytx.actors.accounting`). `payment/<order id>` stores the amount claimed by refunds, and is first
+HELD and then CAPTURED. Requests carry a digest of the card token, never the token itself.
 """
 
 from collections import defaultdict
@@ -64,7 +64,7 @@ class Authorized(Result):
 
 
 class RefundRequest(Message):
-    """Refund all or part of a captured payment to its account."""
+    """Refund all or part of a captured payment to the account that paid."""
 
     order_id: Identifier
     return_id: Identifier
@@ -81,7 +81,10 @@ class Refunded(Result):
 
 
 class AccountLine(Message):
-    """A deposit that opens its account if necessary; `blocked` is changed only if given."""
+    """A deposit into one account, which is opened if it does not exist.
+
+    The deposit also sets the account's `blocked` flag, if `blocked` is given.
+    """
 
     account: Identifier
     amount_minor: AmountMinor

@@ -1,15 +1,16 @@
-"""Holds, captures, cancels and refunds card payments at a provider with Stripe's PaymentIntents.
+"""A client for Stripe's PaymentIntents API, which holds, captures, cancels and refunds payments.
 
 The design follows from https://docs.stripe.com/api/idempotent_requests:
 
-- A payment is first created, which does not charge the card, and then confirmed, which holds the
+- A payment is first created, which does not charge the card. It is then confirmed, which holds the
   money. The same idempotency key always returns the same payment. So if a payment's state is
-  unknown, it is created again and then cancelled, after which it can no longer be confirmed.
-- The provider forgets keys after 24 hours. A payment or refund that may be older is found by
-  searching for the key in its metadata.
+  unknown, the client repeats the create request and cancels the payment that it gets back. A
+  cancelled payment can no longer be confirmed.
+- The provider forgets keys after 24 hours. A payment or refund that may be older than that is found
+  by searching for the key in the metadata.
 - The provider stores every answer with its key, even a 500. Capture and cancel requests are sent
-  without a key, because a retry would get the stored 500 for a day. They take effect at most once
-  anyway.
+  without a key, because a retry would get the stored 500 for a day. These two requests take effect
+  at most once even without a key.
 - If the stored answer to creating a payment is a 500, no caller has learned the payment's id. The
   payment can never be confirmed, so there is nothing to cancel.
 """
@@ -43,9 +44,9 @@ if TYPE_CHECKING:
     import httpx2
 
 URL_VARIABLE, KEY_VARIABLE = "RAYTX_PAYMENT_URL", "RAYTX_PAYMENT_SECRET"
-# The version is pinned, because otherwise the account's default applies. Later versions reject
-# `payment_method_types`, and the parameters of an open payment cannot change, because its
-# idempotency key is bound to them.
+# The API version is pinned, because otherwise the account's default version applies. Later versions
+# reject `payment_method_types`. That parameter cannot be dropped for an open payment, because an
+# idempotency key is bound to the parameters of its first request.
 API_VERSION = "2026-08-26.dahlia"
 # How long to wait before the status of a pending refund is read again.
 REFUND_POLL_MS = 60_000
@@ -91,7 +92,8 @@ class PaymentIntents:
             raise config_error(f"set {URL_VARIABLE} to the payment provider's URL")
         parts = urlsplit(self._url if is_http_url(self._url) else "")
         is_private = parts.scheme == "https" or is_local_host(parts.hostname or "")
-        # The URL must not contain a login, because the secret key uses the Authorization header.
+        # The URL must not contain a login, because the Authorization header is needed for the
+        # secret key.
         if not is_private or "@" in parts.netloc:
             raise config_error(
                 f"{URL_VARIABLE} must begin with https:// and a host, without a password; "
@@ -142,7 +144,9 @@ class PaymentIntents:
     async def cancel_unknown(
         self, key: str, amount_minor: int, currency: str, *, is_old: bool
     ) -> None:
-        """Cancel this key's payment, if any, and ensure that it can never be confirmed.
+        """Cancel the payment with this idempotency key, so that it can never be confirmed.
+
+        The payment may or may not exist.
 
         `is_old` means that the provider may have forgotten the key.
         """
@@ -247,7 +251,7 @@ class PaymentIntents:
         asked: Mapping[str, Any] | None = None,
         key: str = "",
     ) -> Refused | None:
-        """Move a payment to a new state, which an earlier request may already have done."""
+        """Move a payment to the state `wanted`. An earlier request may already have done so."""
         found = await self._send(f"payment_intents/{payment}/{action}", asked or {}, key)
         error = found.get("error")
         now = (error.get("payment_intent") or {}) if error else found
@@ -266,7 +270,8 @@ class PaymentIntents:
             The provider's answer, which contains `error` if the request was refused.
 
         Raises:
-            UnknownEffectError: no answer shows whether the request took effect.
+            UnknownEffectError: there is no answer, or the answer does not show whether the request
+                took effect.
         """
         what = path.partition("?")[0]
         headers = {
@@ -304,11 +309,11 @@ def _document(answer: HttpAnswer) -> dict[str, Any]:
 
 
 def _is_stored_failure(answer: HttpAnswer) -> bool:
-    """Whether this is a server error that every request with the same key will get.
+    """Whether the provider has stored this server error, and will repeat it for the same key.
 
-    A failure that is not stored may hide an earlier success, so the answer must be marked as a
-    replay. A gateway may drop all of the provider's headers. In that case, a 500 with the
-    provider's error document is assumed to be stored.
+    A failure that is not stored may hide an earlier success, so an answer counts as stored only if
+    it is marked as a replay. However, a gateway may drop all of the provider's headers. In that
+    case, a 500 with the provider's error document is assumed to be stored.
     """
     if answer.is_replay or "Request-Id" in answer.headers:
         return answer.is_replay and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR
@@ -338,12 +343,15 @@ def _outcome_of(refund: Mapping[str, Any]) -> Refused | NotYet | None:
 
 
 def _is_mistake(found: dict[str, Any]) -> bool:
-    """Whether the key was reused for a different request, which does not count as a refusal."""
+    """Whether the provider reports that the key was reused for a different request.
+
+    This error does not count as a refusal.
+    """
     return bool(found.get("error", {}).get("type") == "idempotency_error")
 
 
 def _is_impossible(error: Mapping[str, Any]) -> bool:
-    """Whether the amount or currency is invalid, so that earlier requests must have failed too."""
+    """Whether the amount or currency is invalid, in which case earlier attempts failed too."""
     codes = ("amount_too_small", "amount_too_large")
     return error.get("code") in codes or error.get("param") in ("amount", "currency")
 

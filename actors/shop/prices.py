@@ -33,7 +33,9 @@ class Costs(NamedTuple):
 
 
 def divide_amount(lines: Iterable[OrderLine], amount_minor: int, fees_minor: int = 0) -> Costs:
-    """Divide an amount among an order's lines. Fees are paid first, so only goods are discounted.
+    """Divide an amount among an order's lines.
+
+    Fees are paid in full first, so a discount applies only to goods.
 
     `fees_minor` is the part of the amount that pays for fees that are not listed as lines.
     """

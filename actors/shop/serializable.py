@@ -1,11 +1,11 @@
 """The shop with isolation, `raytx.actors.shop.serializable:app`: its orders are serializable.
 
-It takes the same orders and returns as `raytx.actors.shop:app`, stores the same state, and answers
-the same queries. Each operation runs the prepare and the commit of the ordinary shop in one go;
-raytx locks the keys and buffers the writes, so nothing is ever held or rolled back.
+This app takes the same orders and returns as `raytx.actors.shop:app`, stores the same state, and
+answers the same queries. Each operation runs the ordinary shop's prepare and commit together. raytx
+locks the keys and buffers the writes, so nothing is ever held or rolled back.
 
 The outbox entry is part of the transaction too. An order is refused as out of stock only if the
-stock is really sold, never because of an order that aborts later.
+stock is really sold, never because the stock is reserved for an order that aborts later.
 """
 
 from collections.abc import Callable
@@ -84,7 +84,10 @@ class Notification(SerializableService):
 
 
 def ship_request(order: shop.PlaceOrder) -> dict[str, Any]:
-    """Ship all of the order's goods. The order aborts if inventory cannot sell all of them."""
+    """Request a shipment of all the order's goods.
+
+    This is correct because the order aborts unless the inventory service can sell all of them.
+    """
     units = inventory.sum_units((line.sku, line.quantity) for line in order.lines if is_goods(line))
     return shop.ship_request(order, _stock.warehouse, list(units.items()))
 

@@ -1,6 +1,6 @@
 """Shipping: a shipment is created at prepare, dispatched at commit, cancelled by rollback.
 
-State: `shipment/<order id>` has phase, tracking number, units and address.
+State: `shipment/<order id>` stores the shipment's phase, tracking number, units and address.
 """
 
 from collections.abc import Iterable, Mapping
@@ -40,7 +40,10 @@ class CreateRequest(Message):
 
 
 class Created(Result):
-    """A new shipment. Its tracking number is derived from the order id, so retries match."""
+    """A new shipment.
+
+    The tracking number is derived from the order id, so a retry returns the same number.
+    """
 
     tracking: str
     units: int
@@ -58,7 +61,8 @@ class Shipping(Service):
     """Shipments, one for each order.
 
     Args:
-        unserved: the names or codes of the countries to which nothing is shipped, in any case.
+        unserved: the names or codes of the countries to which nothing is shipped, in upper or lower
+            case.
     """
 
     name = "shipping"

@@ -1,8 +1,8 @@
 """The shop with external providers, `raytx.actors.shop.with_providers:app`.
 
-It takes the same orders and returns as `raytx.actors.shop:app`. Cards are charged at a payment
-provider, and confirmations go out by e-mail. docs/reference/example-shop.md has the environment
-variables.
+This app takes the same orders and returns as `raytx.actors.shop:app`. Cards are charged at a
+payment provider, and confirmations go out by e-mail. docs/reference/example-shop.md lists the
+environment variables.
 """
 
 from dataclasses import replace
@@ -63,7 +63,7 @@ place_order = _with(
     Step(
         name="record", service="cards", request=_record, after=("authorize",), compensation="forget"
     ),
-    # No money is held for goods that are out of stock.
+    # Authorize after `reserve`, so that no money is held for goods that are out of stock.
     authorize={"service": "cards", "request": _authorize, "after": ("reserve",)},
     notify={"request": _notify},
 )

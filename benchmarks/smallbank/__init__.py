@@ -1,7 +1,7 @@
 """SmallBank (Alomari, Cahill, Fekete and Röhm, ICDE 2008), on raytx and on PostgreSQL.
 
-Every customer has a savings account and a checking account. The transactions are the paper's five
-and H-Store's SendPayment, with the mix and the amounts of BenchBase:
+Every customer has a savings account and a checking account. The benchmark has the five transactions
+of the paper and H-Store's SendPayment, with the mix and the amounts of BenchBase:
 
     Amalgamate       15 %  moves all of one customer's money to another's checking account
     Balance          15 %  reads both accounts

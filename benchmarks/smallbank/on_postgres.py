@@ -1,11 +1,13 @@
 """SmallBank on one PostgreSQL server at SERIALIZABLE, through psycopg and a Unix socket.
 
-`postgres` keeps the logic in the client, with prepared statements. A transaction of one statement
-needs no BEGIN and COMMIT. `postgres-functions` calls one PL/pgSQL function for each transaction.
+The system `postgres` keeps the logic in the client, and uses prepared statements. A transaction
+with only one statement is sent without BEGIN and COMMIT. The system `postgres-functions` calls one
+PL/pgSQL function for each transaction.
 
 Each connection has a client process of its own. Serialization failures are retried at once. Rows
-are locked in one order, because a deadlock would cost `deadlock_timeout`. Commits are synced, as by
-default, so a transaction that writes nothing waits for no disk.
+are always locked in the same order, because each deadlock would cause a delay of
+`deadlock_timeout`. Commits are synchronous, as they are by default. A transaction that writes
+nothing does not wait for the disk.
 """
 
 import multiprocessing
@@ -166,7 +168,10 @@ class Teller:
         return self._end(OVERDRAWN if is_overdrawn else COMMITTED)
 
     def _end(self, result: int) -> int:
-        """Commit even after a business abort, which wrote nothing, so that its read is checked."""
+        """Commit even after a business abort, so that the server checks the read for conflicts.
+
+        A business abort has written nothing, so the commit changes no data.
+        """
         self._execute("COMMIT")
         return result
 
@@ -198,7 +203,7 @@ _shared: dict[str, Any] = {}
 
 
 def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[BankRequest]) -> _Load:
-    """Run calls on `plan.concurrency` connections; the time starts when all are connected."""
+    """Run calls on `plan.concurrency` connections. Timing starts when all of them are open."""
     context = multiprocessing.get_context("fork")
     start = context.Barrier(plan.concurrency + 1, timeout=START_S_MAX)
     _shared.update(calls=calls, next=context.Value("q", 0), start=start)

@@ -1,4 +1,4 @@
-"""SmallBank's transactions, and the checks of a run that both systems share."""
+"""SmallBank's transactions, and the result checks that both systems share."""
 
 import random
 from itertools import accumulate

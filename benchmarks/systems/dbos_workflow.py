@@ -1,8 +1,9 @@
 """Orders placed with DBOS Transact, on SQLite or PostgreSQL: a durable workflow with four steps.
 
-Its steps act on services in the memory of the same process, so DBOS pays for its workflow and step
-records, but not for the services' own durability. There are two variants: coroutines on one event
-loop, and plain functions in threads. Which one is faster depends on the number in flight.
+The workflow's steps act on services in the memory of the same process. DBOS therefore pays the cost
+of its workflow and step records, but not the cost of making the services durable. There are two
+variants: coroutines on one event loop, and plain functions in threads. Which variant is faster
+depends on the number of orders in flight.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class Shop:
     def __init__(self) -> None:
         self.stock, self.money = rivals.Stock(), rivals.Money()
         self.parcels, self.outbox = rivals.Parcels(), rivals.Outbox()
-        # `+=` on a number is not atomic.
+        # The lock is needed because `+=` on a number is not atomic.
         self._lock = threading.Lock()
 
     def load_seed_data(self, _key: str, data: dict[str, Any]) -> str:
@@ -161,7 +162,8 @@ def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _start_meter(server: PostgresServer | None) -> Callable[[], Usage]:
-    # A `Meter` would miss the server's processes that start or exit meanwhile.
+    # Ask the server for its CPU time, because a `Meter` would miss the server processes that start
+    # or exit during the run.
     before_s, meter = server.cpu_s() if server else 0.0, Meter(list)
 
     def stop() -> Usage:

@@ -1,8 +1,9 @@
-"""The floor: one plain process that makes the same records durable, with group commit.
+"""The floor benchmark, in which one plain process stores raytx's records with group commit.
 
-It writes the same log records, ledger rows and values into the product's own tables, with
-checksums, the ownership check and one `fsync` per commit, but it has no protocol, messages or
-handlers. Any time that raytx needs beyond this is the cost of being distributed.
+The process writes the same log records, ledger rows and values as a deployment, into the product's
+own tables. It computes checksums, checks ownership and calls `fsync` once per commit, but it has no
+protocol, messages or handlers. Any time that raytx needs beyond the floor is the cost of being
+distributed.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ def run(plan: Plan) -> Measured:
         with BaselineStores(data, _now_ms) as stores:
             stores.seed(workload)
             writer = OrderWriter(stores)
-            # Use the actors' setting. Otherwise garbage collection of the pregenerated orders takes
-            # a fifth of the time.
+            # Use the same garbage collection setting as the actors. Otherwise garbage collection of
+            # the pregenerated orders takes a fifth of the time.
             collect_garbage_rarely()
             _write(writer, placed[: plan.warm_up], plan.concurrency)
             wall_s, cpu_s = _write(writer, placed[plan.warm_up :], plan.concurrency)
@@ -134,7 +135,10 @@ class OrderWriter:
         self._ended: list[Ended] = []
 
     def write(self, orders: Sequence[Mapping[str, Any]]) -> None:
-        """Write one group; its Ended records are written with the next one, or by `finish`."""
+        """Write one group of orders.
+
+        The group's Ended records are written with the next group, or by `finish`.
+        """
         stores, now_ms = self._stores, self._stores.now_ms()
         begun = [
             stores.begun(self._saga, one["order_id"], _encode(one), one["order_id"], now_ms)

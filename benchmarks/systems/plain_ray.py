@@ -1,8 +1,8 @@
-"""Orders placed with plain Ray actors: state in memory, nothing durable, no recovery.
+"""Orders placed with plain Ray actors, which keep their state in memory and cannot recover.
 
-This is what one would write without raytx: four actors, and a coroutine per order that calls them
-and compensates if one refuses. Stock and payment are called at the same time, as raytx does; an
-order costs four calls.
+This is what one would write without raytx. There are four actors, and each order has a coroutine
+that calls the actors and compensates if an actor refuses. Stock and payment are called at the same
+time, as in raytx. An order costs four calls.
 """
 
 import asyncio
@@ -53,7 +53,10 @@ class PlainSaga:
         return ""
 
     async def place_order(self, key: str, order: dict[str, Any]) -> str:
-        """Place an order, or compensate if an actor refuses; return the refusal's code, else ""."""
+        """Place an order, and compensate if an actor refuses.
+
+        Returns the refusal's code, or "" if the order has succeeded.
+        """
         taken, charged = await asyncio.gather(
             self._stock.take.remote(key, order["lines"]),
             self._money.charge.remote(key, order["customer"], order["amount_minor"]),

@@ -1,4 +1,4 @@
-"""Orders placed with raytx: a new deployment on a data directory, audited at the end."""
+"""Orders placed with raytx, on a new deployment whose data directory is audited at the end."""
 
 import os
 import signal
@@ -28,14 +28,14 @@ from raytx.orchestrator.transaction_log.store import LogStore
 
 STATUS_S = 5.0
 END_WAIT_S_MAX = 60.0
-# If this happens, the run has measured the time limit instead of the deployment.
+# A run with this problem has measured the time limit instead of the deployment's speed.
 STILL_OPEN = f"transactions were still open {END_WAIT_S_MAX:.0f} s after the last outcome"
 KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
-# The orders must all be open within this time, which is below their deadline of 30 s.
+# The orders must all be open within this time, which is shorter than their deadline of 30 s.
 OPEN_S_MAX = 25.0
 POLL_S = 0.02
-# Leave headroom in the shard's limit, because only half of its open transactions may wait for one
-# service.
+# The shard's limit on open transactions is set this many times higher than needed, because only
+# half of a shard's open transactions may wait for one service.
 ROOM = 4
 _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND saga = 'place_order'"
 
@@ -70,7 +70,7 @@ def deploy(plan: Plan, data: Path | str, app: str) -> Client:
 def metered(
     client: Client, drive: Callable[[], Tally], counters: Iterable[str] = ()
 ) -> tuple[Tally, Measured]:
-    """Measure the CPU time of a load by role, and the increase of some counters per order."""
+    """Measure a load's CPU time by role, and how much some counters increase per order."""
     statuses = partial(client.deployment.statuses, STATUS_S)
     before, meter = MetricsWindow.between((), statuses()), Meter(statuses)
     tally = drive()
@@ -118,7 +118,7 @@ class _Run:
         return measured
 
     def measure_kill(self) -> Measured:
-        """Hold all orders open by stopping a service, then kill their shard."""
+        """Keep all orders open by suspending a service, and then kill the orders' shard."""
         pids = {status["name"]: status["pid"] for status in self._statuses()}
         before, meter = self._look(), Meter(self._statuses)
         with ThreadPoolExecutor(1, "bench-placing") as thread:
@@ -193,13 +193,13 @@ def _log_open_s(data: Path) -> float:
 
 
 def last_prepared(data: Path, service: str) -> float:
-    """Return the Unix time of a service's last prepare, by which all orders had resumed."""
+    """Return the Unix time of a service's last prepare. By then, all orders had resumed."""
     path = DataDirectory(data).service_path(service)
     return float(select_value(path, "SELECT MAX(prepared_ms) FROM ledger")) / 1_000
 
 
 def served_again(data: Path, after_s: float) -> float:
-    """Return the Unix time at which the successor got its partitions and began to serve."""
+    """Return the Unix time at which the restarted shard got its partitions and began to serve."""
     for at_s in event_times_s(data, "partitions_taken"):
         if at_s > after_s:
             return at_s

@@ -83,7 +83,9 @@ def measure(
     adds_up: Callable[[int], bool],
     start_meter: Callable[[], Callable[[], Usage]],
 ) -> Measured:
-    """Warm up and measure; `adds_up` checks the books for a number of committed orders.
+    """Warm up, and then measure a load.
+
+    `adds_up` checks that the stock and balances match a given number of committed orders.
 
     `start_meter` is called after the warm-up, and returns the function that stops the CPU meter.
     """
@@ -122,7 +124,7 @@ class Stock:
             self._received += line["quantity"]
 
     def take(self, order_id: str, lines: Lines) -> bool:
-        """Sell either all lines or none, and return whether they were sold."""
+        """Sell either all of an order's lines or none, and return whether the lines were sold."""
         units: dict[str, int] = {}
         for line in lines:
             units[line["sku"]] = units.get(line["sku"], 0) + line["quantity"]
@@ -156,7 +158,7 @@ class Money:
             self._deposited += line["amount_minor"]
 
     def charge(self, order_id: str, account: str, amount_minor: int) -> bool:
-        """Take the amount; return whether the balance covered it."""
+        """Charge the amount if the balance covers it, and return whether it was charged."""
         if order_id in self._paid or self._balance.get(account, 0) < amount_minor:
             return False
         self._balance[account] -= amount_minor
@@ -179,7 +181,7 @@ class Parcels:
         self._tracking: dict[str, str] = {}
 
     def create(self, order_id: str, country: str) -> str:
-        """Ship an order; return the tracking number, or "" without a country."""
+        """Ship an order, and return the tracking number, or "" if the address has no country."""
         if order_id in self._tracking or not country:
             return ""
         digest = blake2b(order_id.encode(), digest_size=6).hexdigest()

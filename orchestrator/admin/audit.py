@@ -1,8 +1,9 @@
 """The audit: checks every transaction against the log and all ledgers.
 
-It reads the log and the ledgers in id order, judges one transaction at a time, and runs each
-service's conservation checks. It trusts nothing but the databases. It works whether or not the
-deployment is running; if it is, the report lists anything that could not be checked.
+The audit reads the log and the ledgers in id order, judges one transaction at a time, and runs each
+service's conservation checks. It trusts nothing but the databases, and works whether or not the
+deployment is running. For a running deployment, the report lists anything that could not be
+checked.
 """
 
 from array import array
@@ -51,10 +52,10 @@ Progress = Callable[[str, int, int], None]
 EXAMPLES_PER_CHECK: Final = 10
 LISTED_MAX: Final = 100
 PROGRESS_EVERY: Final = 2_000
-# Inquiries remove an ownerless lock row within seconds. A row that still exists after the log has
+# Inquiries remove an orphaned lock row within seconds. A row that still exists after the log has
 # advanced by this much time is a violation.
 STALE_LOCK_MS_MAX: Final = 10 * 60_000
-# Few flows are loaded at once, because the records of each can take 16 MiB.
+# Only a few flows are loaded at once, because the records of one flow can take 16 MiB.
 _LOADED_AT_ONCE: Final = 32
 
 _SEVERITY: Final = {check: rank for rank, check in enumerate(Check)}
@@ -72,7 +73,7 @@ class SagaCounts(msgspec.Struct):
 
 
 class AssertedStep(msgspec.Struct, frozen=True):
-    """A step that an operator has resolved. It is reported, but is not a violation."""
+    """A step that an operator has resolved. The audit reports it, but not as a violation."""
 
     transaction: str
     step: str
@@ -86,20 +87,25 @@ class AuditReport(msgspec.Struct):
     """The result of an audit. Open and parked transactions are not violations.
 
     Attributes:
-        first_violation: transactions are checked oldest first, then the services, then the log.
+        first_violation: the first violation found. Transactions are checked oldest first, then the
+            services, then the log.
         worst_violation: the first violation of the most serious check.
         examples: up to ten violations of each check.
-        committed: counts the app's first saga only, as does `aborted`.
+        committed: the number of committed transactions of the app's first saga. `aborted` also
+            counts only that saga.
         parked_transactions: up to a hundred ids.
-        asserted: steps resolved by an operator whose ledger does not agree yet.
+        asserted: the number of steps that an operator has resolved, but that their service's ledger
+            does not show as finished yet.
         asserted_steps: up to a hundred of those steps.
-        by_saga: keys that were cancelled before they were submitted count under "".
+        by_saga: the counts for each saga. Keys that were cancelled before they were submitted are
+            counted under "".
         totals: the sums that the services report.
         left_out: checks that were skipped, with the reason.
-        losses: commits lost in failovers and restores; the remaining data is consistent.
+        losses: commits that were lost in failovers and restores. The remaining data is consistent.
         sleeping: the flows among the `open` transactions that wait for an event or a timer.
         locks: the lock rows of all services.
-        stale_locks: lock rows of transactions that ended recently, which inquiries will remove.
+        stale_locks: lock rows of transactions that ended recently. Inquiries will remove these
+            rows.
     """
 
     ok: bool = True
@@ -153,10 +159,10 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
     # These services were added to the app after its last start, so they have no database yet.
     absent = {name for name in app.by_service if not place.has_service(name)}
     # A decision is durable before any commit or rollback is sent, and a Begun record is durable
-    # before any prepare. So if the log is read after the ledgers, it explains every row, and an
-    # unexplained row is a violation rather than a race. While transactions run, the log may be
+    # before any prepare. So if the log is read after the ledgers, the log explains every row, and
+    # an unexplained row is a violation rather than a race. While transactions run, the log may be
     # ahead of a ledger. The log is therefore also read before the ledgers, to find out how far
-    # ahead it can be. If the deployment is down, both readings are the same.
+    # behind a ledger can be. If the deployment is down, both readings of the log are the same.
     with ExitStack() as stack:
         earlier = stack.enter_context(open_log(place))
         ledgers = {
@@ -226,7 +232,7 @@ class _Ledger:
 
 
 class _Audit:
-    """One pass over the log and the ledgers; it needs 8 bytes of memory per transaction."""
+    """One pass over the log and the ledgers, which needs 8 bytes of memory per transaction."""
 
     def __init__(
         self, app: App, earlier: LogReader, ledgers: Mapping[str, LedgerReader], later: LogReader
@@ -238,7 +244,7 @@ class _Audit:
         before, now = earlier.resolved(), later.resolved()
         self._list_resolved(now)
         # A ledger may have caught up between the two readings of the log, so use the resolved steps
-        # of both.
+        # from both readings.
         self._resolved_steps = {
             txn: {one.step for one in (*now.get(txn, ()), *before.get(txn, ()))}
             for txn in before.keys() | now.keys()
@@ -336,7 +342,10 @@ class _Audit:
             yield f"{rows}, whose transactions the log has purged"
 
     def _transactions(self) -> Iterator[tuple[TransactionSummary, StoredTransaction | None]]:
-        """Yield every transaction, with its records unless the app has a fixed plan for it."""
+        """Yield every transaction.
+
+        A transaction's records are loaded too, unless the app has a fixed plan for the transaction.
+        """
         summaries = self._later.iterate()
         while chunk := list(islice(summaries, _LOADED_AT_ONCE)):
             ids = [one.transaction for one in chunk if (one.saga, one.version) not in self._plans]
@@ -426,7 +435,11 @@ class _Audit:
         return plan
 
     def _earlier_records(self, stored: StoredTransaction) -> FlowRecords | None:
-        """Return a flow's records from before the ledgers were opened, if their votes matter."""
+        """Return a flow's records as they were before the ledgers were opened.
+
+        Returns None if the current records will do, because the flow has committed or the log has
+        not changed.
+        """
         is_committed = stored.state in (TransactionState.COMMITTING, TransactionState.COMMITTED)
         if is_committed or self._earlier.last_record == self._later.last_record:
             return None
@@ -435,7 +448,11 @@ class _Audit:
 
     @cached_property
     def _newest_ms(self) -> int:
-        """Return when the newest transaction began. Unlike the clock, this excludes downtime."""
+        """Return the time at which the newest transaction began.
+
+        The audit uses this time instead of the clock, because it does not advance while the
+        deployment is down.
+        """
         return max(one.began_ms for one in self._later.find(TransactionQuery(limit=1)))
 
     def _earlier_state(self, transaction: str) -> TransactionState | None:
@@ -443,7 +460,10 @@ class _Audit:
         return stored.state if stored is not None else None
 
     def _judge_unknown(self, below: str | None) -> None:
-        """Judge rows that have no transaction in the log, up to the id `below` (None: all)."""
+        """Judge the ledger rows whose transaction is not in the log.
+
+        Only ids lower than `below` are judged, or all ids if `below` is None.
+        """
         while True:
             heads = [one.head.row.transaction for one in self._ledgers if one.head is not None]
             lowest = min(heads, default=None)
@@ -452,7 +472,8 @@ class _Audit:
             rows = [found for ledger in self._ledgers for found in ledger.take(lowest)]
             violations = judge_unknown(lowest, rows, purged=lowest < self._purged_below)
             self._purged_rows += len(rows) - len(violations)
-            # A flow that slept beyond the retention period is purged as soon as it has ended.
+            # A flow that slept beyond the retention period is purged as soon as it has ended, so it
+            # may have left the log between the two readings.
             if violations and lowest < self._purged_below and self._earlier_state(lowest) in _OPEN:
                 self._moved += 1
                 continue

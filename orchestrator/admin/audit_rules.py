@@ -1,7 +1,7 @@
-"""The audit's rules: pure functions that compare one transaction in the log with its ledger rows.
+"""The audit's rules, as pure functions that compare a logged transaction with its ledger rows.
 
 Transactions continue while the databases are being opened, so the log is read both before and after
-the ledgers. A row is valid if it fits any state that the transaction had in between.
+the ledgers. A row is valid if it fits any state that the transaction had between the two readings.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ LOCKED: Final = "LOCKED"
 
 
 class Check(StrEnum):
-    """What the audit checks, the most serious first."""
+    """The audit's checks, with the most serious first."""
 
     # The rows of every service agree with the decision.
     ATOMICITY = "atomicity"
@@ -40,7 +40,7 @@ class Check(StrEnum):
     EXACTLY_ONCE = "exactly_once"
     # The services' own checks, such as the sum of all balances.
     CONSERVATION = "conservation"
-    # A transaction has a decision exactly if its state says that it is decided.
+    # A transaction has a decision if and only if its state says that it is decided.
     ONE_DECISION = "one_decision"
     # No record is missing or damaged, no transaction has two decisions, and the index agrees with
     # the records.
@@ -58,7 +58,7 @@ class Check(StrEnum):
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """A failed check; `transaction` is "" if it concerns a whole database."""
+    """A failed check. `transaction` is "" if the violation concerns a whole database."""
 
     check: Check
     transaction: str
@@ -78,11 +78,12 @@ class Role(Enum):
     """A step's role in the protocol, which determines the ledger rows that it may have."""
 
     PREPARED = auto()
-    # A flow's step whose yes vote is in the log, so that its hold must exist.
+    # A flow's step whose yes vote is in the log. The step's hold must therefore exist.
     HELD = auto()
     # A flow's step that is rolled back whatever the decision is.
     ABANDONED = auto()
-    # An abandoned step that a stage has recorded, which may be rolled back before the decision.
+    # An abandoned step that is recorded in a stage. Such a step may be rolled back before the
+    # decision.
     ABANDONED_EARLY = auto()
     AFTER_COMMIT = auto()
     AFTER_ABORT = auto()
@@ -97,7 +98,10 @@ class Planned(NamedTuple):
 
 
 class ExpectedRows:
-    """The rows that a transaction must have; `serializable` names the services that lock."""
+    """The ledger rows that a transaction must have.
+
+    `serializable` lists the names of the serializable services.
+    """
 
     __slots__ = ("committed", "is_flow", "saga", "serializable", "steps")
 
@@ -139,8 +143,8 @@ _ROWS: Final[Mapping[Role, Mapping[TransactionState, frozenset[str]]]] = {
     Role.HELD: {
         **_PREPARED_STEP,
         TransactionState.PREPARING: frozenset({"PREPARED"}),
-        # A cancelled sleeper's row may be missing: an inquiry can roll it back, and a purge can
-        # delete it, before the flow wakes.
+        # A row of a sleeping flow that was cancelled may be missing. Before the flow wakes, an
+        # inquiry can roll the row back, and a purge can then delete the row.
         TransactionState.ABORTING: _NO_ROW | {"PREPARED", "ROLLED_BACK"},
         TransactionState.ABORTED: frozenset({"ROLLED_BACK"}),
     },
@@ -187,7 +191,8 @@ _PATHS: Final[Mapping[TransactionState, tuple[TransactionState, ...]]] = {
     ),
 }
 _ENDED: Final = frozenset({TransactionState.COMMITTED, TransactionState.ABORTED})
-# The state that an ended transaction had until every service had acknowledged the decision.
+# For each final state, the state that precedes it until every service has acknowledged the
+# decision.
 _UNFINISHED: Final = {
     TransactionState.COMMITTED: TransactionState.COMMITTING,
     TransactionState.ABORTED: TransactionState.ABORTING,
@@ -201,7 +206,8 @@ class Verdict(NamedTuple):
     violations: Sequence[Violation]
     # Whether a row fits only an earlier state of the transaction.
     moved: bool = False
-    # Lock rows of an ended transaction that an inquiry may still remove.
+    # The number of lock rows that belong to an ended transaction, and that an inquiry may still
+    # remove.
     stale_locks: int = 0
 
 
@@ -223,7 +229,7 @@ def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
 def plan_of(
     app: App, stored: StoredTransaction, voted: FlowRecords | None = None
 ) -> ExpectedRows | None:
-    """Return a transaction's plan, or None if it needs a saga version that the app lacks.
+    """Return a transaction's plan, or None if the app lacks the transaction's saga version.
 
     A flow's plan comes from its records. If the ledgers were opened before the records were read,
     `voted` must be the records from before the ledgers were opened. Only the votes in those records
@@ -262,12 +268,14 @@ def judge(
     """Judge a transaction that is in the log.
 
     Args:
-        plan: None if the app lacks the saga's version; missing rows then go unnoticed.
-        earlier: returns the state before the ledgers were opened, or None if the transaction had
-            not begun. It is called only if the current state does not explain the rows.
+        plan: the rows to expect, or None if the app lacks the saga's version. Without a plan,
+            missing rows go unnoticed.
+        earlier: a function that returns the transaction's state from before the ledgers were
+            opened, or None if the transaction had not begun. The function is called only if the
+            current state does not explain the rows.
         purged: whether the transaction is older than the watermark, so its rows may be gone.
-        resolved: steps that an operator has resolved. Their services may still lag behind, but a
-            row that contradicts the decision remains a violation.
+        resolved: steps that an operator has resolved. The ledger rows of these steps may still lag
+            behind, but a row that contradicts the decision remains a violation.
         execution: the execution that the decision refers to, if any.
         at_rest: whether inquiries have had enough time to remove leftover lock rows. Such rows
             belong to executions that the shard no longer knew about when the transaction ended.
@@ -307,8 +315,8 @@ def judge(
 def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> list[Violation]:
     """Judge the rows of a transaction that is not in the log.
 
-    If it is older than the watermark (`purged`), the log may have deleted it. The log never deletes
-    a transaction for which a service still holds something.
+    If the transaction is older than the watermark (`purged`), it may have been deleted from the
+    log. However, the log never deletes a transaction for which a service still holds something.
     """
     violations = []
     missing = "but the log has no such transaction"
@@ -326,7 +334,10 @@ def judge_unknown(transaction: str, rows: Sequence[Found], *, purged: bool) -> l
 def states_between(
     earlier: TransactionState | None, now: TransactionState
 ) -> tuple[TransactionState, ...]:
-    """Return the states from `earlier` (None: not begun) to `now`, both included."""
+    """Return the states that a transaction had from `earlier` to `now`, both included.
+
+    `earlier` is None if the transaction had not begun.
+    """
     path = _PATHS[now]
     return path[path.index(earlier) :] if earlier in path else path if earlier is None else (now,)
 
@@ -341,7 +352,10 @@ class _Case(NamedTuple):
         return self.row_state in _ROWS[self.role][state]
 
     def may_await_inquiry(self, state: TransactionState) -> bool:
-        """Return whether this may be a lock row orphaned by a late prepare or a shard crash."""
+        """Return whether this may be an orphaned lock row that an inquiry will remove.
+
+        A late prepare or a shard crash can leave such a row behind.
+        """
         is_undone = state is TransactionState.ABORTED or self.role is Role.ABANDONED
         return self.row_state == LOCKED and is_undone
 

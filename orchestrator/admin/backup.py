@@ -1,8 +1,9 @@
 """Backups and copies of a deployment.
 
-A backup goes to a new data directory, while the deployment is up or down. A copy moves a stopped
-deployment from a directory into PostgreSQL, or back. A new directory is built beside its target and
-renamed when it is complete, so an interrupted one never has the target's name.
+A backup goes to a new data directory, and can be taken while the deployment is up or down. A copy
+moves a stopped deployment from a directory into PostgreSQL, or back. The new directory is built
+under a temporary name and renamed when it is complete, so an interrupted backup or copy never has
+the target's name.
 """
 
 import errno
@@ -47,13 +48,13 @@ Progress = Callable[[str, int, int], None]
 
 # A backup stops when the deployment's disk has less free space than this.
 ROOM_BYTES: Final = 64 << 20
-# This file marks a complete backup, and records its source and the time when it was taken.
+# This file marks a backup as complete, and records where and when the backup was taken.
 MARKER: Final = "backup.json"
 _UNFINISHED: Final = ".unfinished-"
 
 
 class Backup(msgspec.Struct, frozen=True):
-    """A complete backup; also the content of its `backup.json`.
+    """A description of a complete backup, which is also stored in the backup's `backup.json`.
 
     All databases reflect the same point in time, `taken_ms` (Unix ms). Running `raytx up` on the
     backup finishes the `open` transactions. `left_out` describes the app's data that the backup
@@ -70,7 +71,7 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[str] = ()) -> Backup:
-    """Take a point-in-time copy of a deployment, without blocking it if it is running.
+    """Take a point-in-time copy of a deployment. A running deployment is not blocked.
 
     The target is a new or empty local directory. Raises E_DATA_DIR if the target is unusable or its
     disk is full, and E_STORE_REFUSED if a database cannot be read. A failed backup is removed.
@@ -101,7 +102,10 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
 
 
 class _Moment(msgspec.Struct):
-    """Point-in-time snapshots of a data directory, smallest first so that it is released first."""
+    """Point-in-time snapshots of the databases in a data directory.
+
+    The snapshots are sorted by size, so that the smallest is copied and released first.
+    """
 
     taken_ms: int
     manifest: Manifest
@@ -113,16 +117,16 @@ def _copy_files(
     directory: DataDirectory, copy: DataDirectory, progress: Progress
 ) -> tuple[int, int]:
     """Copy a data directory page by page, and return the snapshot time and the bytes copied."""
-    # Copy the webhook positions before the log. Otherwise they could mark outcomes as sent that are
-    # still undecided in the copy.
+    # Copy the webhook positions before the log. Otherwise the positions could count an outcome as
+    # sent although its transaction is still undecided in the copy.
     if directory.webhooks_path.is_file():
         shutil.copy(directory.webhooks_path, copy.path)
     moment = _take_moment(directory, copy.path)
     with ExitStack() as stack:
         for snapshot in moment.snapshots:
             stack.callback(snapshot.close)
-        # Write the manifest first. A partial backup is then refused, because its manifest lists
-        # missing databases.
+        # Write the manifest first, so that raytx refuses to open a partial backup. The manifest of
+        # a partial backup lists databases that are missing.
         copy.write_manifest(moment.manifest)
         copied = _copy_databases(directory, copy.path, moment.snapshots, progress)
     if moment.record is not None:
@@ -152,7 +156,7 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         if (now_manifest, now_record.code if now_record else "") == (manifest, code):
             snapshots.sort(key=lambda snapshot: snapshot.size)
             # Use the newer record, because a run that started serving in the meantime has stored
-            # its saga definitions there.
+            # its saga definitions in that record.
             return _Moment(taken_ms, manifest, now_record, snapshots)
         for snapshot in snapshots:
             snapshot.close()
@@ -180,9 +184,12 @@ def _copy_databases(
 
 
 def _check_room(directory: DataDirectory, draft: Path, needed: int) -> None:
-    """Stop before the deployment's disk fills up, which would make it refuse new transactions.
+    """Stop the backup before the deployment's disk fills up.
 
-    The write-ahead logs grow while their databases are copied, and applying them takes more space.
+    A deployment with a full disk would refuse new transactions.
+
+    The write-ahead logs grow while their databases are being copied, and applying the logs
+    afterwards takes more space.
     """
     logs = sum(path.stat().st_size for path in directory.path.glob("*/*.sqlite-wal"))
     shared = draft.stat().st_dev == directory.path.stat().st_dev
@@ -199,7 +206,11 @@ def _check_room(directory: DataDirectory, draft: Path, needed: int) -> None:
 
 
 class Copied(msgspec.Struct, frozen=True):
-    """A complete copy, with the audits of the original and the copy, and the data left out."""
+    """The result of a complete copy.
+
+    It contains the audits of the original and of the copy, and describes the data that was left
+    out.
+    """
 
     source: str
     target: str
@@ -218,10 +229,10 @@ def copy_deployment(
 ) -> Copied:
     """Audit a stopped deployment, copy it, compare every row, and audit the copy.
 
-    The target is a new or empty directory or schema. `tables_match` confirms that the target
-    database has the tables of each `SqlService` as they were at the source's last commit. After a
-    `DefiniteError`, the copy has been removed. After E_UNREACHABLE, it is either absent, or
-    complete but unchecked.
+    The target is a new or empty directory or schema. With `tables_match`, the caller confirms that
+    the target database has the tables of each `SqlService` as they were at the source's last
+    commit. After a `DefiniteError`, the copy has been removed. After E_UNREACHABLE, the copy is
+    either absent, or complete but unchecked.
     """
     if source.running() is not None:
         raise DefiniteError(
@@ -239,8 +250,8 @@ def copy_deployment(
         )
     with ExitStack() as stack:
         stack.callback(source.lock().release)
-        # The copy appears atomically: a database is filled in one transaction, and a directory is
-        # renamed when it is complete.
+        # The copy appears atomically, because a database is filled in one transaction, and a
+        # directory is renamed only when it is complete.
         draft = target
         if not target.is_shared:
             draft = DataDirectory(stack.enter_context(draft_of(source.path, target.path, "copy")))
@@ -268,13 +279,13 @@ def own_tables_of(app: App) -> list[str]:
 
 @contextmanager
 def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Iterator[None]:
-    """Fill an empty data location from another one; this is undone if the block fails."""
-    # Read the webhook positions before the log. Otherwise they could mark outcomes as sent that are
-    # still undecided in the copy.
+    """Fill an empty data location from another, and empty it again if the `with` block fails."""
+    # Read the webhook positions before the log. Otherwise the positions could count an outcome as
+    # sent although its transaction is still undecided in the copy.
     webhooks = source.read_note(WEBHOOKS)
     with source.read_all() as snapshots:
-        # Copy the code first, because a reload could replace and delete it while the rows are
-        # copied.
+        # Copy the code first, because a reload could replace and delete the code while the rows are
+        # being copied.
         record = source.record()
         archive = _copy_code(source, target, record.code) if record else None
         manifest = target.load(snapshots, progress)
@@ -298,13 +309,16 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
 
 
 def _same_tables(source: Place, target: Place) -> bool:
-    """Whether handlers see the same tables at both locations: the URLs differ only in `schema`."""
+    """Whether handlers see the same tables at both locations.
+
+    This is the case if the two URLs differ only in `schema`.
+    """
     one, other = find_url(source.data), find_url(target.data)
     return one is not None and other is not None and one.conninfo == other.conninfo
 
 
 def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
-    """Copy the deployed code, and return its archive, or None if it has no files."""
+    """Copy the deployed code and return it as an archive, or return None if there are no files."""
     code = fetch_code(source, digest)
     if code is None:
         return None
@@ -336,7 +350,7 @@ def _compare(source: Place, target: Place) -> None:
 
 
 def _problem_of(source: Path, target: Path, what: str) -> str:
-    """Say why a directory cannot be the target, or return ""."""
+    """Return the reason why a directory cannot be the target, or "" if it can."""
     problem = ""
     if target.is_relative_to(source):
         problem = f"it is inside the data directory {source}: name another location"
@@ -358,7 +372,7 @@ def _problem_of(source: Path, target: Path, what: str) -> str:
 
 @contextmanager
 def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
-    """Create a draft directory; rename it to the target on success, and remove it on failure."""
+    """Create a draft directory, which becomes the target on success and is removed on failure."""
     target, draft = target.expanduser().resolve(), None
     try:
         problem = _problem_of(source.resolve(), target, what)
@@ -368,7 +382,7 @@ def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
         raise _refused(what, target, problem)
     try:
         draft = Path(tempfile.mkdtemp(prefix=f"{target.name}{_UNFINISHED}", dir=target.parent))
-        # The lock distinguishes a running backup from one that was killed.
+        # The lock distinguishes the draft of a running backup from the draft of a killed backup.
         lock = DataDirectory(draft).lock()
         try:
             yield draft

@@ -31,7 +31,7 @@ RESTARTS_MAX = 5
 REFUSAL_SHOWN_MS = 60_000
 LOCK_WAIT_MS_MAX = 10_000
 MESSAGE_CHARS_SHOWN = 500
-# Older losses are reported only by the audit.
+# The number of days for which lost commits are shown. Older losses are reported only by the audit.
 LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
 
@@ -54,10 +54,13 @@ problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
-    """The state of a deployment; if `unreadable` gives a reason, only `actors` is known.
+    """The observed state of a deployment.
+
+    If `unreadable` is set, it says why the data could not be read, and only `actors` is known.
 
     `without_reserve` lists the databases that have used up their reserved space on a full disk.
-    `unauthenticated` is the address of a Ray cluster that others can reach without a token.
+    `unauthenticated` is the address of the Ray cluster, if other machines can reach the cluster
+    without a token.
     """
 
     actors: Sequence[Mapping[str, Any]]
@@ -352,8 +355,8 @@ RULES = (
     paused,
     unauthenticated,
 )
-# Remedies for refusals that are not the caller's fault. These refusals may have stopped by the time
-# an operator looks.
+# Remedies for refusals that are not the caller's fault. The refusals may already have stopped when
+# an operator reads this advice.
 _REFUSAL_REMEDIES: dict[str, str] = {
     ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
     "top`, or raise open_transactions_max",
@@ -383,7 +386,10 @@ _REMEDY_OF_OTHERS = "fix what the service reports; the next attempt then succeed
 
 
 def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, str]) -> str:
-    """Return the address of a joined Ray cluster that others can reach without a token, or ""."""
+    """Return the address of a joined Ray cluster if it is open to others without a token.
+
+    Returns "" otherwise.
+    """
     secured = (
         record.own_head or record.token_path or environment.get("RAY_AUTH_MODE", "") == "token"
     )
@@ -400,7 +406,10 @@ def _log_role(actor: Mapping[str, Any]) -> str:
 
 
 def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """Return each service's worst circuit breaker among the shards; the oldest wins a tie."""
+    """Return, for each service, the worst circuit breaker state that any shard reports.
+
+    If several shards report the same state, the oldest report is used.
+    """
     worst: dict[str, Mapping[str, Any]] = {}
     for status in statuses:
         for service, report in (status.get("breakers") or {}).items():

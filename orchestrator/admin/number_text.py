@@ -50,7 +50,10 @@ def size(value: float | None) -> str:
 
 
 def format_duration(duration_ms: float) -> str:
-    """Format a duration such as 35 ms, 2.10 s, 3m20s or 3d04h; clock skew can make it negative."""
+    """Format a duration such as 35 ms, 2.10 s, 3m20s or 3d04h.
+
+    The duration may be negative because of clock skew.
+    """
     if duration_ms < 0:
         return f"-{format_duration(-duration_ms)}"
     if duration_ms < _SECOND_MS:
@@ -82,7 +85,7 @@ def zone_of(name: str) -> tzinfo:
 
 
 def local_time(at_ms: int, zone: tzinfo, now_ms: int) -> str:
-    """Format a time such as 13:05:11 CET, with the date unless it is today."""
+    """Format a time such as 13:05:11 CET. The date is included unless it is today's."""
     at, now = (datetime.fromtimestamp(ms / 1_000, zone) for ms in (at_ms, now_ms))
     day = "" if at.date() == now.date() else f"{at:%Y-%m-%d} "
     return f"{day}{at:%H:%M:%S} {zone_label(at)}"

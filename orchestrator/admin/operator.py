@@ -1,4 +1,4 @@
-"""Operator actions on transactions, sagas and services; each is logged before it is carried out."""
+"""Operator actions on transactions, sagas and services. Each action is logged before it runs."""
 
 import time
 from enum import StrEnum
@@ -49,7 +49,10 @@ class ActionStatus(StrEnum):
 
 
 class ActionResult(msgspec.Struct, frozen=True):
-    """The result of an operator action on one transaction; `state` is from before the action."""
+    """The result of an operator action on one transaction.
+
+    `state` is the state that the transaction had before the action.
+    """
 
     transaction: str
     saga: str
@@ -63,7 +66,7 @@ class Selected(msgspec.Struct, frozen=True):
     transaction: str
     saga: str
     state: str
-    # Whether it is a flow that waits for an event or a timer.
+    # Whether the transaction is a flow that waits for an event or a timer.
     sleeping: bool = False
 
     def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
@@ -83,7 +86,7 @@ class Operator:
         self._place = place_at(client.deployment.data_dir)
 
     def select(self, selection: Selection) -> list[Selected]:
-        """Return the selected transactions; a query returns the newest first.
+        """Return the selected transactions. For a query, the newest comes first.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
@@ -98,10 +101,13 @@ class Operator:
     def retry(
         self, selection: Selection, *, who: str, reason: str = "", dry_run: bool = False
     ) -> list[ActionResult]:
-        """Retry waiting and parked steps now; a query without a state selects open transactions.
+        """Retry the waiting and parked steps of the selected transactions now.
+
+        A query without a state selects open transactions.
 
         Args:
-            selection: a query (whose limit applies) or a list of ids.
+            selection: a list of ids, or a query. No more transactions are selected than the query's
+                limit allows.
             who: the operator's name, stored with the action.
             reason: stored with the action.
             dry_run: return the selected transactions without changing them.
@@ -122,9 +128,9 @@ class Operator:
     ) -> list[ActionResult]:
         """Abort transactions that are not decided yet.
 
-        A query without a state selects undecided transactions. It selects sleeping flows only if it
-        has `sleeping=True` or a key, so that a search for old transactions does not cancel them.
-        The arguments, results and errors are the same as for `retry`.
+        A query without a state selects undecided transactions. A query selects sleeping flows only
+        if it has `sleeping=True` or a key, so that a search for old transactions does not cancel
+        sleeping flows by accident. The arguments, results and errors are the same as for `retry`.
         """
         return self._act(
             ActKind.CANCEL, with_defaults(selection, "preparing"), who, reason, dry_run=dry_run
@@ -152,7 +158,9 @@ class Operator:
     def pause(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str
     ) -> bool:
-        """Reject new transactions of a saga, or those that need a service, until `resume`.
+        """Reject new transactions until `resume`, either for one saga or for one service.
+
+        Pausing a service rejects the new transactions that need the service.
 
         Open transactions continue. A paused service receives commits and rollbacks, but no
         new prepares or performs.
@@ -164,18 +172,22 @@ class Operator:
             reason: shown to rejected callers.
 
         Returns:
-            False if it was already paused. The pause is durable, and every shard has applied it.
+            False if the saga or service was already paused. On return, the pause is durable, and
+            every shard has applied it.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
-            IndefiniteError: E_UNREACHABLE: the log or a shard did not answer; pause again.
+            IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pause` again.
         """
         return self._change_pause(ActKind.PAUSE, saga, service, who, reason)
 
     def resume(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str = ""
     ) -> bool:
-        """End a pause, and return whether there was one. See `pause` for arguments and errors."""
+        """End a pause, and return whether the saga or service was paused.
+
+        The arguments and errors are the same as for `pause`.
+        """
         return self._change_pause(ActKind.RESUME, saga, service, who, reason)
 
     def pauses(self) -> Pauses:
@@ -227,7 +239,7 @@ class Operator:
             return selected.result(ActionStatus.REFUSED, error.code, error.message)
         except IndefiniteError as error:
             # Stop the client from resending the action later, when the operator may no longer want
-            # it.
+            # the action.
             self._client.abandon(handle)
             return selected.result(ActionStatus.UNKNOWN, error.code, error.message)
         if outcome.status is OutcomeKind.OPEN:
@@ -312,7 +324,7 @@ def _selected(stored: StoredTransaction) -> Selected:
 
 
 def with_defaults(selection: Selection, state: str) -> Selection:
-    """Apply a default state to a query, and exclude sleepers unless the query asks for them."""
+    """Apply a default state to a query, and exclude sleeping flows unless they are requested."""
     if not isinstance(selection, TransactionQuery):
         return selection
     is_open_to_sleepers = selection.sleeping is not None or selection.key or selection.business_key
@@ -321,7 +333,7 @@ def with_defaults(selection: Selection, state: str) -> Selection:
 
 
 def _refusal(kind: ActKind, selected: Selected) -> ActionResult | None:
-    """Refuse to retry or resolve a sleeper, which has no step in progress."""
+    """Refuse to retry or resolve a sleeping flow, because it has no step in progress."""
     if not selected.sleeping or kind is ActKind.CANCEL:
         return None
     code = ErrorCode.NOT_RESOLVABLE if kind is ActKind.RESOLVE else ErrorCode.INVALID_INPUT

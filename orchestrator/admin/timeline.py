@@ -1,8 +1,8 @@
 """The timeline of one transaction: its log records, its ledger rows, and the spans of each step.
 
-Only writes have a stored time: a step's vote and its completion. The time at which a prepare was
-sent is not stored, so its span starts at the earliest possible time, when the preceding steps had
-voted.
+Only writes have a stored time, namely a step's vote and the step's completion. The time at which a
+prepare was sent is not stored. The span of a prepare therefore starts at the earliest possible
+time, when the preceding steps had voted.
 """
 
 from bisect import bisect_left
@@ -58,8 +58,8 @@ from raytx.orchestrator.wire.trace_context import parse
 LOG_SOURCE = "log"
 # Events of the same millisecond are sorted by these ranks.
 _BEGUN, _PREPARED, _DECIDED, _FINISHED, _ENDED = range(5)
-# Gaps are compressed if the longest is this many times the sum of the others, since it would fill a
-# chart drawn to scale.
+# Gaps are compressed if the longest gap exceeds the sum of the others by this factor. If the chart
+# were drawn to scale, that gap would fill it.
 _SKEWED = 12
 _NAMES_CHARS_MAX = 60
 LOCKS_SHOWN_MAX = 20
@@ -67,7 +67,7 @@ _ROW_FIELDS = ("operation", "state", "attempts", "prepared_ms", "finished_ms")
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
-    """An event; `at_ms` comes from the clock of the process that stored it."""
+    """An event. `at_ms` comes from the clock of the process that stored the event."""
 
     at_ms: int
     # Either "log" or the name of the service whose ledger recorded the event.
@@ -80,7 +80,7 @@ class TimelineEvent(msgspec.Struct, frozen=True):
     message: str = ""
 
 
-# An event, and its rank among those of the same millisecond.
+# An event, and its rank among the events of the same millisecond.
 Ranked = tuple[int, TimelineEvent]
 
 
@@ -92,7 +92,7 @@ class HeldLock(msgspec.Struct, frozen=True):
 
 
 class StepView(msgspec.Struct, frozen=True):
-    """A step according to its ledger; `state` is "" if the ledger has no row."""
+    """A step as its service's ledger shows it. `state` is "" if the ledger has no row."""
 
     step: str
     service: str
@@ -113,14 +113,16 @@ class StepView(msgspec.Struct, frozen=True):
     after_commit: bool = False
     after_abort: bool = False
     # These fields apply only to flows. They give the step's stage (None for locking steps and
-    # performs), the earliest time it could be sent, and whether it is rolled back even if the flow
-    # commits.
+    # performs), the earliest time at which the step could be sent, and whether the step is rolled
+    # back even if the flow commits.
     stage: int | None = None
     started_ms: int = 0
-    # When the step's answer was logged. This remains known after its ledger row is purged.
+    # When the step's answer was logged. This time remains known after the step's ledger row is
+    # purged.
     answered_ms: int = 0
     abandoned: bool = False
-    # The first few keys that the step has locked until the decision, and the total number.
+    # The first few keys that the step has locked until the decision, and the total number of locked
+    # keys.
     locks: list[HeldLock] = []
     lock_count: int = 0
 
@@ -135,7 +137,7 @@ class StepView(msgspec.Struct, frozen=True):
 
 
 class StageView(msgspec.Struct, frozen=True):
-    """A stage of a flow: the steps that it awaited together, or one wait."""
+    """A stage of a flow, which is either one wait or a group of steps awaited together."""
 
     number: int
     at_ms: int
@@ -155,12 +157,16 @@ class ReceivedEvent(msgspec.Struct, frozen=True):
 
 
 class FlowView(msgspec.Struct, frozen=True):
-    """A flow's records. `wait` is set while it sleeps, and `value` once it has committed."""
+    """A flow's records.
+
+    `wait` is set while the flow sleeps, and `value` is set once the flow has committed.
+    """
 
     stages: list[StageView]
     events: list[ReceivedEvent]
     wait: FlowWait | None
-    # Whether the wait's event has arrived, or the flow was cancelled, so that it is about to wake.
+    # Whether the flow is about to wake, because the awaited event has arrived or the flow was
+    # cancelled.
     is_due: bool
     value: Any
 
@@ -198,8 +204,8 @@ class Timeline(msgspec.Struct, frozen=True):
     sampled: bool = False
     waiting: list[Parked] = []
     flow: FlowView | None = None
-    # The lock waits in which this transaction is the waiter or the holder. They are known only
-    # while the deployment runs.
+    # The lock waits in which this transaction is the waiter or the holder. Lock waits are known
+    # only while the deployment runs.
     lock_waits: list[LockWaiter] = []
 
     @property
@@ -227,7 +233,9 @@ class Timeline(msgspec.Struct, frozen=True):
 
 
 def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
-    """Read a timeline by id, id prefix or key. If several share the key, the newest is used.
+    """Read a transaction's timeline by id, id prefix or key.
+
+    If several transactions share the key, the newest is used.
 
     Raises:
         DefiniteError: E_UNKNOWN if nothing matches; E_INVALID_INPUT if the prefix is ambiguous;
@@ -378,7 +386,10 @@ def _unknown(transaction: str, services: list[str]) -> DefiniteError:
 
 
 def _row_events(service: str, row: LedgerRow) -> Iterator[Ranked]:
-    """Yield a row's first and last write; a tombstone, a refusal and a perform have only one."""
+    """Yield the events for a row's first and last write.
+
+    A tombstone, a refusal and a perform are written only once, so they yield one event.
+    """
 
     def event(at_ms: int, state: str) -> TimelineEvent:
         what, message = f"{row.operation}: {state}", redact(row.message)
@@ -403,7 +414,7 @@ def _steps(
     rows: Sequence[tuple[str, LedgerRow]],
     locks: Sequence[tuple[str, LockedStep]],
 ) -> list[StepView]:
-    """Return the known steps in order, followed by steps that only the services have."""
+    """Return the known steps in order, followed by steps that appear only in the ledgers."""
     begun = stored.begun
     defined = [
         StepView(
@@ -451,7 +462,10 @@ def _steps(
 
 
 def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> list[StepView]:
-    """Return a flow's steps from the log, which keeps them after their ledger rows are purged."""
+    """Return a flow's steps from the log.
+
+    The log still has the steps after their ledger rows have been purged.
+    """
     end = (decided and decided.flow) or FlowEnd()
     answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
     answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
@@ -488,7 +502,11 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
 
 
 def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -> list[StepView]:
-    """Sort steps by start time. A locking step starts at the last event before its vote."""
+    """Sort a flow's steps by start time.
+
+    A locking step has no recorded start, so it is assumed to start at the last event before its
+    vote.
+    """
     votes = {one.prepared_ms for one in steps if not one.is_performed}
     known = sorted({began_ms, *(one.at_ms for one in records.wakes), *votes} - {0})
     started = []
@@ -526,7 +544,11 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
 
 
 def _deadline_ms(stored: StoredTransaction) -> int:
-    """Return the deadline. A sleeper's is the end of its wait, and each wake sets a new one."""
+    """Return a transaction's deadline.
+
+    The deadline of a sleeping flow is the end of its wait. Each time a flow wakes, it gets a new
+    deadline.
+    """
     records = stored.flow or FlowRecords()
     if records.wait is not None:
         return records.wait.until_ms
@@ -566,7 +588,7 @@ class LanePhase(StrEnum):
 
 
 class Span(msgspec.Struct, frozen=True):
-    """One phase of a step; `going` means that it has not ended yet."""
+    """One phase of a step. `going` means that the phase has not ended yet."""
 
     phase: LanePhase
     from_ms: int
@@ -584,7 +606,7 @@ class TimelineLane(msgspec.Struct, frozen=True):
 
 
 def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
-    """Return the spans of every step; those that have not ended extend to `now_ms`."""
+    """Return the spans of every step. Spans that have not ended extend to `now_ms`."""
     by_name = {one.step: one for one in view.steps}
     found = []
     for step in view.steps:
@@ -592,7 +614,7 @@ def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
         spans = (_perform_spans if step.is_performed else _spans)(step, before, view, now_ms)
         parked = [one.at_ms for one in view.events if (one.what, one.step) == ("parked", step.step)]
         found.append(TimelineLane(step.step, step.service, _without_overlaps(spans), parked))
-    # Insert each wait before the first step that started after it.
+    # Insert each wait before the first step that started after that wait.
     for stage in reversed(view.flow.stages if view.flow else []):
         if stage.wait is not None:
             later = (at for at, step in enumerate(view.steps) if _follows(step, stage))
@@ -603,7 +625,10 @@ def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
 
 
 def times_of(view: Timeline, drawn: Sequence[TimelineLane]) -> set[int]:
-    """Return all times that a chart of these lanes shows, clamped to the transaction's start."""
+    """Return all times that a chart of these lanes shows.
+
+    No returned time is earlier than the transaction's start.
+    """
     times = {view.began_ms, view.decided_ms, view.ended_ms}
     for lane in drawn:
         times.update(lane.parked_ms, *((span.from_ms, span.to_ms) for span in lane.spans))
@@ -611,7 +636,10 @@ def times_of(view: Timeline, drawn: Sequence[TimelineLane]) -> set[int]:
 
 
 def _follows(step: StepView, wait: StageView) -> bool:
-    """Locking steps and performs have no stage, and always come after every wait."""
+    """Return whether a step comes after a wait.
+
+    Locking steps and performs have no stage, and always come after every wait.
+    """
     return step.stage is None or step.stage > wait.number
 
 
@@ -629,7 +657,7 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
             LanePhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
-        # A flow rolls back an abandoned step without waiting for its decision.
+        # A flow rolls back an abandoned step without waiting for the transaction's decision.
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
             until_ms = step.finished_ms if is_early else view.decided_ms
@@ -665,7 +693,10 @@ def _voted_yes(step: StepView) -> bool:
 
 
 def _span(phase: LanePhase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
-    """Return a span that ends at `to_ms`, or else at `cut_ms`; with neither, it is ongoing."""
+    """Return a span that ends at `to_ms`, or at `cut_ms` if `to_ms` is 0.
+
+    If both are 0, the span is ongoing.
+    """
     if to_ms or cut_ms:
         return Span(phase, from_ms, max(to_ms or cut_ms, from_ms))
     return Span(phase, from_ms, max(now_ms, from_ms), going=True)
@@ -681,7 +712,10 @@ def _without_overlaps(spans: Iterable[Span]) -> list[Span]:
 
 
 class Scale:
-    """Maps the given times to columns, compressing long gaps if one of them would dominate."""
+    """Maps times to the columns of a chart.
+
+    Long gaps between the times are compressed if one gap would otherwise dominate the chart.
+    """
 
     def __init__(self, times: Iterable[int], width: int) -> None:
         self._times = sorted(set(times))

@@ -38,10 +38,10 @@ class Moment(NamedTuple):
 
 
 def parse_time(option: str, text: str | None, *, last: bool = False) -> int | None:
-    """Parse a time, a day, Unix seconds or ms, or an age, to Unix ms.
+    """Parse a time, a day, a Unix timestamp (in seconds or ms) or an age, and return Unix ms.
 
-    With `last`, a day is parsed as its last millisecond. A bad value raises E_INVALID_INPUT, naming
-    `option`.
+    With `last`, a day is parsed as its last millisecond. An invalid value raises E_INVALID_INPUT,
+    with `option` in the message.
     """
     if text is None:
         return None
@@ -89,7 +89,10 @@ def parse_age(option: str, text: str) -> int:
 
 
 def utc_remark(option: str, text: str | None) -> str:
-    """Return a note that a time is UTC if the user may have meant local time, or else ""."""
+    """Return a note that a time was read as UTC, if the user may have meant local time.
+
+    Returns "" otherwise.
+    """
     if text is None:
         return ""
     moment, now_ms = parse_moment(option, text), time.time_ns() // 1_000_000
@@ -117,8 +120,8 @@ def _moment(typed: str, spelt: str) -> Moment | None:
     try:
         found = datetime.fromisoformat(spelt)
     except ValueError:
-        # Try the format used by `date` and in e-mails. Without an offset, it may name an unknown
-        # time zone.
+        # Try the format used by `date` and in e-mails. Require a known offset, because a time
+        # without an offset may have named an unknown time zone.
         try:
             found = parsedate_to_datetime(typed)
         except ValueError:

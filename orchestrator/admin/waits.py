@@ -20,12 +20,15 @@ _QUOTED_CHARS_MAX = 80
 
 
 class LockWaiter(NamedTuple):
-    """A step that waits for a lock; `holder` holds the lock or is ahead in the queue."""
+    """A step that waits for a lock.
+
+    `holder` is the transaction that holds the lock or is ahead of the step in the queue.
+    """
 
     service: str
     transaction: str
     step: str
-    # None stands for the set of all keys, which scans lock.
+    # None stands for the set of all keys, which is locked by scans.
     key: str | None
     holder: str
     since_ms: int
@@ -45,8 +48,8 @@ class LockWaiter(NamedTuple):
 def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
     """Return the waiters that the actors report, the longest wait first.
 
-    Shards report more waiters than services do. If both report one, the service's report is used,
-    because it knows the current holder.
+    Shards report more waiters than services do. If a shard and a service report the same waiter,
+    the service's report is used, because the service knows the current holder.
     """
     found = {}
     for status in sorted(statuses, key=lambda status: status["name"].startswith("service-")):

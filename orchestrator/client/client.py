@@ -65,7 +65,10 @@ QuerySpec = tuple[str, str] | tuple[str, str, BaseModel | dict[str, Any] | None]
 
 
 class _PlainSaga(Protocol):
-    """A `Saga` that is not a `Flow`, so that type checkers report a flow's wrong input."""
+    """A `Saga` that is not a `Flow`.
+
+    This distinction lets type checkers report an input of the wrong type for a flow.
+    """
 
     @property
     def is_flow(self) -> Literal[False]: ...
@@ -92,7 +95,7 @@ class _Used(NamedTuple):
 class Client:
     """A connection to one deployment.
 
-    It is thread-safe. As a context manager, it closes itself on exit.
+    A client is thread-safe. When used as a context manager, it is closed on exit.
     """
 
     def __init__(self, deployment: Deployment) -> None:
@@ -153,25 +156,26 @@ class Client:
 
         Args:
             saga: the `Saga` or `Flow`, or its name. With a `Flow`, `Outcome.value` is typed.
-            data: the input, a model or plain data that fits it.
+            data: the saga's input, as a model or as plain data that fits the input model.
             key: the idempotency key, 1 to 256 bytes. During the retention period, the same key and
-                input identify the same transaction. By default a new key is generated; read it from
-                `handle.key` to retry.
+                input identify the same transaction. By default a new key is generated. To retry the
+                submit, read that key from `handle.key`.
             deadline_ms: the time allowed until the decision, 1 ms to 24 h, as milliseconds or a
-                `timedelta`. The default is the saga's deadline. For a flow, it applies until the
-                first wait.
+                `timedelta`. The default is the saga's deadline. For a flow, the deadline applies
+                only until the first wait.
             traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
                 the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
-                overloaded, up to 24 h. After that, or at once with 0, the outcome is E_OVERLOADED.
-                Waiting requests are held in memory without a limit.
+                overloaded, up to 24 h. When this time is over, the handle fails with E_OVERLOADED.
+                With 0, the request does not wait. There is no limit on the number of waiting
+                requests that are held in memory.
 
         Returns:
-            A handle: call `handle.outcome()`, or `await handle`. It fails at once with E_OVERLOADED
-                or E_UNAVAILABLE if the shard has just reported that it is full or a service is
-                down, or if this client has too many unanswered requests. In these cases nothing was
-                sent, but an earlier submit of the same key may still exist: use `lookup` to find
-                out.
+            A handle. Call `handle.outcome()`, or `await handle`. The handle fails at once with
+            E_OVERLOADED or E_UNAVAILABLE if the shard has just reported that it is full or that a
+            service is down, or if this client has too many unanswered requests. In these cases
+            nothing was sent. An earlier submit of the same key may still have started a
+            transaction, so use `lookup` to check.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE; nothing was
@@ -196,10 +200,10 @@ class Client:
         return self._request(LookupRequest, key, transaction)
 
     def cancel(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
-        """Ask to abort a transaction; the first durable decision wins.
+        """Ask to abort a transaction. If it is already durably decided, that decision stands.
 
-        If the key is unknown, an aborted transaction is created for it, so a later submit cannot
-        commit.
+        If the key is unknown, an aborted transaction is created for the key, so that a later submit
+        with this key cannot commit.
 
         Returns:
             A handle, whose outcome is the decision.
@@ -222,28 +226,33 @@ class Client:
         sender: str = "",
         timeout_s: float | None = None,
     ) -> AnswerHandle[str]:
-        """Send an event to a flow, by key or by id. It may be sent before the flow waits for it.
+        """Send an event to a flow, which is identified by key or by id.
+
+        The event may be sent before the flow waits for it.
 
         The first event with a given name and item wins. Sending the same body again succeeds, so a
-        retry is safe. The flow may still abort or skip the wait: read its outcome to find out.
+        retry is safe. The flow may still abort or skip the wait. Read the flow's outcome to find
+        out what happened.
 
         Args:
             event: the `Event`, or its name.
             body: a model or plain data that fits the event's model.
             key: the transaction's idempotency key.
-            transaction: its id, instead of the key.
+            transaction: the transaction's id, as an alternative to `key`.
             item: distinguishes several events of one name, as in `Tx.wait`.
             wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
                 milliseconds or a `timedelta`.
             sender: the sender's name, which `raytx show` displays.
-            timeout_s: how long to try in addition to `wait_ms`; by default until it is answered.
+            timeout_s: how long to try in addition to `wait_ms`. By default, the client tries until
+                it gets an answer.
 
         Returns:
-            A handle for the transaction's id, settled once the event is durable: await it, or call
-                its `answer()`. It raises DefiniteError with E_UNKNOWN (no such transaction yet),
-                E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field), E_EVENT_CONFLICT (another body
-                came first), E_TOO_LATE (the wait has timed out, or the transaction is decided),
-                E_TOO_LARGE or E_DISK_FULL; IndefiniteError with E_UNREACHABLE.
+            A handle for the transaction's id, which is settled once the event is durable. Await the
+            handle, or call its `answer()`. The handle may raise DefiniteError with E_UNKNOWN (no
+            such transaction yet), E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field),
+            E_EVENT_CONFLICT (another body came first), E_TOO_LATE (the wait has timed out, or the
+            transaction is decided), E_TOO_LARGE or E_DISK_FULL. It may also raise IndefiniteError
+            with E_UNREACHABLE.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_EVENT, E_TOO_LARGE; nothing was
@@ -279,14 +288,16 @@ class Client:
         Args:
             service: the name of the service.
             name: the name of the query, without `query_`.
-            request: a model or plain data that fits the query's request; nothing by default.
+            request: a model or plain data that fits the query's request model. By default the
+                request is empty.
             timeout_s: how long to try, up to 24 h.
 
         Returns:
-            A handle: call `handle.answer()`, or `await handle`. It raises DefiniteError with
-                E_INVALID_INPUT (naming the field, or the existing queries), E_SERVICE_ERROR
-                (naming the line of the service that raised), E_TOO_LARGE, E_OVERLOADED, or the code
-                of the service's refusal; IndefiniteError with E_UNREACHABLE after `timeout_s`.
+            A handle. Call `handle.answer()`, or `await handle`. The handle may raise DefiniteError
+            with E_INVALID_INPUT (naming the invalid field, or listing the existing queries),
+            E_SERVICE_ERROR (naming the line at which the service raised an exception), E_TOO_LARGE,
+            E_OVERLOADED, or the code of the service's refusal. After `timeout_s`, it raises
+            IndefiniteError with E_UNREACHABLE.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
@@ -301,9 +312,9 @@ class Client:
     ) -> AnswerHandle[Snapshot]:
         """Run queries at several services, all at one position of the transaction log.
 
-        The answers show each transaction completely or not at all, and include every one whose
-        outcome was reported before this call. The holds of undecided transactions are left out.
-        After-commit steps may be missing.
+        The answers show each transaction completely or not at all. They include every transaction
+        whose outcome was reported before this call. The holds of undecided transactions are left
+        out. The effects of after-commit steps may be missing.
 
         Args:
             queries: maps labels of your choice to `(service, query)` or `(service, query,
@@ -311,12 +322,12 @@ class Client:
             timeout_s: how long to try, up to 24 h.
 
         Returns:
-            A handle for the answers by label: await it, or call its `answer()`. A query that
-                refuses has its `Refused` as its answer. The handle raises the same errors as for
-                `query`. It also raises E_INVALID_INPUT for a service that cannot take part (a
-                `SqlService`, an `HttpService`, or a service whose prepares make external calls),
-                and E_OVERLOADED for a service with too many open holds. It raises E_TOO_LARGE if
-                the services are still answering when the timeout expires.
+            A handle for the answers by label. Await the handle, or call its `answer()`. If a query
+            refuses, its answer is the `Refused`. The handle raises the same errors as the handle of
+            `query`. It also raises E_INVALID_INPUT for a service that cannot take part (a
+            `SqlService`, an `HttpService`, or a service whose prepares make external calls), and
+            E_OVERLOADED for a service with too many open holds. It raises E_TOO_LARGE if the
+            services are still answering when the timeout expires.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
@@ -336,7 +347,7 @@ class Client:
     ) -> Handle:
         """Perform an operator action on one transaction; the action is recorded.
 
-        Programs use it through `raytx.Operator`.
+        Programs should use `raytx.Operator`, which calls this method.
 
         Args:
             kind: RETRY, CANCEL or RESOLVE.
@@ -364,7 +375,7 @@ class Client:
         )
 
     def abandon(self, handle: Handle) -> None:
-        """Stop sending a handle's request; the handle never settles.
+        """Stop sending a handle's request. The handle then never gets a result.
 
         The request may already have been executed, but it will not be executed later.
         """
@@ -406,7 +417,7 @@ class Client:
         return self._checked_query(*query)
 
     def _deployed(self, saga: Any) -> _Used:
-        """Find a saga in the app; the result is cached until other code is deployed."""
+        """Find a saga in the app. The result is cached until different code is deployed."""
         name = saga.name if isinstance(saga, Saga) else saga
         before = self._used.get(name) if isinstance(name, str) else None
         if before is not None and before.shapes is self.deployment.input_shapes:
@@ -464,7 +475,7 @@ class Client:
         self.deployment.detach()
 
     def leave_to_parent(self) -> None:
-        """After a fork, make the child open its own connection when it next uses this client."""
+        """After a fork, make the child process open its own connection when it uses this client."""
         before = self._connection
         if isinstance(before, Connection):
             before.leave_to_parent()
@@ -485,15 +496,17 @@ def connect(
 ) -> Client:
     """Connect to the deployment on a data directory, or start an embedded one there.
 
-    An embedded deployment runs in a separate process. All programs that connect share it, and it
-    stops when the last one closes. The caller needs no Ray connection, and may have its own.
+    An embedded deployment runs in a separate process. All programs that connect share the
+    deployment, which stops when the last program closes its client. The caller does not need a Ray
+    connection, but may have one of its own.
 
     Args:
         data: the data directory, or a PostgreSQL URL.
         app: the app, or its import path (`package.module:attribute`); required on the first start.
         settings: used only if this call starts the deployment. The default is the settings of the
             last start, without simulated failures.
-        address: the Ray cluster to start on; by default, a private local one.
+        address: the Ray cluster on which to start the deployment; by default, a private local
+            cluster.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -511,8 +524,8 @@ def connect(
         try:
             return Client(deployment)
         except IndefiniteError:
-            # An embedded deployment stops when its last user leaves, but a standalone one may
-            # restart.
+            # An embedded deployment stops when its last user leaves, but a standalone deployment
+            # may restart.
             is_standalone = deployment.record.keeper
             # On a cluster another supervisor may be about to take over.
             is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
@@ -575,7 +588,7 @@ def _encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
 
 
 def _encoded(what: str, data: Any, bytes_max: int) -> bytes:
-    """Encode data without validating it, which is left to the receiver."""
+    """Encode data without validating it, because the receiver validates it."""
     try:
         payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
     except ValueError as error:
@@ -619,7 +632,7 @@ def as_python(value: Any) -> Any:
 def _converted(value: Any, known: dict[int, Any]) -> Any:
     if isinstance(value, (dict, list, tuple)):
         if id(value) not in known:
-            # Register the value before converting it, in case it contains itself.
+            # Register the value before converting it, because the value may contain itself.
             known[id(value)] = value
             known[id(value)] = _converted_parts(value, known)
         return known[id(value)]

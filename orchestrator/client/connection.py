@@ -64,10 +64,10 @@ WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
 # How long to wait for cancelled tasks. A task started by a user's callback may never finish.
 CANCEL_S_MAX = 2.0
-# A call to a shard stays open until some transaction has an outcome, so requests are batched for
-# about as long as a transaction takes.
+# How long requests may be collected into one batch. A call to a shard stays open until some
+# transaction has an outcome, so batching takes about as long as a transaction does.
 GATHER_S_MAX = 0.005
-# The deadline heap may keep this many stale entries, plus one for each waiting request.
+# The deadline heap may keep this many stale entries, plus one stale entry for each waiting request.
 _STALE_ENDS_MAX = 1_000
 
 # A shard and a saga. The saga is included because a shard may be full for just one saga.
@@ -133,21 +133,28 @@ def _no_queries(service: str) -> ActorPort:
 
 
 def _may_sleep(request: Request | None) -> bool:
-    """Return whether WAITING is a valid answer. A cancel or an action must be resent instead."""
+    """Return whether WAITING is a valid answer to a request.
+
+    A cancel or an operator action that gets this answer must be resent.
+    """
     return isinstance(request, SubmitRequest | LookupRequest)
 
 
 def _open_max(settings: Settings) -> int:
-    """Return how many transactions the shards admit; sending more would be useless."""
+    """Return how many open transactions the shards admit in total.
+
+    Sending more submits than that would be useless.
+    """
     return settings.shards * settings.open_transactions_max
 
 
 class Connection:
-    """Sends requests from any thread in batches, and retries each until it is answered.
+    """Sends requests from any thread in batches, and retries each request until it is answered.
 
-    Partition p belongs to shard p % shards. `release` closes the ports' connections on the event
-    loop, and `close` returns its result. If `loop` is given, the connection has no thread of its
-    own, so `run` and `close` cannot be used. `name` identifies the client to the shards.
+    Partition p belongs to shard p % shards. `release` is a coroutine function that closes the
+    ports' connections on the event loop, and `close` returns the result of `release`. If `loop` is
+    given, the connection has no thread of its own, so `run` and `close` cannot be used. `name`
+    identifies the client to the shards.
     """
 
     def __init__(
@@ -179,10 +186,10 @@ class Connection:
         self._numbers = itertools.count(1)
         self._handles: dict[int, Handle] = {}
         self._requests: dict[int, Request] = {}
-        # Requests with an unanswered copy, which may still be executed after another copy is
-        # refused.
+        # Requests that were sent more than once and have an unanswered copy. That copy may still be
+        # executed after another copy is refused.
         self._in_doubt: set[Hashable] = set()
-        # Requests that a shard has sent back for a retry. It may already have begun their
+        # Requests that a shard has sent back for a retry. The shard may already have begun their
         # transactions.
         self._returned: set[int] = set()
         self._queue: list[Request] = []
@@ -190,7 +197,7 @@ class Connection:
         self._woken = False
         self._closed, self._failure = False, ""
         self._loop = loop or uvloop.new_event_loop()
-        # uvloop's own clock advances only between callbacks.
+        # Prefer `time.monotonic`, because uvloop's own clock advances only between callbacks.
         self._now_s = time.monotonic if loop is None else loop.time
         self._loop.set_exception_handler(self._uncaught)
         self._thread = threading.Thread(target=self._run, name="raytx-client", daemon=True)
@@ -209,10 +216,11 @@ class Connection:
         return len(self._handles)
 
     def refusal(self, key: str, saga: str) -> RefusedForNowError | None:
-        """Return the reason not to send a submit now, if there is one.
+        """Return the reason why a submit should not be sent now, or None if it may be sent.
 
-        A full shard says when to retry, and requests sent earlier would only slow down its accepted
-        transactions. A shard may be full for just one saga, whose service is not responding.
+        A full shard tells the client when to retry. Requests sent before that time would only slow
+        down the transactions that the shard has accepted. A shard may be full for just one saga, if
+        a service of that saga is not responding.
         """
         if (sent := len(self._handles) - len(self._admission)) >= self._waiting_max:
             return OverloadedError(
@@ -238,7 +246,10 @@ class Connection:
         wait_ms: int = 0,
         value_type: Any = Any,
     ) -> Handle:
-        """Queue the request `make(number)`; a submit may wait `wait_ms` for admission."""
+        """Queue the request that `make` builds from a request number.
+
+        A submit may wait `wait_ms` for admission.
+        """
         number = next(self._numbers)
         handle: Handle = Handle(key, number, cancel, self.follower, value_type)
         request = make(number)
@@ -257,7 +268,7 @@ class Connection:
     def snapshot(
         self, queries: Mapping[str, SnapshotQuery], timeout_s: float
     ) -> AnswerHandle[Snapshot]:
-        """Read a snapshot; the connection needs `service_port` and `position_port`."""
+        """Read a snapshot. This requires a connection with `service_port` and `position_port`."""
         assert self._snapshots is not None
         return self.follower.start(partial(self._snapshots.read, queries, timeout_s))
 
@@ -289,7 +300,10 @@ class Connection:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def close(self) -> bool:
-        """Close the connection and fail pending handles; return False if it was closed already."""
+        """Close the connection and fail pending handles.
+
+        Returns False if the connection was already closed.
+        """
         with self._lock:
             if self._closed:
                 return False
@@ -316,7 +330,8 @@ class Connection:
 
     def move(self, shards: int, waiting_max: int) -> None:
         """Change the number of shards and reroute unanswered requests; runs on the event loop."""
-        # A connection to a new run may open while this one closes.
+        # The transport may connect to a new run, and call this method, while the connection is
+        # being closed.
         if self._closed:
             return
         before, self._shards, self._waiting_max = self._clients, shards, waiting_max
@@ -347,7 +362,7 @@ class Connection:
         self._loop.run_forever()
 
     def _uncaught(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Fail all requests after an unexpected error, so that they do not hang."""
+        """Fail all requests after an unexpected error, so that their callers do not hang."""
         error = context.get("exception")
         text = f"this client has failed: {context['message']}" + (
             f" ({type(error).__name__}: {error})" if error else ""
@@ -470,10 +485,10 @@ class Connection:
         self._refuse(message.number, error_of(message))
 
     def _refuse(self, number: int, error: RaytxError) -> None:
-        """Fail a request; the error is definite only if no other copy of it can succeed.
+        """Fail a request. The error is definite only if no other copy of the request can succeed.
 
-        Every copy of an invalid request fails, but an overload may have ended by the time the next
-        copy arrives.
+        Every copy of an invalid request fails. A copy of a request that was refused for overload
+        may still succeed, because the overload may be over when that copy arrives.
         """
         is_temporary = isinstance(error, RefusedForNowError) or error.code == ErrorCode.DISK_FULL
         if is_temporary and number in self._in_doubt:
@@ -485,7 +500,7 @@ class Connection:
             handle.settle(None, error)
 
     def _drop(self, number: int) -> Handle | None:
-        """Forget a request, and return its handle unless it was abandoned or has failed."""
+        """Forget a request, and return its handle unless the request was abandoned or failed."""
         self._requests.pop(number, None)
         if self.follower.watchers:
             self.follower.notify(number)
@@ -495,9 +510,12 @@ class Connection:
         return self._handles.pop(number, None)
 
     def _refuse_unavailable(self, shard: int, message: OutcomeMessage) -> bool:
-        """Refuse a submit that a shard sent back as its database is down; return True if refused.
+        """Refuse a submit that a shard has sent back because the shard's database is down.
 
-        A submit that was sent before may have started a transaction, so it keeps waiting.
+        Returns True if the submit was refused.
+
+        A submit that was sent before is not refused but keeps waiting, because it may have started
+        a transaction.
         """
         number = message.number
         was_sent_before = number in self._in_doubt or number in self._returned
@@ -527,8 +545,8 @@ class AdmissionQueue:
     def __init__(self, full_until_s: Mapping[Slot, float]) -> None:
         self._full_until_s = full_until_s
         self._queues: dict[Slot, deque[SubmitRequest]] = {}
-        # Requests by number. Each stays here until it is settled, because it may be refused after
-        # it is sent and have to wait again.
+        # Requests by number. A request stays here until it is settled, because a request that has
+        # been sent may be refused and have to wait again.
         self._requests: dict[int, tuple[Slot, SubmitRequest, float]] = {}
         # A heap of (deadline, request number).
         self._deadlines: list[tuple[float, int]] = []
@@ -551,7 +569,7 @@ class AdmissionQueue:
         self._queued.add(request.number)
 
     def put_back(self, number: int, now_s: float) -> bool:
-        """Queue a refused request again; return False if it has expired."""
+        """Queue a refused request again, or return False if its waiting time is over."""
         slot, request, end_s = self._requests[number]
         if now_s >= end_s:
             return False
@@ -585,7 +603,7 @@ class AdmissionQueue:
         return ended
 
     def next_s(self, now_s: float) -> float:
-        """Return when to check the queue again, unless an answer frees capacity first."""
+        """Return when to check the queue again, if no answer frees capacity before then."""
         untils = (self._full_until_s.get(slot, 0.0) for slot in self._queues)
         return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
 
@@ -618,7 +636,8 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
 
     def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage], int]:
         batch = _OUTCOMES.decode(answer)
-        # The shard reports full sagas in advance, so the client knows before a submit is refused.
+        # The shard reports in advance which sagas it has no room for, so the client need not wait
+        # for a submit to be refused.
         for saga, full_ms in batch.full_ms.items():
             self._connection._full_until_s[self._shard, saga] = (
                 self._connection._now_s() + full_ms / 1000
@@ -643,10 +662,11 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
 
 
 class InheritedConnection:
-    """Replaces a client's connection in a forked process, until the client is used there.
+    """Replaces a client's connection in a forked process, until that process uses the client.
 
-    A child inherits its parent's memory but not its threads. The child's copy of a connection would
-    never get an answer, and would write to the deployment as if it were the parent.
+    A child process inherits its parent's memory but not the parent's threads. The child's copy of a
+    connection would never get an answer, and would write to the deployment as if it were the
+    parent.
     """
 
     waiting = 0

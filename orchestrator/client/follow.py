@@ -1,8 +1,8 @@
 """Requests that take several exchanges: following a transaction's progress, and sending events.
 
-A shard forgets the callers of a sleeping flow, so their handles poll. The client drops a handle
-that nobody is waiting for, and the handle registers again when a caller starts to wait. Idle
-handles therefore cause no traffic and take no memory in the connection.
+A shard forgets the callers of a sleeping flow, so the handles of those callers must poll. The
+client drops a handle that nobody is waiting for, and the handle registers again when a caller
+starts to wait. Idle handles therefore cause no traffic and take no memory in the connection.
 """
 
 # ruff: noqa: SLF001 - this is the other half of the handles
@@ -42,16 +42,16 @@ from raytx.orchestrator.wire.messages import (
 POLL_S_MIN, POLL_S_MAX = 0.25, 5.0
 # Retries start quickly, because a flow wakes or a submit becomes durable within milliseconds.
 RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
-# The limit on requests in flight, so that polling many handles leaves capacity for submits. If a
-# shard holds a request because its transaction is running, the request stops counting after
-# `HELD_S`.
+# The limit on requests in flight, so that polling many handles leaves capacity for submits. A shard
+# may keep a request open while the transaction is running. Such a request stops counting towards
+# the limit after `HELD_S`.
 QUESTIONS_MAX = 1_024
 HELD_S = 1.0
 
 T = TypeVar("T")
 Question = LookupRequest | SignalRequest
 Request = SubmitRequest | CancelRequest | ActRequest | Question
-# If an event was refused with one of these codes, a second copy may still be accepted.
+# If an event was refused with one of these codes, a second copy of the event may still be accepted.
 _TEMPORARY = frozenset({ErrorCode.UNKNOWN, ErrorCode.UNKNOWN_SAGA, ErrorCode.DISK_FULL})
 
 
@@ -59,20 +59,20 @@ class Shards(Protocol):
     """The connection methods that a `Follower` calls on the event loop."""
 
     def send_question(self, make: Callable[[int], Question]) -> int:
-        """Send a request whose answer goes to `Follower.receive`; return its number."""
+        """Send a request and return its number. The answer goes to `Follower.receive`."""
 
     def forget(self, number: int) -> None:
         """Stop sending a request."""
 
     def is_in_doubt(self, number: int) -> bool:
-        """Return whether a request was sent twice, so that another copy may still be executed."""
+        """Return whether a request was sent twice, in which case another copy may still execute."""
 
     def unanswered(self, number: int) -> Request | None:
-        """Return a handle's request, unless it was answered or abandoned."""
+        """Return a handle's request, or None if the request was answered or abandoned."""
 
 
 class _Goal(NamedTuple):
-    """What a polled handle waits for, and how it reads the outcome."""
+    """The condition that a polled handle waits for, and the data needed to read the outcome."""
 
     transaction: str
     key: str
@@ -81,7 +81,7 @@ class _Goal(NamedTuple):
 
 
 class _Poll:
-    """The handles that wait for one transaction, which share its lookups."""
+    """The handles that wait for the same transaction. They share one series of lookups."""
 
     __slots__ = ("goals", "is_hurried", "pause")
 
@@ -140,13 +140,13 @@ class Follower:
         self._tasks: set[asyncio.Task[None]] = set()
         self.polls: dict[str, _Poll] = {}
         self._room = _Room(QUESTIONS_MAX)
-        # Two maps keyed by request number: the answers that tasks are awaiting, and the tasks that
-        # await the answer to a handle's own request.
+        # Both maps are keyed by request number. `questions` has the answers that tasks are
+        # awaiting. `watchers` has the tasks that await the answer to a handle's own request.
         self.questions: dict[int, asyncio.Future[Any]] = {}
         self.watchers: dict[int, list[asyncio.Future[Any]]] = {}
 
     def start(self, work: Callable[[], Awaitable[T]]) -> AnswerHandle[T]:
-        """Run a coroutine on the event loop; its result or `RaytxError` settles the handle."""
+        """Run a coroutine on the event loop, and return a handle for its result or error."""
         answer: AnswerHandle[T] = AnswerHandle()
         self._register(answer, self._spawn, partial(self._settle, answer, work))
         return answer
@@ -160,7 +160,7 @@ class Follower:
     def signal(
         self, make: Callable[[int], SignalRequest], wait_ms: int = 0, timeout_s: float | None = None
     ) -> AnswerHandle[str]:
-        """Send an event; for `wait_ms`, retry while its transaction is unknown."""
+        """Send an event, retrying for up to `wait_ms` while the transaction is unknown."""
         return self.start(partial(self._signal_in_time, make, wait_ms, timeout_s))
 
     def poll_until_applied(self, answer: AnswerHandle[Any], outcome: Outcome) -> None:
@@ -177,7 +177,7 @@ class Follower:
         resolve(self.questions[message.number], message)
 
     def notify(self, number: int) -> None:
-        """Wake the tasks that wait for a handle's request, which was answered or abandoned."""
+        """Wake the tasks that wait for a handle's request, once it is answered or abandoned."""
         for future in self.watchers.get(number, ()):
             resolve(future)
 
@@ -196,7 +196,8 @@ class Follower:
             handle.settle(None, unreachable_error(text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        # The parent's thread may have held the lock at the fork.
+        # Use a new lock, because a thread of the parent may have held the old lock at the time of
+        # the fork.
         self._lock, self._failure = threading.Lock(), error.message
         for handle in list(self._open):
             handle.leave_to_parent(error)
@@ -229,9 +230,11 @@ class Follower:
             self._open.pop(answer, None)
 
     async def _accepted(self, handle: Handle) -> str:
-        """Poll until the transaction is durable. Only the submit itself can fail the handle.
+        """Poll until the transaction is durable, and return its id.
 
-        The submit is never resent, since one copy could be refused while the other commits.
+        A failed poll never fails the handle. Only the answer to the submit can do that.
+
+        The submit is never resent, because one copy could be refused while the other commits.
         """
         delays = backoff(RETRY_S_MIN, RETRY_S_MAX)
         while handle.transaction is None:
@@ -333,7 +336,7 @@ class Follower:
         del self.polls[transaction]
 
     def _keep_wanted(self, poll: _Poll) -> bool:
-        """Drop the handles that nobody waits for; return whether any is left."""
+        """Drop the handles that nobody waits for, and return whether any handle is left."""
         with self._lock:
             for handle in [one for one in poll.goals if not one._take_interest()]:
                 del poll.goals[handle]
@@ -341,7 +344,10 @@ class Follower:
         return bool(poll.goals)
 
     async def _look_up(self, transaction: str) -> OutcomeMessage | None:
-        """Return a transaction's wait or outcome, or E_UNKNOWN; None means to retry."""
+        """Look up a transaction, and return its wait, its outcome or E_UNKNOWN.
+
+        None means that the caller should retry.
+        """
         message, _ = await self._ask(lambda number: LookupRequest(number, "", transaction))
         assert message is not None
         is_refused = message.status is OutcomeStatus.REJECTED and message.code != ErrorCode.UNKNOWN
@@ -352,7 +358,8 @@ class Follower:
     ) -> tuple[OutcomeMessage | None, bool]:
         """Return a shard's answer, and whether another copy of the request may still execute.
 
-        The answer is None if the handle's request with the number `unless` is answered first.
+        `unless` is the number of a handle's own request. If that request is answered first, the
+        returned answer is None.
         """
         future: asyncio.Future[OutcomeMessage | None] = self._loop.create_future()
         number = 0
@@ -369,7 +376,7 @@ class Follower:
     async def _wait(
         self, future: asyncio.Future[Any], limit_s: float | None, unless: int = 0
     ) -> None:
-        """Wait for a future, which is set to None once the request `unless` is answered."""
+        """Wait for a future. Its result is None if request number `unless` is answered first."""
         if unless and self._shards.unanswered(unless) is None:
             resolve(future)
         if future.done():

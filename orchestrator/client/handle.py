@@ -43,7 +43,10 @@ _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
 
 
 class OutcomeKind(StrEnum):
-    """How a transaction ended. Only operator actions return OPEN, meaning that it continues."""
+    """How a transaction ended.
+
+    Only operator actions return OPEN, which means that the transaction continues.
+    """
 
     COMMITTED = "COMMITTED"
     ABORTED = "ABORTED"
@@ -58,17 +61,17 @@ class Outcome(Generic[ValueT]):
         transaction: the transaction's id.
         key: the caller's idempotency key, empty if the caller asked by id.
         status: COMMITTED or ABORTED.
-        code: why it aborted, as a stable code.
-        message: why it aborted, as human-readable text.
-        service: the service whose step caused the abort, if one did.
+        code: why the transaction aborted, as a stable code.
+        message: why the transaction aborted, as human-readable text.
+        service: the service whose step caused the abort, if a step caused it.
         step: the name of that step.
         attempts: how often that step was tried.
         results_missing: whether the result of a committed step is unavailable, because the step is
             parked, its service was removed, or the retention period is over.
         applied: whether every service has applied the decision, so that later queries, transactions
-            and SQL statements see it. It is false if that took longer than the setting
-            `apply_wait_ms`, but the decision is still final. `Handle.applied` waits until the
-            decision is applied.
+            and SQL statements see its effects. The value is false if applying the decision took
+            longer than the setting `apply_wait_ms`, but the decision is still final.
+            `Handle.applied` waits until the decision is applied.
     """
 
     transaction: str
@@ -87,7 +90,7 @@ class Outcome(Generic[ValueT]):
     value_type: Any = field(default=Any, repr=False, compare=False)
 
     def __repr__(self) -> str:
-        """Show every field with a value, and the results; secrets are redacted."""
+        """Show the results and every field that has a value. Secrets are redacted."""
         names = [name for name in _SHOWN + _SHOWN_OF_ABORT if name != "results" or self.has_results]
         shown = {name: getattr(self, name) for name in names} | {"status": str(self.status)}
         fields = ", ".join(f"{name}={redact(value)!r}" for name, value in shown.items() if value)
@@ -97,17 +100,20 @@ class Outcome(Generic[ValueT]):
 
     @property
     def committed(self) -> bool:
-        """Whether every service has committed its step, or will."""
+        """Whether the transaction committed, so that every service will apply its step."""
         return self.status is OutcomeKind.COMMITTED
 
     @property
     def has_results(self) -> bool:
-        """Whether `results` can be read: false only for a commit whose results are all missing."""
+        """Whether `results` can be read.
+
+        This is false only if the transaction has committed and all of its results are missing.
+        """
         return bool(self.encoded) or not self.results_missing
 
     @property
     def results(self) -> dict[str, Any]:
-        """The result of each prepared step by its name, as plain data; empty after an abort.
+        """The result of each prepared step as plain data, by step name. Empty after an abort.
 
         Raises:
             MissingResultsError: the transaction has committed, but all of its results are missing.
@@ -123,8 +129,8 @@ class Outcome(Generic[ValueT]):
     def value(self) -> ValueT:
         """What the flow returned; None for a `Saga`.
 
-        If the `Flow` object was submitted, the value has the type of its return annotation. After
-        a submit by name or a lookup, it is plain data.
+        If the `Flow` object was submitted, the value has the type of the flow's return annotation.
+        After a lookup, or a submit by name, the value is plain data.
 
         Raises:
             MissingResultsError: the transaction was aborted, or another version of the flow
@@ -152,9 +158,9 @@ class Waiting:
     Attributes:
         transaction: the transaction's id.
         event: the event's name; empty if the flow waits for a timer.
-        item: as given to `Tx.wait`.
+        item: the item that was passed to `Tx.wait`.
         since: when the wait began, in UTC.
-        until: when it times out, or when the timer is due.
+        until: when the wait times out, or when the timer is due.
     """
 
     transaction: str
@@ -172,15 +178,15 @@ class Waiting:
 
     @property
     def results(self) -> dict[str, Any]:
-        """The result of each step so far by its name, as plain data. Nothing is committed."""
+        """The result of each step so far as plain data, by step name. Nothing is committed yet."""
         return {item.step: decode_plain(item.result) for item in self.encoded}
 
 
 class Snapshot(dict[str, Any]):
-    """The answers of `Client.snapshot` by label; each is plain data or a `Refused`.
+    """The answers of `Client.snapshot` by label. Each answer is plain data or a `Refused`.
 
     Attributes:
-        position: the sequence number in the transaction log at which they were read.
+        position: the sequence number in the transaction log at which the answers were read.
     """
 
     position: int
@@ -198,8 +204,8 @@ class Pending(Generic[T]):
         self._error: RaytxError | None = None
         self._callbacks: list[Callable[[Any], object]] | None = None
         self._done = self._asked = False
-        # This callback is set if the value must be polled. It is called when a caller starts to
-        # wait.
+        # This callback is set if the value must be polled. The callback runs when a caller starts
+        # to wait.
         self._demand: Callable[[Any], None] | None = None
 
     def done(self) -> bool:
@@ -209,9 +215,9 @@ class Pending(Generic[T]):
         return self._done
 
     def add_done_callback(self, callback: Callable[[Self], object]) -> None:
-        """Call `callback(handle)` when this handle is done, or now if it is.
+        """Call `callback(handle)` when this handle is done, or at once if it is already done.
 
-        It runs on the client's own thread, so it must be short.
+        The callback runs on the client's own thread, so it must return quickly.
         """
         with _LOCK:
             if not (is_done := self._done):
@@ -224,7 +230,7 @@ class Pending(Generic[T]):
             self._ask()
 
     def settle(self, value: T | None, error: RaytxError | None) -> None:
-        """Internal: store the value or error unless already done, and run the callbacks."""
+        """Internal: store the value or error and run the callbacks, unless the handle is done."""
         with _LOCK:
             if self._done:
                 return
@@ -238,7 +244,10 @@ class Pending(Generic[T]):
                 logging.getLogger("raytx").exception("a done-callback of %r raised", self)
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        """Internal: after a fork, fail the child's copy, which only the parent could settle."""
+        """Internal: after a fork, fail the child's copy of this handle.
+
+        Only the parent process receives the answer, so the copy would otherwise wait forever.
+        """
         if not self._done:
             self._error, self._callbacks, self._done = error, None, True
 
@@ -249,7 +258,7 @@ class Pending(Generic[T]):
             demand(self)
 
     def _take_interest(self) -> bool:
-        """Return whether a caller is waiting for the value, or has asked since the last call."""
+        """Return whether a caller is waiting for the value, or has asked for it since last time."""
         asked, self._asked = self._asked, False
         return self._demand is not None and (asked or bool(self._callbacks))
 
@@ -291,7 +300,8 @@ class Pending(Generic[T]):
 class AnswerHandle(Pending[T]):
     """An answer that arrives later; thread-safe, awaitable on any event loop.
 
-    `await handle` and `answer()` return it, or raise the errors of the method that made the handle.
+    `await handle` and `answer()` return the answer, or raise the errors that are documented for the
+    method that made the handle.
     """
 
     __slots__ = ()
@@ -300,7 +310,7 @@ class AnswerHandle(Pending[T]):
         """Wait for the answer; on an event loop, use `await handle` instead.
 
         Raises:
-            IndefiniteError: E_PENDING after `timeout_s` seconds, while the request continues.
+            IndefiniteError: E_PENDING after `timeout_s` seconds. The request continues.
         """
         return self._result(timeout_s, "no answer within {} s; the request continues")
 
@@ -322,8 +332,8 @@ class Handle(Pending[Outcome[ValueT]]):
     """One transaction that was submitted or looked up; thread-safe, awaitable on any event loop.
 
     `await handle` and `outcome()` return the `Outcome`, or raise the errors that `submit`
-    documents. While a flow sleeps, its handle polls every 0.25 to 5 s, but only if it is being
-    awaited, `done()` is being called, or it has a callback.
+    documents. While a flow sleeps, its handle polls every 0.25 to 5 s. The handle polls only while
+    a caller awaits it, calls `done()`, or has registered a callback.
     """
 
     __slots__ = ("_cancel", "_id", "_progress", "_value_type", "_waiting", "key", "number")
@@ -336,7 +346,7 @@ class Handle(Pending[Outcome[ValueT]]):
         progress: Progress | None = None,
         value_type: Any = Any,
     ) -> None:
-        # A direct call is faster than `super()`, and this runs for every transaction.
+        # A direct call is faster than `super()`, and this constructor runs for every transaction.
         Pending.__init__(self)
         self.key, self.number = key, number
         self._cancel, self._progress, self._value_type = cancel, progress, value_type
@@ -356,7 +366,10 @@ class Handle(Pending[Outcome[ValueT]]):
 
     @property
     def last_wait(self) -> Waiting | None:
-        """The last wait that the handle has seen, which may be over; None once it is done."""
+        """The last wait that the handle has seen, or None once the handle is done.
+
+        The wait may already be over.
+        """
         return None if self._done else self._waiting
 
     def outcome(self, timeout_s: float | None = None) -> Outcome[ValueT]:
@@ -368,7 +381,7 @@ class Handle(Pending[Outcome[ValueT]]):
                 to retry.
             IndefiniteError: E_PENDING after `timeout_s` seconds, while the transaction continues;
                 E_UNREACHABLE if the result is unknown, for example because the client was closed;
-                E_UNKNOWN if a flow slept and the log no longer has it.
+                E_UNKNOWN if the transaction was a sleeping flow that is no longer in the log.
         """
         return self._result(timeout_s, "no outcome within {} s; the transaction continues")
 
@@ -376,11 +389,11 @@ class Handle(Pending[Outcome[ValueT]]):
         return self._arrive()
 
     def accepted(self) -> AnswerHandle[str]:
-        """Wait until the transaction is durable, and will finish even if this program exits.
+        """Wait until the transaction is durable. It then finishes even if this program exits.
 
         Returns:
             A handle for the transaction's id: await it, or call its `answer()`. If the submit is
-            refused, it raises the same error as `outcome`.
+            refused, the handle raises the same error as `outcome`.
         """
         if self.transaction is not None:
             known: AnswerHandle[str] = AnswerHandle()
@@ -406,8 +419,8 @@ class Handle(Pending[Outcome[ValueT]]):
         """Wait until every service has applied the decision, however long that takes.
 
         Returns:
-            A handle for the outcome, whose `applied` is true. It raises the same errors as
-            `outcome`.
+            A handle for the outcome, in which `applied` is true. The handle raises the same errors
+            as `outcome`.
         """
 
         def check(answer: AnswerHandle[Outcome[ValueT]], outcome: Outcome[ValueT]) -> None:
@@ -423,7 +436,10 @@ class Handle(Pending[Outcome[ValueT]]):
         return self._cancel(self)
 
     def _then(self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]) -> AnswerHandle[T]:
-        """Return a handle that fails if this one does, and is otherwise settled by `proceed`."""
+        """Return a new handle that depends on this handle.
+
+        If this handle fails, the new handle fails too. Otherwise `proceed` settles the new handle.
+        """
         answer: AnswerHandle[T] = AnswerHandle()
 
         def finish(_: object) -> None:
@@ -470,7 +486,7 @@ def encoded_answers(snapshot: Snapshot) -> Mapping[str, bytes]:
     return snapshot._encoded  # noqa: SLF001 - a class of this module
 
 
-# All handles share one lock, since it is held for only a few instructions.
+# All handles share one lock, because the lock is held for only a few instructions.
 _LOCK = threading.Lock()
 os.register_at_fork(
     before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
@@ -538,7 +554,10 @@ def waiting_of(message: OutcomeMessage) -> Waiting:
 
 
 def waiting_in(stored: StoredTransaction) -> Waiting | None:
-    """Return the logged wait of an undecided transaction, or None if it is not a sleeping flow."""
+    """Return the wait that the log has for an undecided transaction.
+
+    Returns None if the transaction is not a sleeping flow.
+    """
     flow = stored.flow
     if flow is None or flow.wait is None or flow.event(flow.wait.event, flow.wait.item):
         return None

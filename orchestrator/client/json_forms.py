@@ -1,7 +1,8 @@
 """Converts between JSON and an app's models, for the command line and the HTTP API.
 
-A client gets results, values and answers as plain data, which has lost the aliases and JSON
-serializers of their models. In the other direction, plain data would lose the digits of numbers.
+A client gets results, values and answers as plain data, which lacks the aliases and JSON
+serializers of the original models. Converting JSON to plain data would also lose digits of some
+numbers. Both directions therefore go through the models.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -55,7 +56,10 @@ def json_outcome(
     *,
     redacted: bool = False,
 ) -> dict[str, Any]:
-    """Convert an outcome or a sleeper's progress to JSON. `saga` may be ""; see `needs_log`."""
+    """Convert an outcome, or the progress of a sleeping flow, to JSON.
+
+    `saga` may be "" if the saga is unknown. See `needs_log` for when `stored` is needed.
+    """
     sagas, steps = _candidates(app, saga, stored), _logged_steps(stored)
     results: dict[str, Any] = {}
     for one in found.encoded:
@@ -92,14 +96,17 @@ def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
 def json_answer(
     app: App, service: str, name: str, handle: QueryHandle, *, redacted: bool = False
 ) -> Any:
-    """Convert the answer of a handle that is done."""
+    """Convert the answer of a completed handle to JSON."""
     return json_value(_answer_models(app, service, name), encoded_answer(handle), redacted=redacted)
 
 
 def json_snapshot(
     app: App, queries: Queries, found: Snapshot, *, redacted: bool = False
 ) -> dict[str, Any]:
-    """Convert a snapshot to JSON, listing refusals separately since answers can look like them."""
+    """Convert a snapshot to JSON.
+
+    Refusals are listed separately, because an ordinary answer can look like a refusal.
+    """
     answers, refused = {}, {}
     for label, (service, name, _) in queries.items():
         if isinstance(one := found[label], Refused):
@@ -111,10 +118,10 @@ def json_snapshot(
 
 
 def json_value(models: Iterable[type[BaseModel]], payload: bytes, *, redacted: bool = False) -> Any:
-    """Convert an encoded value with the first of the models that reads it back unchanged.
+    """Convert an encoded value to JSON, using the first model that reads the value unchanged.
 
-    If no model does, because the model has been edited since, the data stays plain so that no field
-    is lost.
+    No model may fit, if the model was edited after the value was stored. The value is then
+    converted as plain data, so that no field is lost.
     """
     plain = decode_plain(payload)
     for model in models:
@@ -134,7 +141,10 @@ def query_of(app: App, service: str, name: str) -> Query | None:
 
 
 def exact_request(app: App, service: str, name: str, document: Any) -> Any:
-    """Prepare a parsed request for `Client.query`; the service reports an unknown query."""
+    """Prepare a parsed request for `Client.query`.
+
+    An unknown query is not an error here, because the service reports it.
+    """
     known = query_of(app, service, name)
     if known is None:
         return document
@@ -149,16 +159,19 @@ def exact_requests(app: App, queries: Queries) -> Queries:
 
 
 def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:
-    """Return an event's possible models; there is only one if its transaction is known."""
+    """Return the possible models of an event. If the transaction is known, there is only one."""
     flows = (one for one in _candidates(app, "", stored) if isinstance(one, Flow))
     models = list(dict.fromkeys(one.by_event[name].model for one in flows if name in one.by_event))
     return models if stored is None else models[:1]
 
 
 def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> Any:
-    """Prepare a parsed body for `Client.signal`; refuse it if it is misspelt for every model."""
+    """Prepare a parsed event body for `Client.signal`.
+
+    The body is refused if, for each of the possible models, it has a misspelt member.
+    """
     if not models:
-        # Leave it to the shard to report the unknown event.
+        # The event is unknown. Let the shard report that error.
         return with_shortest_numbers(document) or document
     _check_is_object(f"event {name}", models, document)
     typos = [typo_in_event(model, document) for model in models]
@@ -186,7 +199,10 @@ def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
 
 
 def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Saga]:
-    """Return a transaction's possible sagas: its own version if known, then the newest first."""
+    """Return the saga versions that a transaction may belong to.
+
+    The transaction's own version comes first if it is known, followed by the others, newest first.
+    """
     name, version = (name, None) if stored is None else (stored.begun.saga, stored.begun.version)
     found = [saga for saga in app.sagas if name in ("", saga.name)]
     return sorted(found, key=lambda saga: (saga.version != version, -saga.version))
@@ -203,7 +219,10 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
 def _result_models(
     app: App, sagas: Iterable[Saga], step_name: str, logged: LoggedStep | None
 ) -> list[type[BaseModel]]:
-    """Return the possible models of a step's result. A flow can give any name to any step."""
+    """Return the possible models of a step's result.
+
+    A flow may have several candidates, because it can give any name to any step.
+    """
     found: list[Target | Step | LoggedStep] = []
     for saga in sagas:
         if isinstance(saga, Flow):
@@ -223,7 +242,7 @@ def _is_form_of(plain: Any, value: Any) -> bool:
 
 
 def _unordered(plain: Any) -> Any:
-    """Sort all lists, because some come from sets, whose order may differ on every read."""
+    """Sort all lists, because a list that comes from a set may differ in order on every read."""
     if isinstance(plain, dict):
         return {key: _unordered(part) for key, part in plain.items()}
     return sorted(map(_unordered, plain), key=repr) if isinstance(plain, list) else plain
@@ -235,6 +254,9 @@ def _answer_models(app: App, service: str, name: str) -> list[type[BaseModel]]:
 
 
 def _value_models(sagas: Iterable[Saga]) -> list[type[BaseModel]]:
-    """Return the flows' value models; root models stand in for annotations such as lists."""
+    """Return the models of the flows' return values.
+
+    A return annotation that is not a model, such as a list, is wrapped in a root model.
+    """
     codecs = (saga.value_codec for saga in sagas if isinstance(saga, Flow))
     return [codec.model for codec in codecs if codec is not None]

@@ -17,9 +17,9 @@ _REMEDY = (
 
 
 def named_app(app: str | App | None) -> tuple[str | None, App | None]:
-    """Return an app's import path, and the app itself if this program has imported it.
+    """Return an app's import path, and the app itself if this program has imported the app.
 
-    Raises E_CONFIG if no other process could import it.
+    Raises E_CONFIG if other processes would be unable to import the app.
     """
     if app is None:
         return None, None
@@ -35,15 +35,19 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     if module not in (MAIN, _name_of(main)):
         return app, None
     found = getattr(main, attribute, None)
-    # The script may not have defined the app yet. A later import will report it if it is missing.
+    # The script may not have defined the app yet. If the app is really missing, a later import
+    # reports the error.
     return f"{_importable(main)}:{attribute}", found if isinstance(found, App) else None
 
 
 def named_directory(data: str | Path) -> Path:
-    """Return the absolute path of a data directory, or of a URL's directory on this machine.
+    """Return the absolute path of a data directory.
 
-    A Ray worker runs where its cluster was started, so a relative path is resolved against the
-    driver's directory. Raises E_DATA_DIR if that is unknown.
+    For a database URL, return the directory that the deployment uses on this machine.
+
+    In a Ray worker, a relative path is resolved against the driver's directory, because the
+    worker's own directory is wherever the cluster was started. Raises E_DATA_DIR if the driver's
+    directory is unknown.
     """
     if is_url(data):
         return place_at(data).path
@@ -62,7 +66,7 @@ def named_directory(data: str | Path) -> Path:
 
 
 def _is_ray_worker() -> bool:
-    # A Ray worker has always imported Ray already, so there is no need to import it here.
+    # In a Ray worker, Ray is always imported already, so there is no need to import Ray here.
     ray = sys.modules.get("ray")
     if ray is None or not getattr(ray, "is_initialized", lambda: False)():
         return False
@@ -72,8 +76,8 @@ def _is_ray_worker() -> bool:
 def _drivers_directory() -> Path | None:
     """Return the directory from which the driver connected to Ray.
 
-    It is the last entry that Ray adds to its workers' import path, unless the driver runs in a
-    package.
+    This directory is the last entry that Ray adds to the workers' import path, unless the driver
+    runs in a package.
     """
     worker = sys.modules["ray"].get_runtime_context().worker
     config = worker.core_worker.get_job_config()
@@ -86,7 +90,10 @@ def _drivers_directory() -> Path | None:
 
 
 def _path_of(app: App) -> str:
-    """Return the app's import path in the module that defines it, not in one that imports it."""
+    """Return the app's import path, naming the module that defines the app.
+
+    Modules that merely import the app are not used.
+    """
     candidates = [
         (module, attribute)
         for module in list(sys.modules.values())

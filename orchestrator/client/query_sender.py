@@ -83,11 +83,11 @@ class QuerySender:
         # The remaining attributes are used only on the event loop.
         self._clients: dict[str, BatchingClient[QueryRequest, QueryReply]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
-        # For each service, the reason why the last call to it got no answer.
+        # For each service, the reason why the last call to that service got no answer.
         self._problems: dict[str, str] = {}
 
     def ask(self, service: str, query: str, request: bytes, timeout_s: float) -> QueryHandle:
-        """Send an encoded query; its handle raises E_UNREACHABLE after `timeout_s`."""
+        """Send an encoded query. The returned handle raises E_UNREACHABLE after `timeout_s`."""
         handle, number = QueryHandle(), next(self._numbers)
         with self._lock:
             if self._failure:
@@ -117,7 +117,7 @@ class QuerySender:
             one.handle.leave_to_parent(error)
 
     async def close(self) -> None:
-        """Cancel the calls in flight; call it on the event loop."""
+        """Cancel the calls in flight. This method must be called on the event loop."""
         for timer in self._timers.values():
             timer.cancel()
         for client in self._clients.values():
@@ -177,9 +177,9 @@ class SnapshotReader:
         self._position_port, self._port = position_port, cache(port)
 
     async def read(self, queries: Mapping[str, SnapshotQuery], timeout_s: float) -> Snapshot:
-        """Retry with a new log position until every service can answer at the same one."""
+        """Read a snapshot, retrying at a new log position until every service can answer at it."""
         problem, attempt = "the transaction log or a service is not responding", _Attempt()
-        # A service starts its journal only at the first snapshot request, so a second attempt is
+        # A service starts its undo log only at the first snapshot request, so a second attempt is
         # routine and needs no delay.
         delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))
         with suppress(TimeoutError):
@@ -213,7 +213,7 @@ class SnapshotReader:
         finally:
             for call in calls:
                 call.cancel()
-        # A reply is missing only after an error, which is raised here.
+        # A reply can be missing only after an error, and that error is raised here.
         labels = list(queries)
         answers = {
             labels[number]: _in_snapshot(labels[number], reply)
@@ -224,7 +224,7 @@ class SnapshotReader:
     async def _ask(
         self, service: str, requests: list[QueryRequest], position: Position, attempt: _Attempt
     ) -> None:
-        """Collect a service's replies, asking again for any that did not fit into its answer."""
+        """Collect a service's replies, and ask again for those that did not fit into one answer."""
         while requests:
             payload = encode(QueryBatch(SCHEMA_VERSION, requests, position))
             found = _REPLIES.decode(await self._port(service).call(payload)).replies

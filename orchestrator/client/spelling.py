@@ -1,8 +1,8 @@
-"""Finds misspelt members in JSON that people write: inputs, events and the requests of queries.
+"""Finds misspelt members in hand-written JSON for inputs, events and query requests.
 
 By default, pydantic ignores unknown members, so a misspelt optional field would silently keep its
 default. Unknown members that resemble no field are still ignored, because a provider's webhook has
-many of them.
+many such members.
 """
 
 import difflib
@@ -18,7 +18,7 @@ from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encoded_reader, field_name
 
-# A name counts as a misspelling of another if their `difflib` ratio is at least this high.
+# A name counts as a misspelling of another name if their `difflib` ratio is at least this high.
 _SIMILAR = 0.8
 # How many members of an object are searched for a misspelt name.
 _COMPARED_MAX = 1_000
@@ -36,7 +36,8 @@ def check_names(what: str, model: type[BaseModel], data: dict[str, Any]) -> None
 def typo_in_event(model: type[BaseModel], body: Any) -> str:
     """Describe a misspelt member at any depth; "" if there is none.
 
-    An event cannot be corrected once it is sent, so every similar name counts as misspelt.
+    An event cannot be corrected once it is sent, so every unknown name that resembles a field
+    counts as misspelt.
     """
     try:
         value = fresh_context().run(encoded_reader(model), body)
@@ -87,7 +88,7 @@ def _at(value: Any, path: list[int | str]) -> Any:
 
 
 def _dropped(value: Any, given: Any, path: Location) -> Iterator[str]:
-    """Compare a validated value with its JSON, and describe the misspelt members that it lost."""
+    """Describe the misspelt members that validation has dropped from a JSON value."""
     if isinstance(value, RootModel):
         yield from _dropped(value.root, given, path)
     elif isinstance(value, BaseModel) and isinstance(given, dict):
@@ -118,7 +119,7 @@ def _names(model: type[BaseModel]) -> set[str]:
 
 
 def _spellings(name: str, field: FieldInfo) -> list[str]:
-    """Return the members that a field is read from, its aliases first."""
+    """Return the member names from which a field can be read, with aliases first."""
     alias = field.validation_alias or field.alias
     choices = getattr(alias, "choices", [alias])
     return [*(str(getattr(one, "path", [one])[0]) for one in choices if one is not None), name]
@@ -127,9 +128,9 @@ def _spellings(name: str, field: FieldInfo) -> list[str]:
 def _ratio_needed(model: type[BaseModel]) -> float:
     """Return how similar an unknown name must be to count as misspelt.
 
-    A model that forbids unknown members rejects the name anyway. If the model ignores them, the
-    name may be intentional, so it counts as misspelt only if it differs in case or punctuation
-    alone.
+    A model that forbids unknown members rejects the name anyway. If the model ignores unknown
+    members, the name may be intentional. The name then counts as misspelt only if it differs from a
+    field in nothing but case or punctuation.
     """
     return _SIMILAR if model.model_config.get("extra") == "forbid" else 1.0
 

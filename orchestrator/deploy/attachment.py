@@ -1,7 +1,7 @@
 """A running deployment as its clients see it.
 
-Clients find the deployment through its data directory and reach it through its gateway, without
-Ray.
+Clients do not use Ray. They find the deployment through the data directory, and send requests
+through the deployment's gateway.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_
 
 # How long an embedded deployment may take to stop after its last user has left.
 END_S_MAX = 40.0
-# How many starts in a row may fail because another program has locked the directory.
+# The maximum number of consecutive starts that may fail because another program has locked the
+# directory.
 ATTEMPTS_MAX = 5
 # The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
 _ANSWER_S = 1.0
@@ -56,14 +57,16 @@ _ANSWER_S = 1.0
 class Deployment:
     """A deployment that runs in a process of its own.
 
-    `owned` means that this program started the deployment, so `stop` stops it. `used` means that
-    this program keeps an embedded deployment alive. That is not the case for programs that only
-    inspect the deployment, or for its own actors.
-
-    `namespace` (the Ray namespace of its actors) and `run` change at every start. `address` is the
-    address of Ray's GCS. `dashboard` is a URL or "", and may start responding a few seconds after
-    the deployment does. `input_shapes` has the fields of each saga's input. It is None while the
-    client is disconnected, since the code may have been replaced.
+    Attributes:
+        owned: whether this program started the deployment. Only then does `stop` stop it.
+        used: whether this program keeps an embedded deployment alive. This is false for programs
+            that only inspect the deployment, and for the deployment's own actors.
+        namespace: the Ray namespace of the actors. Like `run`, it changes at every start.
+        address: the address of Ray's GCS.
+        dashboard: the dashboard's URL, or "". The dashboard may start responding a few seconds
+            after the deployment does.
+        input_shapes: the fields of each saga's input. This is None while the client is
+            disconnected, because the code may have been replaced in the meantime.
     """
 
     def __init__(
@@ -93,11 +96,11 @@ class Deployment:
         self._watch = RecordWatch(self.place, record, _ANSWER_S)
 
     def connected(self, record: DeploymentRecord | None) -> None:
-        """Record the run that the client is connected to, or None if the connection is lost."""
+        """Record the run that the client is connected to. None means the connection is lost."""
         self.input_shapes = None if record is None else record.input_shapes
 
     def current_input_shapes(self) -> dict[str, Shape]:
-        """Return `input_shapes`, or while disconnected, the shapes of the current or last run."""
+        """Return `input_shapes`. While disconnected, return the shapes of the latest run."""
         if (shapes := self.input_shapes) is not None:
             return shapes
         record = None
@@ -129,9 +132,9 @@ class Deployment:
     def ask(
         self, calls: Sequence[tuple[str, str, Payload]], timeout_s: float
     ) -> list[bytes | None]:
-        """Make (actor, method, argument) calls through the gateway, concurrently.
+        """Make concurrent calls through the gateway. Each call is (actor, method, argument).
 
-        The result is None for a call that was not answered in time; it may still have run.
+        The result is None for a call that was not answered in time. Such a call may still have run.
         """
         return self._ask([("call", encode(ForwardedCall(*call))) for call in calls], timeout_s)
 
@@ -148,7 +151,10 @@ class Deployment:
         ]
 
     def scrape(self, timeout_s: float = STATUS_S) -> str:
-        """Return all nodes' metrics in Prometheus's text format; failures become comments."""
+        """Return all nodes' metrics in Prometheus's text format.
+
+        A failure to read a node's metrics is reported as a comment in the text.
+        """
         (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
         return "# no answer from the supervisor\n" if answer is None else answer.decode()
 
@@ -161,7 +167,7 @@ class Deployment:
         wait_for_exit(self.record.owner, END_S_MAX)
 
     def server_pids(self) -> dict[str, int]:
-        """Return the pids of a private head's GCS and raylet; empty on a joined cluster."""
+        """Return the pids of a private head's GCS and raylet, or nothing on a joined cluster."""
         return dict(self.record.servers)
 
     def stop(self) -> None:
@@ -190,13 +196,13 @@ class Deployment:
 
 
 def attach(data_dir: Path | str) -> Deployment:
-    """Find the deployment on a data directory, waiting for one that is starting.
+    """Find the deployment on a data directory. If it is still starting, wait for it.
 
-    This does not keep an embedded deployment alive.
+    Attaching does not keep an embedded deployment alive.
 
     Raises:
-        DefiniteError: E_DATA_DIR; E_CONFIG if another version runs there.
-        IndefiniteError: E_UNREACHABLE if nothing runs there.
+        DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx runs on the directory.
+        IndefiniteError: E_UNREACHABLE if no deployment runs on the directory.
     """
     return _attach(place_at(data_dir), used=False)
 
@@ -211,8 +217,9 @@ def attach_or_start(
 ) -> Deployment:
     """Find the deployment on a data directory, or start an embedded one.
 
-    If several processes try at once, one starts it and the others find it. Without `app_path`, the
-    app is the one that runs or last ran there. `settings` and `address` apply only to a start.
+    If several processes try at once, one of them starts the deployment and the others attach to it.
+    Without `app_path`, the app that runs or last ran on the directory is used. `settings` and
+    `address` apply only if this call starts the deployment.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.

@@ -1,7 +1,8 @@
-"""Runs `deploy_check` in child processes, however the deployment is started.
+"""Runs `deploy_check` in child processes, regardless of how the deployment is started.
 
-A builder or a validator may hang or crash. Its transaction is then skipped and left to quarantine,
-so that it cannot keep a deployment from starting.
+A request builder or a validator may hang or crash. The transaction that was being checked is then
+skipped, so that it cannot keep a deployment from starting. The running deployment deals with such a
+transaction by quarantining it.
 """
 
 import os
@@ -36,7 +37,7 @@ from raytx.orchestrator.storage.place import Definitions, Place, directory_error
 
 # How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0
-# After this many transactions have hung or crashed, the remaining ones are skipped too.
+# After this many transactions have hung or crashed, all remaining transactions are skipped too.
 SKIPPED_MAX: Final = 3
 
 
@@ -51,9 +52,9 @@ def check_deploy(
 ) -> None:
     """Refuse code that would change an open transaction.
 
-    The answer is final only while no transaction can begin. The app is imported from `code` (None:
-    the original files), then from `entries`. If the caller passes the new `definitions`, unchanged
-    code needs no child process.
+    The result is final only if no transaction can begin during or after the check. The app is
+    imported from `code`, or from the original files if `code` is None, and then from `entries`. If
+    the caller passes the new `definitions` and the code is unchanged, no child process is started.
 
     Raises:
         DefiniteError: E_CONFIG, naming the saga, the step or field, and the remedy;
@@ -89,9 +90,9 @@ def check_deploy(
 class _Task(msgspec.Struct):
     """The work of a child process.
 
-    With `code` None, it runs the previous code and writes one `NextRequests` per line to the file
-    `requests`. Otherwise it checks the new code against that file. It resumes `after` the last
-    transaction that was skipped.
+    If `code` is None, the child runs the previous code and writes one `NextRequests` per line to
+    the file `requests`. Otherwise the child checks the new code against that file. `after` is the
+    id of the last transaction that was skipped, and the child resumes after that transaction.
     """
 
     data: str
@@ -113,7 +114,11 @@ def _run(
 
 
 def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> str:
-    """Return the transaction on which the process hung or crashed, or "" if it finished."""
+    """Run a task in one child process.
+
+    Returns the id of the transaction on which the process hung or crashed, or "" if the process
+    finished.
+    """
     started, arguments = [""], [msgspec.json.encode(task).decode()]
     process, pipe = start_importer(__spec__.name, arguments, entries, deployed)
     with process, pipe:
@@ -161,7 +166,8 @@ def _work(task: _Task, starting: Callable[[str], None]) -> None:
 
 def _starting(reporter: Reporter, transaction: str) -> None:
     reporter.progress(transaction)
-    # The signal's default action kills the process, even in a loop that holds the GIL.
+    # Rely on the default action of SIGALRM, which kills the process even while the app's code holds
+    # the GIL in a loop.
     signal.setitimer(signal.ITIMER_REAL, TRANSACTION_S_MAX if transaction else 0)
 
 

@@ -1,6 +1,7 @@
 """Starts child processes that report their progress and their result as JSON lines.
 
-They report on a pipe of their own, because an app may print while it is imported.
+The children report on a separate pipe, because an app may print to standard output while it is
+imported.
 """
 
 import os
@@ -54,7 +55,10 @@ class Reporter:
 
 
 def read_result(pipe: BinaryIO, progress: Callable[[str], None] = lambda _: None) -> str | None:
-    """Return a child's result or raise its error; return None if it exits without reporting."""
+    """Return a child's result, or raise the child's error.
+
+    Returns None if the child exits without reporting either.
+    """
     for line in pipe:
         report = msgspec.json.decode(line, type=_Report)
         if report.error:
@@ -69,7 +73,10 @@ def read_result(pipe: BinaryIO, progress: Callable[[str], None] = lambda _: None
 def start_child(
     command: Sequence[str], environment: Mapping[str, str], **options: Any
 ) -> tuple[Child, BinaryIO]:
-    """Start a command with a pipe as its last argument; return the process and the read end."""
+    """Start a command, passing it the write end of a pipe as its last argument.
+
+    Returns the process and the read end of the pipe.
+    """
     reading, writing = os.pipe()
     try:
         child = subprocess.Popen(  # noqa: S603 - this interpreter, this package

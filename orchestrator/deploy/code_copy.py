@@ -1,12 +1,12 @@
-"""The immutable copy of an app's code that a deployment runs, kept in its data directory.
+"""The immutable copy of an app's code that a deployment runs. It is kept in the data directory.
 
 Every actor, including a restarted one, imports from the copy first (see `code_path`), whatever
-happens to the original files. The copy contains the modules and packages that the app loads from
-outside installed packages, and any others that their code mentions. The rest of the project is
-symlinked, so code that locates files through `__file__` still finds them.
+happens to the original files. The copy contains the modules and packages that the app loads, except
+those that are installed. It also contains any other modules that the copied code mentions. The rest
+of the project is symlinked, so code that locates files through `__file__` still finds those files.
 
-On a cluster the copy is a whole folder, or empty if the nodes have the code installed. It reaches
-other machines through the database.
+On a cluster, the copy is a whole folder, or is empty if the nodes have the code installed. Other
+machines get the copy from the database.
 """
 
 import ast
@@ -33,7 +33,7 @@ from raytx.orchestrator.storage.place import Place, directory_errors
 
 # The size limit of one copy. Code is copied first, followed by data files, smallest first.
 BYTES_MAX = 64 << 20
-# A folder that has no code and more files than this is symlinked instead of copied.
+# A folder is symlinked instead of copied if it contains no code and has more than this many files.
 DATA_FILES_MAX = 1_000
 # The subfolder of the data directory that holds the copies.
 FOLDER = "code"
@@ -61,7 +61,7 @@ class StepShape(msgspec.Struct, frozen=True):
 
 
 class DeployedCode(msgspec.Struct, frozen=True):
-    """The manifest of a copy, whose folder is named after `digest`.
+    """The manifest of a copy of the code. The copy's folder is named after `digest`.
 
     `entries` (the import path) and the keys of `files` and `links` are paths inside the copy.
     `sagas` is keyed by `name version`. `working_dir` is the folder that was copied for a cluster.
@@ -78,7 +78,8 @@ class DeployedCode(msgspec.Struct, frozen=True):
     def changed(self) -> list[str]:
         """Return the original files that were changed or deleted since the deploy.
 
-        If all are gone, the data directory comes from another machine, and nothing is returned.
+        If all original files are gone, nothing is returned, because the data directory must have
+        come from another machine.
         """
         sources = [file.source for file in self.files.values()]
         if not any(map(os.path.exists, sources)):
@@ -96,7 +97,7 @@ def read_code(data_dir: Path, digest: str) -> DeployedCode | None:
 
 
 def fetch_code(place: Place, digest: str) -> DeployedCode | None:
-    """Like `read_code`, but first unpack a copy that only the database has."""
+    """Like `read_code`, but first unpack the copy if it exists only in the database."""
     if not digest.isalnum():
         return None
     if read_code(place.path, digest) is None and (archive := place.code_archive(digest)):
@@ -127,8 +128,8 @@ def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
 def add_deployed_code(directory: Place, app_path: str) -> str:
     """Put the deployed copy on the import path if the app's own files cannot be found.
 
-    That happens after a restore on another machine, and on the nodes of a cluster. Returns the
-    copy's digest, or "" if it was not added.
+    The files are missing after a restore on another machine, and on the nodes of a cluster. Returns
+    the copy's digest, or "" if the copy was not added.
     """
     module = app_path.partition(":")[0].partition(".")[0]
     record = None if not module or _is_found(module) else directory.record()
@@ -147,7 +148,10 @@ def remove_other_code(data_dir: Path, digest: str) -> None:
 
 
 class CodeCopier:
-    """Copies an app's code in another process, which imports the app as a new deployment would."""
+    """Copies an app's code in a child process.
+
+    The child imports the app in the same way as a new deployment would.
+    """
 
     def __init__(
         self, data_dir: Path, app_path: str, entries: Sequence[str], working_dir: str | None = None
@@ -177,7 +181,8 @@ class CodeCopier:
 def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> DeployedCode:
     """Copy the code of an app that this process has just imported.
 
-    On a cluster, `working_dir` is the folder to copy instead, or "" to copy nothing.
+    On a cluster, the whole folder `working_dir` is copied instead. If `working_dir` is "", nothing
+    is copied.
 
     Raises E_DATA_DIR if the copy cannot be written, and E_CONFIG if the folder is too large.
     """
@@ -200,7 +205,10 @@ def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> Deplo
 
 
 class _Project:
-    """The files to copy or link for the project in `top`, which goes to `place` in the copy."""
+    """The files of one project that are to be copied or linked.
+
+    `top` is the project's root folder, and `place` is the project's path inside the copy.
+    """
 
     def __init__(self, top: Path, place: str, data_dir: Path) -> None:
         self.top, self.place, self._data_dir = top, place, data_dir
@@ -213,7 +221,7 @@ class _Project:
         return str(Path(self.place) / path.relative_to(self.top))
 
     def add(self, entry: Path, name: str) -> list[Path]:
-        """Add a top-level module or package from an import path entry; return its code files."""
+        """Add a top-level module or package from an import path entry. Return its code files."""
         self.entries[entry] = self.inside(entry)
         self._open(entry)
         before = len(self.copied)
@@ -271,7 +279,7 @@ def _is_foreign(folder: Path) -> bool:
 
 
 def _publish(draft: Path, final: Path, links: Mapping[str, str]) -> None:
-    """Move a finished copy into place, replacing an existing one only if it is damaged."""
+    """Move a finished copy into place. An existing copy is replaced only if it is damaged."""
     if (there := read_code(final.parents[1], final.name)) is not None and _is_whole(final, there):
         # Link any files that have been added next to the code since the existing copy was made.
         for place in links.keys() - there.links.keys():
@@ -292,7 +300,10 @@ def _is_whole(copy: Path, code: DeployedCode) -> bool:
 
 
 def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Project]:
-    """Find the app's modules: loaded modules that are not installed, and any that they mention."""
+    """Find the app's modules.
+
+    These are the loaded modules that are not installed, and any modules that their code mentions.
+    """
     projects: dict[Path, _Project] = {}
     known = {name.partition(".")[0] for name in modules}
     waiting = list(dict.fromkeys(_loaded(modules)))
@@ -313,7 +324,10 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
 
 
 def _whole_folder(top: Path, data_dir: Path) -> _Project:
-    """Collect all files except foreign folders and hidden files, which may contain passwords."""
+    """Collect all files in a folder, except hidden files and folders that are not the app's.
+
+    Hidden files are left out because they may contain passwords.
+    """
     project, total = _Project(top, "app", data_dir), 0
     project.entries[top] = project.place
     for folder, folders, names in os.walk(top, followlinks=True):
@@ -346,7 +360,10 @@ def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
 
 
 def _names_in(file: Path) -> set[str]:
-    """Return the top-level names in a module's imports and in strings such as "plugins.paper"."""
+    """Return the top-level module names that a module mentions.
+
+    Names are taken from imports, and from strings such as "plugins.paper".
+    """
     try:
         tree = ast.parse(file.read_bytes())
     except (SyntaxError, ValueError, OSError):

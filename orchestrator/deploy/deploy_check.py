@@ -1,19 +1,21 @@
-"""The check that runs at every start: new code must not change a transaction that has begun.
+"""Checks at every start that new code does not change a transaction that has begun.
 
 For each open transaction, and for the oldest sleepers of each version, the new code must
 
-1. have its saga's version, with the steps that the last deployment stored for it;
-2. read its input, and the requests and results of the steps that still hold something;
+1. have the transaction's saga version, with the steps that the last deployment stored for that
+   version;
+2. read the transaction's input, and the requests and results of the steps that still hold
+   something;
 3. build the same requests that are stored in the ledgers;
-4. build the remaining requests as the previous code does, unless their step is parked, since the
-   new code may be the fix for it;
-5. replay a flow up to the point that it has reached, and read its stored events. The code beyond
-   that point is not run, and may change freely.
+4. build the remaining requests as the previous code does (a parked step is exempt, because the new
+   code may be the fix for that step);
+5. replay a flow up to the point that the flow has reached, and read the flow's stored events. The
+   code beyond that point is not run, and may change freely.
 
 A service may become serializable, or cease to be, only while it has no open step.
 
-The code that ran last is never checked, so it can always be started again. The check is read-only,
-and `check_process` runs it.
+The code that ran last is never checked, so that code can always be started again. The check is
+read-only. The `check_process` module runs it.
 """
 
 from __future__ import annotations
@@ -64,8 +66,8 @@ from raytx.orchestrator.wire.records import (
 
 # How many transactions are read at once. Each input can take up to 4 MiB.
 CHUNK_SIZE: Final = 200
-# How many sleepers are replayed for each version. An unchecked sleeper that fails later is parked,
-# not aborted.
+# How many sleeping flows are replayed for each version. If a flow that was not checked fails later,
+# it is parked rather than aborted.
 SLEEPERS_MAX: Final = 1_000
 
 _NEW_VERSION = "keep version {version} as it was, and make the change in a new version beside it"
@@ -73,15 +75,17 @@ _NEW_MODEL = "give new fields a default and keep the old ones, or use the new mo
 _NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
 _NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
 _ABSENT: Final = object()
-# The abort reason used to build an undecided transaction's after-abort requests, since any
+# The after-abort requests of an undecided transaction are built with this abort reason, because any
 # transaction can be cancelled.
 _CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled by the caller")
 
 
 class Built(NamedTuple):
-    """The output of a request builder; `results` is the number of results that it was given.
+    """The output of a request builder.
 
-    `request` is empty if the builder raised; `fits` says whether it has its model's fields.
+    `results` is the number of step results that the builder was given. `request` is empty if the
+    builder raised an exception. `fits` says whether the request has the fields that the operation's
+    request model expects.
     """
 
     results: int
@@ -92,8 +96,9 @@ class Built(NamedTuple):
 class NextRequests(NamedTuple):
     """The requests of a transaction that are not in any ledger yet.
 
-    `has_drifted` marks a flow or a decided transaction that fails the check even with this code.
-    Either the code was edited after the transaction began, or the flow is not deterministic.
+    `has_drifted` marks a flow or a decided transaction that fails the check even with the code that
+    built these requests. Either that code was edited after the transaction began, or the flow is
+    not deterministic.
     """
 
     transaction: str
@@ -102,7 +107,7 @@ class NextRequests(NamedTuple):
 
 
 class Unfinished(NamedTuple):
-    """A transaction that is open, or has ended while a resolved step is still retried."""
+    """A transaction that is open, or that has ended but has a resolved step still being retried."""
 
     id: str
     saga: str
@@ -116,7 +121,10 @@ class _Rows(NamedTuple):
     locks: list[tuple[str, LockRow]]
 
     def current(self, stored: StoredTransaction) -> list[tuple[str, Row]]:
-        """Return the rows of all steps that received a request, except superseded executions."""
+        """Return the rows of all steps that received a request.
+
+        Rows of superseded executions are left out.
+        """
         latest = max((lock.execution for _, lock in self.locks), default=0)
         execution = (stored.decided.execution if stored.decided else 0) or latest
         locking = [(name, lock.row) for name, lock in self.locks if lock.execution == execution]
@@ -132,11 +140,19 @@ def check_app(
     after: str = "",
     starting: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Refuse an app that would change an unfinished transaction; raises like `check_deploy`.
+    """Refuse an app that would change an unfinished transaction.
 
-    `previous` is the `next_requests` of the code that ran last, if that code can still be imported.
-    The app's code runs only for ids above `after`. `starting` is called with each id before the
-    app's code runs, and with "" before more transactions are read.
+    Raises the same errors as `check_deploy`.
+
+    Args:
+        place: the data location.
+        app: the new app.
+        definitions: the saga definitions of the new app.
+        previous: the result of `next_requests` for the code that ran last, if that code can still
+            be imported.
+        after: the app's code runs only for transactions with a higher id than this.
+        starting: called with a transaction's id before the app's code runs for that transaction,
+            and with "" before more transactions are read.
     """
     before = stored_definitions(place)
     if is_unchanged(before, definitions):
@@ -157,14 +173,21 @@ def check_app(
 def next_requests(
     place: Place, app: App, after: str = "", starting: Callable[[str], None] = lambda _: None
 ) -> Iterator[NextRequests]:
-    """Build the requests that an app has yet to send, by id. See `check_app` for the arguments."""
+    """Build the requests that an app has yet to send, in order of transaction id.
+
+    See `check_app` for the arguments.
+    """
     for replay in _replays(place, app, after, starting):
         requests = NextRequests(replay.id, replay.next_requests())
         yield requests._replace(has_drifted=replay.has_drifted(requests))
 
 
 def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
-    """Return the transactions that shards work on, and each version's oldest sleepers, by id."""
+    """Return the transactions to check, in id order.
+
+    These are the transactions that shards are working on, and the oldest sleeping flows of each
+    version.
+    """
     select = "SELECT txn, saga, version FROM transactions WHERE"
     try:
         rows = log.rows(f"{select} ended_sequence = 0")
@@ -177,9 +200,11 @@ def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
 
 
 def open_steps(place: Place) -> Iterator[tuple[str, bool, str, str]]:
-    """Yield (service, is locking, transaction, step) for one open step of each kind.
+    """Yield one open step of each kind (locking, PREPARED or ASKED) for every service.
 
-    Such a row may outlive its transaction, until an inquiry removes it.
+    Each item is (service, whether the step is a locking step, transaction, step).
+
+    The row of such a step may outlive its transaction, until an inquiry removes the row.
     """
     manifest = place.manifest()
     sources = {"locks": True} | {f"ledger WHERE state = {state}": False for state in OPEN_STATES}
@@ -232,7 +257,8 @@ def _check_version(
             raise _refusal(begun, problem)
         return
     is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in oldest.parked)
-    # If the last deployment also lacked this version, do not refuse the new one because of it.
+    # If the last deployment also lacked this version, the missing version is no reason to refuse
+    # the new deployment.
     if old is not None or (before is None and not is_parked_for_it):
         raise _refusal(
             begun,
@@ -260,8 +286,8 @@ def _replays(
     before, manifest = stored_definitions(place), place.manifest()
     sagas = {(saga.name, saga.version): saga for saga in app.sagas}
     with ExitStack() as stack:
-        # Open the log first, so that the ledgers contain every vote on which its decisions are
-        # based.
+        # Open the log before the ledgers, so that the ledgers contain every vote on which the
+        # logged decisions are based.
         log = stack.enter_context(closing(place.read_log_of_any_release()))
         ledgers = {
             name: stack.enter_context(closing(place.read_service(name)))
@@ -287,7 +313,8 @@ def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> di
     for service, ledger in ledgers.items():
         query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants
         for row in map(row_of, ledger.rows_in(query, ids)):
-            # Skip damaged rows, which their service reports, and tombstones, which have no request.
+            # Skip damaged rows, because their service reports them. Skip tombstones too, because
+            # they have no request.
             if row is not None and row.fingerprint:
                 found[row.transaction].ledger.append((service, row))
         for lock in filter(None, map(lock_of, load_lock_rows(ledger, ids))):
@@ -296,11 +323,11 @@ def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> di
 
 
 class _Replay:
-    """One transaction, whose stored data is decoded and whose requests are rebuilt by an app.
+    """Replays one transaction with an app, decoding the stored data and rebuilding the requests.
 
     `definition` is None if no definition is stored for the transaction's version. The ledger rows
-    are then the only evidence of its steps. They may come from code that was replaced long ago, so
-    the check reports only differences that would still harm the transaction.
+    are then the only evidence of the transaction's steps. Those rows may come from code that was
+    replaced long ago, so the check reports only differences that would still harm the transaction.
     """
 
     def __init__(
@@ -379,7 +406,11 @@ class _Replay:
         )
 
     def _contexts(self) -> Iterator[tuple[Step, Context]]:
-        """Return the builders' contexts, with the results known so far, which may be enough."""
+        """Yield each step with the context for its request builder.
+
+        A context has only the results that are known so far. They may be all that the builder
+        needs.
+        """
         data, abort = self._read_input(), _CANCELLED
         if (decided := self._stored.decided) is not None:
             abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
@@ -422,7 +453,10 @@ class _Replay:
             self._read_whole(what, _NEW_OPERATION, operation.read_result, row.result)
 
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
-        """Check a sent request. Before the decision, a retried prepare needs identical bytes."""
+        """Check a request that was already sent against the request that the new code builds.
+
+        Before the decision, the two must be identical, because the prepare may be retried.
+        """
         if not self._has_all_results(step, context):
             return
         old, new = row.request, self._build(step, context)
@@ -436,7 +470,10 @@ class _Replay:
             raise self._other_request(step, "the one that was sent", old, new)
 
     def _check_next(self, step: Step, context: Context, previous: Built | None) -> None:
-        """Check an unsent request against what the previous code built from the same results."""
+        """Check a request that has not been sent yet.
+
+        The request must match the one that the previous code built from the same results.
+        """
         if previous is not None and previous.results != len(context.results):
             previous = None
         is_complete = self._has_all_results(step, context)
@@ -457,10 +494,13 @@ class _Replay:
             raise self._other_request(step, "the previous code's", old, new)
 
     def _as_read(self, step: Step | LoggedStep, request: bytes, *, must_fit: bool = False) -> bytes:
-        """Return a request as its service decodes it, so that a new default is not a difference.
+        """Return a request as its service decodes it.
 
-        Only the fields must match the model. The service may still refuse the values, as it could
-        before.
+        Comparing requests in this form keeps a new field with a default from counting as a
+        difference.
+
+        Only the request's fields must match the model. The service may still refuse the values,
+        just as it could before the deploy.
         """
         operation = operation_of(self._app, step.service, step.operation)
         try:
@@ -482,7 +522,10 @@ class _Replay:
             raise self._refusal(f"the builder of step {step.name!r} {error}") from None
 
     def _is_pure(self, step: Step, context: Context) -> bool:
-        """Return whether a builder is deterministic; if not, its output differs under any code."""
+        """Return whether a request builder is deterministic.
+
+        If it is not, its output differs even when the code is unchanged.
+        """
         return self._build(step, context) == self._build(step, context)
 
     def _other_request(self, step: Step, than: str, old: bytes, new: bytes) -> DefiniteError:
@@ -515,7 +558,10 @@ class _Replay:
         return model
 
     def _check_complete(self, what: str, remedy: str, model: BaseModel, payload: bytes) -> None:
-        """Check that the model has every stored field; a renamed one would get its default."""
+        """Check that the model has every stored field.
+
+        Otherwise a renamed field would silently get its default value.
+        """
         if not self._is_defined or (encoded := encode_unchecked(model)) in (payload, b""):
             return
         for field, now in _differences(decode_plain(payload), decode_plain(encoded)):
@@ -531,7 +577,10 @@ class _FlowReplay(_Replay):
     _saga: Flow
 
     def _check_steps(self) -> None:
-        """Check that each logged step can be finished; a hold needs the same kind of handlers."""
+        """Check that the new code can finish each logged step.
+
+        A step that holds something needs the same kind of handlers as before.
+        """
         end = self._end()
         logged = [step for stage in self._records().stages for step in stage.steps]
         for step in (*logged, *end.locking, *end.performs):
@@ -576,13 +625,20 @@ class _FlowReplay(_Replay):
         return self._decision is not None and super()._is_next(step)
 
     def _check_events(self) -> None:
-        """Check the stored events. A removed event matters only if awaited; see `_replay`."""
+        """Check that the new code can read the stored events.
+
+        An event that the flow no longer declares matters only if the flow awaits it, which
+        `_replay` checks.
+        """
         for stored in self._records().events:
             if event := self._saga.by_event.get(stored.event):
                 self._read_whole(f"event {event.name!r}", _NEW_INPUT, event.read, stored.body)
 
     def _replay(self) -> None:
-        """Run the function up to its last stage, where it stops unless that stage has a wake."""
+        """Run the flow's function up to its last logged stage.
+
+        The wake of that stage is withheld, so that no code beyond the stage runs.
+        """
         records = self._records()
         if not records.stages:
             return
@@ -597,7 +653,7 @@ class _FlowReplay(_Replay):
             raise self._refusal(following.message, _NEW_FUNCTION)
 
     def _lock_answers(self, send: Send) -> list[StepAnswer]:
-        """Return the locking steps' answers from their lock rows, if all of those exist."""
+        """Return the locking steps' answers from their lock rows, if every step has a lock row."""
         answers = []
         for step in send.steps:
             row = self._rows.get(step.name)
@@ -619,7 +675,7 @@ class _FlowReplay(_Replay):
 
 
 def _as_reported(result: bytes) -> bytes:
-    """Return a stored result in the form in which its service reports it to the shard."""
+    """Return a stored result in the form that the service reports to the shard."""
     return plain_result(result) if result.startswith(BEGINS_EXACT) else result
 
 
@@ -636,9 +692,10 @@ def _differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]
 def definitions_of(app: App, app_path: str, code: str) -> Definitions:
     """Describe an imported app's sagas; `code` is the digest of its copy, or "".
 
-    Definitions are part of the deployment's record, so backups and copies include them. They are
-    replaced by the same write that publishes the gateway's address: no transaction begins before
-    its definition is stored, and a failed start leaves the previous definitions in place.
+    Definitions are part of the deployment's record, so backups and copies include them. The write
+    that publishes the gateway's address also replaces the definitions. As a result, no transaction
+    begins before its definition is stored, and a failed start leaves the previous definitions in
+    place.
     """
     sagas = {version_key(saga.name, saga.version): _saga(app, saga) for saga in app.sagas}
     return Definitions(app_path, code, _source_digest(app, app_path), sagas)
@@ -651,8 +708,8 @@ def stored_definitions(place: Place) -> Definitions | None:
         return None
     if record.definitions is not None:
         return record.definitions
-    # Earlier releases listed the steps beside their copy of the code. An empty copy is shared by
-    # all installed apps, so its list may describe another one.
+    # Earlier releases stored the list of steps with the copy of the code. All installed apps share
+    # the same empty copy, so the list in an empty copy may describe a different app.
     code = fetch_code(place, record.code)
     if code is None or not code.files:
         return None
@@ -701,7 +758,10 @@ def _kind(app: App, step: Step) -> str:
 
 
 def _handler_kind(app: App, service: str, name: str) -> str:
-    """Name the kind of handler, which determines where holds are kept. These names are stored."""
+    """Name an operation's kind of handler, which determines where its holds are kept.
+
+    These names are stored, so they must not change.
+    """
     operation = operation_of(app, service, name)
     if operation.locks:
         return "transact"
@@ -712,7 +772,7 @@ def _handler_kind(app: App, service: str, name: str) -> str:
 
 
 def _source_digest(app: App, app_path: str) -> str:
-    """Hash the packages that define an app, because its copy omits installed packages."""
+    """Hash the packages that define an app, because the copy of the code omits installed ones."""
     flows = [saga for saga in app.sagas if isinstance(saga, Flow)]
     parts = [
         sys.modules.get(app_path.partition(":")[0]),

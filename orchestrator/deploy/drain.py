@@ -1,9 +1,9 @@
-"""Drains a deployment before it stops: refuses new transactions and lets open ones finish.
+"""Drains a deployment before it stops, refusing new transactions while open ones finish.
 
-The shards refuse new transactions under a lease, which is renewed at every poll. A shard that
-restarts therefore resumes refusing them. If the draining program is killed, the lease expires and
-the deployment admits transactions again. The drain does not wait for sleeping flows, and they do
-not wake during it.
+The shards refuse new transactions under a lease, which the drain renews at every poll. A shard that
+restarts therefore resumes refusing new transactions. If the draining program is killed, the lease
+expires and the deployment admits transactions again. The drain does not wait for sleeping flows,
+and those flows do not wake during the drain.
 """
 
 import time
@@ -31,7 +31,7 @@ _AWAKE = partial(TransactionQuery, state="open", sleeping=False, limit=LEFT_MAX)
 
 
 class DrainReport(msgspec.Struct, frozen=True):
-    """The transactions still open after a drain, which continue at the next start.
+    """The transactions that are still open after a drain. They continue at the next start.
 
     Attributes:
         complete: whether every transaction has ended, apart from those that need an operator.
@@ -51,7 +51,7 @@ class DrainReport(msgspec.Struct, frozen=True):
 def drain(
     deployment: Deployment, timeout_s: float, progress: Callable[[str], None] = lambda _: None
 ) -> DrainReport:
-    """Begin no new transactions, and wait until only parked ones and sleepers are open.
+    """Refuse new transactions, and wait until only parked transactions and sleepers are open.
 
     During the drain, submits are refused with E_DRAINING unless they retry an accepted submit. The
     refusals continue for a few seconds after this function returns, so either stop the deployment
@@ -60,7 +60,7 @@ def drain(
     Args:
         deployment: a deployment that this program has started or attached to.
         timeout_s: how long to wait.
-        progress: called with the number of open transactions whenever it changes.
+        progress: called with the number of open transactions whenever that number changes.
 
     Raises:
         DefiniteError: E_STORE_REFUSED: the log cannot be read.
@@ -73,7 +73,7 @@ def drain(
 
 
 def resume(deployment: Deployment) -> None:
-    """Admit transactions again at once, if a drained deployment is not stopped after all."""
+    """Admit transactions again at once, when a drained deployment is to keep running."""
     _renew_leases(deployment, 0)
 
 

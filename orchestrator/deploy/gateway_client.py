@@ -43,7 +43,7 @@ from raytx.orchestrator.wire.address import ActorAddress
 
 # The delay between attempts to reconnect to an embedded deployment that is restarting.
 REJOIN_S = 0.2
-# After this long without a deployment the client logs why its requests wait.
+# When no deployment has been running for this long, the client logs why its requests are waiting.
 ABSENT_S = 5.0
 LEAVE_S_MAX = 2.0
 # How long the event loop may block while the deployment record is read from a database.
@@ -55,10 +55,13 @@ _READ_BYTES = 1 << 16
 class GatewayTransport:
     """One event loop's connection to the gateway, reopened on demand.
 
-    `began` is called with the new record after connecting to a different run, and `ended` with the
-    reason when the deployment will not come back by itself. `connected` gets the record when a
-    connection opens and None when it breaks. With `stays`, this client keeps an embedded deployment
-    alive.
+    The transport reports changes through three callbacks:
+
+    - `began` receives the new record after the transport has connected to a different run.
+    - `ended` receives the reason when the deployment will not come back by itself.
+    - `connected` receives the record when a connection opens, and None when it breaks.
+
+    If `stays` is true, this client keeps an embedded deployment alive.
     """
 
     def __init__(
@@ -85,13 +88,16 @@ class GatewayTransport:
         return GatewayPort(self, actor, method)
 
     async def session(self) -> Session:
-        """Return an open connection; if this raises E_UNREACHABLE, nothing was sent."""
+        """Return an open connection. If this method raises E_UNREACHABLE, nothing was sent."""
         if self._session is not None and self._session.open:
             return self._session
         return await self._connecting.result()
 
     async def enter(self) -> None:
-        """Connect early; raises E_UNREACHABLE if the deployment is stopping or restarting."""
+        """Connect before the first call.
+
+        Raises E_UNREACHABLE if the deployment is stopping or restarting.
+        """
         await self.session()
 
     async def leave(self) -> bool:
@@ -139,7 +145,7 @@ class GatewayTransport:
         self._presence = asyncio.get_running_loop().create_task(session.call("stay", os.getpid()))
         self._presence.add_done_callback(retrieve_exception)
         try:
-            # Let the task send its request first.
+            # Yield, so that the task above sends its `stay` request before the next call.
             await asyncio.sleep(0)
             # The gateway answers this call only after it has accepted or refused the registration.
             await session.call("users", 0)
@@ -193,8 +199,9 @@ class GatewayTransport:
     def _lost(self) -> None:
         if not self._closed and (self._session is None or not self._session.open):
             self._tell_connected(None)
-        # On a cluster, the actors of an old run may survive, so no failed call would make the
-        # client look for the new run.
+        # On a cluster, reconnect at once instead of waiting for a call to fail. The actors of an
+        # old run may survive and keep answering, so the client might otherwise never look for the
+        # new run.
         follows = self._record.on_cluster or (self._stays and not self._record.keeper)
         if follows and not self._closed and self._rejoining is None:
             self._rejoining = asyncio.get_running_loop().create_task(self._rejoin())
@@ -250,7 +257,7 @@ class GatewayPort:
         return f"GatewayPort({self._actor}.{self._method})"
 
     async def call(self, payload: Payload | str) -> bytes:
-        """Call once; if this raises E_UNREACHABLE, the call may still have run."""
+        """Make one attempt at a call. After E_UNREACHABLE, the call may still have run."""
         try:
             async with asyncio.timeout(self.timeout_s):
                 session = await self._transport.session()

@@ -12,21 +12,23 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify, this_process
 
-# The prefix of a driver's log file. A driver is connected to the head, but was not started by it.
+# The prefix of a driver's log file. A driver is connected to the head, but the head did not start
+# the driver.
 _DRIVER_LOG = "python-core-driver-"
 
 
 def clean_up(directory: Place) -> DeploymentRecord | None:
-    """Kill the processes of a killed deployment, since they hold the databases.
+    """Kill the processes that a killed deployment left, because they keep the databases open.
 
-    The caller holds the directory's lock. Returns that deployment's record, or None if the last one
-    was stopped cleanly. Raises E_DATA_DIR_IN_USE if a process survives.
+    The caller must hold the directory's lock. Returns the killed deployment's record, or None if
+    the last deployment was stopped cleanly. Raises E_DATA_DIR_IN_USE if a process survives.
     """
     record = directory.record()
     if record is None or record.state == "stopped":
         return None
     left = []
-    # If this process owns the record, its head may be serving another of its deployments.
+    # If this process owns the record, kill nothing, because the Ray head may be serving another
+    # deployment of this process.
     if record.owner != this_process():
         left = end_all(record.processes)
         if record.temp_dir and record.own_head:
@@ -37,8 +39,8 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
             ErrorCode.DATA_DIR_IN_USE,
             f"processes from an earlier run could not be killed: {pids}; stop them, then try again",
         )
-    # If this process owns the record, the deployment is about to restart and clients are waiting
-    # for it.
+    # If this process owns the record, do not mark the deployment as stopped, because it is about to
+    # restart and clients are waiting for it.
     if record.owner != this_process():
         directory.write_record(stopped(record))
     return record
@@ -47,9 +49,9 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
 def processes_of_head(temp_dir: Path) -> list[ProcessId]:
     """Return the processes of the Ray head with this private directory.
 
-    Each of these processes has a file open in the directory. That is the only reliable sign, since
-    workers overwrite their command line and environment. Drivers that are merely connected are left
-    out.
+    Each of these processes has a file open in the directory. The open file is the only reliable
+    sign, because workers overwrite their command line and environment. Drivers that are merely
+    connected to the head are left out.
     """
     found = []
     for process in psutil.process_iter():
@@ -64,7 +66,7 @@ def remove_head(temp_dir: Path) -> list[ProcessId]:
     """Kill a head's processes and remove its directory; return the processes that survive."""
     left: list[ProcessId] = []
     if temp_dir.name.startswith(HEAD_PREFIX) and temp_dir.is_dir() and not temp_dir.is_symlink():
-        # A raylet may start one more worker while it is being killed.
+        # Repeat, because a raylet may start one more worker while the raylet is being killed.
         for _ in range(3):
             found = processes_of_head(temp_dir)
             if not found:

@@ -4,7 +4,10 @@ import ipaddress
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host (without port) is loopback; the only trusted name is `localhost`."""
+    """Return whether a host, given without a port, is a loopback address.
+
+    The only host name that counts as loopback is `localhost`.
+    """
     try:
         # Before Python 3.13, `is_loopback` is false for an IPv4-mapped address.
         address = ipaddress.ip_address(host.strip("[]"))

@@ -1,4 +1,4 @@
-"""Reads a deployment's record, from which other processes learn its state and its actors."""
+"""Reads a deployment's record, which tells other processes the deployment's state and actors."""
 
 import threading
 import time
@@ -16,7 +16,8 @@ RELOAD_S_MAX = 180.0
 STOP_S_MAX = 30.0
 KILL_S_MAX = 5.0
 STATUS_S = 5.0
-# The interval between reads of `deployment.json`. Nothing signals when another process changes it.
+# The interval between reads of `deployment.json`. The file must be polled, because nothing signals
+# when another process changes it.
 POLL_S = 0.05
 
 T = TypeVar("T")

@@ -1,9 +1,10 @@
 """Deploy new code to a running deployment, as `raytx reload` does.
 
-This process checks and copies the code; then the supervisor restarts everything with it. The
-supervisor keeps its process and its lock on the data directory, and clients reconnect by
-themselves. Transactions may begin after this process has checked the code, so the new start checks
-it again. If the new code is refused then, or does not start, the old code runs again.
+This process checks and copies the code, and then the supervisor restarts everything with the copy.
+The supervisor keeps its process and its lock on the data directory, and clients reconnect by
+themselves. Transactions may begin after this process has checked the code, so the supervisor checks
+the code again when it restarts. If the new code is refused then, or does not start, the old code
+runs again.
 """
 
 import os
@@ -21,21 +22,24 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
 
 RELOAD_SIGNAL = signal.SIGUSR1
-# This file, stored next to the copies, contains the name of the requested copy.
+# This file is stored next to the copies of the code, and names the copy that a reload has
+# requested.
 _WANTED = "wanted"
 
 
 def reload_code(
     place: Place, progress: Callable[[str], None] = lambda _: None, working_dir: str = ""
 ) -> DeploymentRecord | None:
-    """Restart a deployment with the app's current code; return None if that is unchanged.
+    """Restart a deployment with the app's current code, or return None if the code is unchanged.
 
-    On a cluster, `working_dir` is the folder with the code; it defaults to the previous one.
+    On a cluster, `working_dir` is the folder with the code. By default, the previous folder is
+    used.
 
     Raises:
         DefiniteError: either the new code was refused and the deployment is unchanged, or the new
             code failed to start and the old code is running again.
-        IndefiniteError: E_UNREACHABLE if nothing runs there, or the deployment did not restart.
+        IndefiniteError: E_UNREACHABLE if no deployment runs at the data location, or the deployment
+            did not restart.
     """
     record = wait_for_deployment(place)
     if record.on_cluster:
@@ -78,7 +82,10 @@ def _reload_here(
 
 
 def wanted_code(data_dir: Path) -> DeployedCode:
-    """Return the code that the last `raytx reload` requested; raises E_CONFIG if it is gone."""
+    """Return the code that the last `raytx reload` requested.
+
+    Raises E_CONFIG if that copy of the code no longer exists.
+    """
     path = data_dir / FOLDER / _WANTED
     digest = path.read_text(encoding="utf-8") if path.is_file() else ""
     code = read_code(data_dir, digest) if digest else None

@@ -1,4 +1,4 @@
-"""`raytx down` and `raytx reload` for a supervisor on any machine, through the database."""
+"""Implements `raytx down` and `raytx reload` through the database, to reach any machine."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.postgres.place import PostgresPlace
 
 
 def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
-    """Ask the supervisor to stop the deployment; if none answers, fence the actors off."""
+    """Ask the supervisor to stop the deployment. If no supervisor answers, fence the actors."""
     assert isinstance(place, PostgresPlace)
     progress("asking the supervisor to stop the deployment")
     send_request(place.url, STOP)
@@ -94,7 +94,10 @@ def _fence(place: PostgresPlace, record: DeploymentRecord) -> None:
 
 
 def _remove_actors(record: DeploymentRecord) -> bool:
-    """Remove the actors if this machine is a node of the cluster; otherwise it cannot join."""
+    """Remove the actors, if this machine is a node of the cluster.
+
+    Other machines cannot connect to the cluster. Returns whether the actors were removed.
+    """
     names = (process.info["name"] for process in psutil.process_iter(["name"]))
     if record.own_head or not record.address or "raylet" not in names:
         return False

@@ -41,10 +41,12 @@ def bring_up(
     working_dir: str = "",
     progress: Callable[[str], None] = lambda _: None,
 ) -> tuple[DeploymentRecord, Child]:
-    """Start a supervisor and wait until its deployment serves; see its options in `supervisor`.
+    """Start a supervisor, and wait until its deployment is serving.
 
-    The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, it
-    shares this terminal and logs to stderr instead.
+    The options are described in `supervisor`.
+
+    The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, the
+    supervisor shares this terminal and logs to stderr instead.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing runs.
@@ -83,10 +85,13 @@ def supervisor_command(**options: object) -> list[str]:
 
 
 def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
-    """Stop a deployment or clean up after a killed one; return False if there was nothing to do.
+    """Stop a deployment, or clean up after a deployment that was killed.
+
+    Returns False if there was nothing to do.
 
     Raises:
-        DefiniteError: E_DATA_DIR_IN_USE if it is embedded, or another process is starting one.
+        DefiniteError: E_DATA_DIR_IN_USE if the deployment is embedded, or another process is
+            starting a deployment.
         IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
@@ -145,7 +150,10 @@ def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Child
 
 
 def _await_serving(supervisor: Child, pipe: BinaryIO, progress: Callable[[str], None]) -> bool:
-    """Wait until the supervisor serves; return False if it exits silently, or raise its error."""
+    """Wait until the supervisor is serving, or raise the error that it reports.
+
+    Returns False if the supervisor exits without reporting anything.
+    """
     try:
         with pipe:
             return read_result(pipe, progress) is not None

@@ -1,1 +1,1 @@
-"""The supervisor process and its Ray workers: the only part of `deploy` that imports Ray."""
+"""The supervisor process and its Ray workers. No other part of `deploy` imports Ray."""

@@ -1,11 +1,12 @@
-"""The supervisor: owns a deployment's Ray head and holds the lock of its data directory.
+"""The supervisor, which owns a deployment's Ray head and holds the lock of the data directory.
 
 If the head loses its GCS or raylet, the supervisor stops everything and re-executes itself with the
-same pid and data. It joins and leaves a user's cluster, but never repairs it. The supervisor of an
-embedded deployment (`connect`) exits when the last program that uses it is gone. For PostgreSQL on
-a joined cluster, see `cluster`.
+same pid and data. The supervisor can join and leave a user's cluster, but never repairs such a
+cluster. The supervisor of an embedded deployment (`connect`) exits when the last program that uses
+the deployment is gone. For PostgreSQL on a joined cluster, see `cluster`.
 
-A supervisor of an earlier release re-executes this module, so its name and options must stay.
+A supervisor of an earlier release re-executes this module, so the module's name and options must
+not change.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ BACKOFF_S_MAX = 30.0
 # While the database is unavailable, the delay between starts stops growing after this many
 # failures.
 AWAY_FAILURES = 2
-# How long to wait for the services to apply decided transactions. The next start finishes the rest.
+# How long to wait for the services to apply decided transactions. Any that remain are finished at
+# the next start.
 FINISH_S_MAX = 5.0
 # A head that ran this long does not count as a failed start.
 STABLE_S = 60.0
@@ -69,8 +71,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             time.sleep(min(2.0**options.failures, BACKOFF_S_MAX))
         place = place_at(options.data)
         place.prepare()
-        # Take the lock before doing anything slow. If several supervisors start together, all but
-        # one then fail immediately.
+        # Take the lock before doing anything slow, so that if several supervisors start together,
+        # all but one fail immediately.
         lock = place.lock(options.lock_fd)
         if place.is_shared and options.address and not options.embedded:
             from raytx.orchestrator.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
@@ -186,7 +188,7 @@ def _reload(
 
 
 def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
-    """Make this process and its children import from the named copy, or from a new one."""
+    """Make this process and its children import from the named copy of the code, or a new copy."""
     code = read_code(data_dir, options.code) if options.code else None
     if code is None:
         with closing(CodeCopier(data_dir, options.app, import_path())) as copying:
@@ -198,7 +200,10 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
 
 
 def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
-    """Wait until a server exits or an event's descriptor is readable, and return its name."""
+    """Wait until a server exits or an event's file descriptor becomes readable.
+
+    Returns the name of that server or event.
+    """
     with ExitStack() as stack:
         names = {}
         for name, pid in servers.items():

@@ -1,8 +1,8 @@
-"""The supervisor of a deployment in PostgreSQL on a joined Ray cluster; it keeps no state.
+"""The stateless supervisor of a deployment that uses PostgreSQL and a joined Ray cluster.
 
 The record in the database says what must run. The supervisor that holds the lease serves the
 gateway, and either adopts the existing Ray actors or begins a new run. Other supervisors stand by.
-The actors outlive their supervisor: only `raytx down` stops the deployment.
+The actors outlive their supervisor, and only `raytx down` stops the deployment.
 
 Ray terminates a driver that loses its GCS, so the work is done in a restartable child process.
 """
@@ -76,13 +76,14 @@ from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 # itself uses the exit codes 0 and 1.
 _AGAIN, _DONE = 75, 76
 RETRY_S = 1.0
-# The interval between polls of the cluster and its actors, for which Ray provides no events.
+# The interval between polls of the cluster and its actors. Polling is needed because Ray provides
+# no events for them.
 LOOK_S = 1.0
 END_S_MAX = 5.0
 # A new run waits this long for nodes to rejoin, since actors stay on the node where they start.
 NODES_S_MAX = 5.0
 # After an actor has waited this long for the database, the supervisor checks which nodes can reach
-# it.
+# the database.
 CUT_OFF_S = 5.0
 STATUS_S = 2.0
 CHECK_S_MAX = 20.0
@@ -94,9 +95,11 @@ def supervise_cluster(
     reporter: Reporter,
     failed: Callable[[RaytxError], int],
 ) -> int:
-    """Supervise until the deployment is stopped or a signal handler raises; return the exit code.
+    """Supervise a deployment, and return the exit code.
 
-    `failed` reports an error and returns its exit code.
+    Supervision ends when the deployment is stopped or a signal handler raises an exception.
+
+    `failed` is a function that reports an error and returns the exit code for that error.
     """
     assert isinstance(place, PostgresPlace)
     # This flag is shared with the children. Once a child has served or stood by, errors no longer
@@ -131,7 +134,10 @@ def _wait_for_child(child: int) -> int:
 
 
 class _Supervisor:
-    """One child process: one connection to Ray, one version of the code, at most one lease."""
+    """The supervisor's work in one child process.
+
+    Each child has one connection to Ray, one version of the code, and at most one lease.
+    """
 
     def __init__(
         self,
@@ -199,7 +205,10 @@ class _Supervisor:
             self._wanted(self._read_patiently())
 
     def _wanted(self, running: DeploymentRecord | None) -> DeploymentRecord | None:
-        """Return the record of what must run, or None if this supervisor's options decide."""
+        """Return the record that says what must run.
+
+        None means that nothing is running, so this supervisor's options decide what to start.
+        """
         if self._has_started[0]:
             if running is None or not running.on_cluster:
                 log_event("stopped", status="stopped")
@@ -215,7 +224,7 @@ class _Supervisor:
         code = fetch_code(place, wanted.code if wanted else options.code)
         if code is not None and (self._has_started[0] or code.working_dir):
             return code
-        # A standby makes a copy too, which proves that this machine can import the app.
+        # A standby supervisor also copies the code, to prove that this machine can import the app.
         copier = CodeCopier(place.path, options.app, import_path(), options.working_dir)
         with closing(copier):
             copied = copier.wait()
@@ -262,7 +271,8 @@ class _Supervisor:
         names = actor_names(wanted)
         is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
         if wanted.definitions and wanted.definitions.sagas != launcher.definitions.sagas:
-            # The installed app was replaced, and the actors may still run the previous one.
+            # The installed app was replaced, and the actors may still be running the previous
+            # version.
             self._end_run(wanted)
             self._check(launcher.definitions)
             is_same = False
@@ -315,7 +325,7 @@ class _Supervisor:
         )
 
     def _end_run(self, record: DeploymentRecord) -> None:
-        """End a run, so that even an actor that is cut off from Ray cannot begin transactions."""
+        """End a run, so that no actor can begin transactions, even one that is cut off from Ray."""
         kill_actors(record.namespace, actor_names(record))
         self._place.end_run(record.services)
 
@@ -393,7 +403,8 @@ class _Supervisor:
                     )
                     self._exit(_AGAIN)
         log_event("superseded", level="WARNING", message="this supervisor has lost the lease")
-        # Do not retry a first start, which `raytx down` may have interrupted.
+        # Do not retry a first start, because `raytx down` may have interrupted that start on
+        # purpose.
         self._exit(_AGAIN if self._has_started[0] else 1)
 
     def _check_node(self) -> None:
@@ -415,7 +426,7 @@ class _Supervisor:
         try:
             self._lease.release(WRITE_S_MAX)
         finally:
-            # Ray's own shutdown would wait for a lost GCS.
+            # Skip Ray's own shutdown, because it would wait for a GCS that may be lost.
             os._exit(code)
 
 
@@ -429,7 +440,8 @@ def refuse_other_options(
     """Raise E_CONFIG if an additional supervisor asks for another app or other settings."""
     has = Settings.model_validate(running.all_settings)
     other = [] if same_app(app_path, running.app) else ["app"]
-    # Simulated failures are not inherited by later starts.
+    # A supervisor may omit the `faults` setting, because later starts do not inherit simulated
+    # failures.
     other += [
         name
         for name, value in settings
@@ -443,7 +455,9 @@ def refuse_other_options(
 
 
 class ActorRepair:
-    """Replaces dead actors and moves those cut off from the database, which Ray does not do.
+    """Replaces dead actors, and moves actors that are cut off from the database.
+
+    Ray does neither by itself.
 
     `may_act` returns whether this supervisor reaches the database and still has the lease.
     """
@@ -488,7 +502,7 @@ class ActorRepair:
 
 
 def has_actor(namespace: str, name: str) -> bool:
-    """Return whether an actor is running in Ray, or will be restarted by it."""
+    """Return whether an actor is running, or whether Ray will restart the actor."""
     try:
         find_actor(namespace, name)
     except IndefiniteError:

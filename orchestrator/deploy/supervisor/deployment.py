@@ -84,7 +84,8 @@ from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
 from raytx.orchestrator.user_code import describe_failure
 
-# The interval between status calls to a starting actor, for which Ray provides no event.
+# The interval between status calls to a starting actor. Polling is needed because Ray provides no
+# event when the actor is ready.
 _POLL_S = 0.05
 # Calls to `exchange` block inside the actor, so it must allow many concurrent calls.
 _CONCURRENCY = 10_000
@@ -102,9 +103,12 @@ Node = dict[str, Any]
 class Supervision(NamedTuple):
     """How a supervisor runs its deployment.
 
-    `stays` keeps it running without users (`raytx up`). `code` is the copy that this process
-    imports from, or None for the original files. `reload_error` says why the last reload failed.
-    See `Gateway` for `unused` and `Place.hold` for `must_stop`.
+    Attributes:
+        stays: whether the deployment keeps running without users, as with `raytx up`.
+        unused: see `Gateway`.
+        code: the copy of the code that this process imports from, or None for the original files.
+        reload_error: why the last reload failed.
+        must_stop: see `Place.hold`.
     """
 
     stays: bool = False
@@ -136,7 +140,10 @@ class HostedDeployment:
         )
 
     def stop(self, *, again: bool = False) -> None:
-        """Stop the deployment; `again` means that this process restarts it at once. Idempotent."""
+        """Stop the deployment. This method is idempotent.
+
+        `again` means that this process is about to restart the deployment.
+        """
         if self._lock is None:
             return
         atexit.unregister(self.stop)
@@ -154,7 +161,10 @@ class HostedDeployment:
             lock.release()
 
     def start_dashboard(self) -> None:
-        """Start the dashboard, if enabled. If it fails, the deployment serves without it."""
+        """Start the dashboard, if it is enabled.
+
+        If the dashboard fails to start, the deployment keeps serving.
+        """
         if not self.record.dashboard:
             return
         dashboard = ""
@@ -168,7 +178,7 @@ class HostedDeployment:
             log_event("dashboard_failed", level="WARNING", code=error.code, message=error.message)
 
     def abandon(self) -> None:
-        """Kill a private head that lost a server; this process must then re-execute itself."""
+        """Kill a private head that has lost a server. This process must then re-execute itself."""
         atexit.unregister(self.stop)
         abandon()
         self._place.write_record(starting_again(self.record))
@@ -193,10 +203,11 @@ def start_deployment(
 ) -> HostedDeployment:
     """Run a deployment for as long as this process lives, creating its databases if needed.
 
-    `settings` default to those of the last start, without simulated failures. A caller that passes
-    the directory's `lock` still holds it if the start fails. `address` names a cluster that
-    includes this machine; without it, a private head is started. `dashboard` only reserves an
-    address for `start_dashboard`. After an error, nothing is left running.
+    By default, `settings` are those of the last start, without simulated failures. If the caller
+    passes the directory's `lock`, the caller still holds the lock after a failed start. `address`
+    names a cluster that includes this machine. Without an address, a private head is started.
+    `dashboard` does not start the dashboard, but only reserves an address for `start_dashboard`.
+    After an error, nothing is left running.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -245,13 +256,16 @@ def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -
     if last is not None and not last.own_head:
         kill_actors(last.namespace, actor_names(last))
     if last is not None and last.address:
-        # Check again, because the actors of a killed supervisor may have begun transactions until
-        # now.
+        # Check the code again, because the actors of a killed supervisor may have begun more
+        # transactions since the first check.
         check()
 
 
 def _prepare(place: Place, app: App) -> list[str]:
-    """Refuse a data location where the app cannot run, or prepare it and return warnings."""
+    """Prepare a data location for the app, and return any warnings.
+
+    A location where the app cannot run is refused.
+    """
     if not place.is_shared:
         refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
     warnings = place.check_location()
@@ -365,7 +379,7 @@ def new_record(
     *,
     supervision: Supervision,
 ) -> DeploymentRecord:
-    """Return the record of a new run, or raise E_CONFIG if its tracing cannot be loaded."""
+    """Return the record of a new run. Raises E_CONFIG if the tracing setup cannot be loaded."""
     check_tracing(settings.tracing)
     run = uuid.uuid4().hex[:12]
     return DeploymentRecord(
@@ -412,7 +426,7 @@ class Launcher:
         self._handles: dict[str, Any] = {}
 
     def check_nodes(self, progress: Callable[[str], None]) -> None:
-        """Raise E_CONFIG or E_DATA_DIR if a node that may get an actor cannot run it."""
+        """Raise E_CONFIG or E_DATA_DIR if an actor could be placed on a node that cannot run it."""
         stores, shards = self.settings.store_resource, self.settings.shard_resource
         if self._head.own:
             return
@@ -441,7 +455,7 @@ class Launcher:
         progress(f"starting {len(self._handles)} actors")
 
     def create(self, name: str, node: str = "") -> None:
-        """Create an actor, preferably on the given node; raises ValueError if it exists."""
+        """Create an actor, preferably on the given node. Raises ValueError if the actor exists."""
         _, actor_class, spec = next(one for one in self._launches() if one[0] == name)
         options: dict[str, Any] = {
             "name": name,
@@ -482,7 +496,10 @@ class Launcher:
     def _ask_waiting(
         self, waiting: dict[str, Any], progress: Callable[[str], None]
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the statuses of actors that are not serving yet, and stop waiting for the rest."""
+        """Yield the statuses of the actors that are not serving yet.
+
+        Actors that are serving are removed from `waiting`.
+        """
         for name, status in _ask(waiting, STATUS_S):
             if status["state"] == "refused":
                 raise _refusal(name, _describe(status))
@@ -509,8 +526,8 @@ class Launcher:
     def _options(self, actor_class: type) -> dict[str, Any]:
         """Return the options that put an actor on a node with the configured resource.
 
-        If no resource is configured, the actor runs on any node when the data is in PostgreSQL, and
-        on this node when it is in SQLite.
+        If no resource is configured, the placement depends on the database. With PostgreSQL, the
+        actor may run on any node. With SQLite, it runs on this node.
         """
         options = {"num_cpus": 0, **self._environment()}
         if self._head.own:
@@ -525,7 +542,10 @@ class Launcher:
         return options | ({"resources": {resource: _RESOURCE_SHARE}} if resource else {})
 
     def _environment(self) -> dict[str, Any]:
-        """Return the runtime environment. All Ray users can see it, so it has no passwords."""
+        """Return Ray's runtime environment.
+
+        The environment contains no passwords, because all users of the Ray cluster can see it.
+        """
         if self._head.own or self.record.on_cluster:
             return {}
         variables = {
@@ -536,7 +556,7 @@ class Launcher:
 
 
 def _refusal(name: str, detail: str) -> DefiniteError:
-    """Rebuild the error of an actor that refuses to serve from the detail in its status."""
+    """Rebuild the error of an actor that refuses to serve, using the detail in its status."""
     code, _, message = detail.partition(": ")
     if message.startswith("app: "):
         return _fails_in_actor(message)
@@ -589,7 +609,7 @@ def _last_line(error: Exception) -> str:
 
 
 def nodes_with(*resources: str | None) -> list[Node]:
-    """Return the live nodes that have any of these resources; an empty name matches all nodes."""
+    """Return the live nodes that have any of these resources. An empty name matches all nodes."""
     return [
         node
         for node in ray.nodes()
@@ -611,9 +631,12 @@ def check_own_address(address: str) -> None:
 
 
 def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> str:
-    """Return why an actor could not run on this node, or ""; runs as a Ray task.
+    """Return the reason why an actor could not run on this node, or "" if it could.
 
-    The app is checked unless `app_path` is empty, and the database only on the `store_nodes`.
+    This function runs as a Ray task.
+
+    The app is checked unless `app_path` is empty. The database is checked only if this node is one
+    of the `store_nodes`.
     """
     try:
         services = load_app(app_path).services if app_path else ()
@@ -647,7 +670,10 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
 
 
 def describe_problems(problems: Mapping[str, str]) -> str:
-    """Name each problem once, with its nodes; `problems` is keyed by node id."""
+    """Describe each distinct problem once, with the nodes that have it.
+
+    `problems` is keyed by node id.
+    """
     addresses: dict[str, list[str]] = {}
     for node in ray.nodes():
         if problem := problems.get(node["NodeID"]):
@@ -656,14 +682,15 @@ def describe_problems(problems: Mapping[str, str]) -> str:
 
 
 class ImportProbe:
-    """An async actor that only imports the app, to explain a start that makes no progress.
+    """An async actor that only imports the app, to find out why a start makes no progress.
 
-    An actor that exits during the import cannot say why, and Ray restarts it forever. Counting
-    restarts would not work: shards also crash at a start until they quarantine a transaction.
+    An actor that exits during the import cannot say why, and Ray restarts that actor forever.
+    Counting restarts would not reveal the problem, because shards may also crash repeatedly at a
+    start, until they quarantine a transaction.
     """
 
     async def problem(self, app_path: str) -> str:
-        """Return why the import fails, naming the line in the app, or "" if it succeeds."""
+        """Return why the import fails, naming the line in the app, or "" if the import succeeds."""
         try:
             load_app(app_path)
         except RaytxError as error:

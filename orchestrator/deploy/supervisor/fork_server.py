@@ -1,12 +1,12 @@
 """The fork server of a raytx head: it imports Ray and raytx once, and forks every worker.
 
 Imports account for four fifths of a worker's startup CPU time and most of its memory. A forked
-worker inherits the imported modules and shares their memory with the other workers. Each worker
-imports the app itself, because the app may open connections or start threads on import, and neither
-survives a fork.
+worker inherits the imported modules and shares their memory with the other workers. The app is
+imported only after the fork, by each worker, because the app may open connections or start threads
+on import, and neither survives a fork.
 
-`ray_worker` sends a request for each worker. If this process has exited or cannot fork, workers
-start without it.
+`ray_worker` sends this server a request for each worker. If the server has exited or cannot fork,
+workers start in the ordinary way.
 """
 
 import gc
@@ -28,8 +28,8 @@ from raytx.orchestrator.deploy.supervisor import ray_worker
 # Variables with these prefixes are read at process startup, so a worker that needs different values
 # cannot be forked.
 _READ_AT_START = ("PYTHON", "LD_", "MALLOC_")
-# The job id of a worker that Ray starts before it has a job. Ray reads this id and the raylet's pid
-# only once, on import.
+# The job id of a worker that Ray starts before assigning it to a job. Ray reads this id and the
+# raylet's pid only once, on import.
 _NO_JOB = "ffffffff"
 # The socket's backlog, which limits how many workers can be waiting to start.
 _QUEUE = 128
@@ -38,7 +38,10 @@ _REQUEST_S_MAX = 5.0
 
 
 class ForkServer:
-    """Runs the fork server, which exits with this process. Requests queue until `start`."""
+    """Runs the fork server, which exits with this process.
+
+    Requests are queued until `start` is called.
+    """
 
     def __init__(self, head_dir: Path) -> None:
         self._head_dir = head_dir
@@ -52,9 +55,13 @@ class ForkServer:
         return None if self._process is None else self._process.pid
 
     def start(self, raylet: int, modules: Sequence[str]) -> None:
-        """Start the process for the raylet with this pid; it imports only raytx's `modules`."""
+        """Start the fork server for the raylet with this pid.
+
+        The server imports only those of the `modules` that belong to raytx.
+        """
         own = [name for name in modules if name.partition(".")[0] == "raytx"]
-        # A process counts as part of the head only if it has a file open in this directory.
+        # Keep the log file in the head's directory, because a process counts as part of the head
+        # only if it has a file open there.
         with self._listener, (self._head_dir / "fork_server.log").open("wb") as log:
             self._process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
                 [sys.executable, "-m", __name__, str(self._listener.fileno()), *own],
@@ -76,24 +83,28 @@ class ForkServer:
 
 
 def main() -> None:
-    """Fork workers until standard input is closed; every worker returns from here, too."""
+    """Fork workers until standard input is closed.
+
+    This function also returns in every forked worker.
+    """
     descriptor, *modules = sys.argv[1:]
-    # Do this before importing Ray, which puts its own folders first on the import path.
+    # Find the worker script before importing Ray, because Ray puts its own folders first on the
+    # import path.
     worker = ray_worker.find_worker()
     import_module("ray._private.workers.default_worker")
-    # Ray imports this module in each worker that gets an actor, which would slow down restarts.
+    # Import this module in advance. Otherwise Ray would import it in each worker that gets an
+    # actor, which would slow down restarts.
     import_module("pydantic.v1")
     for name in modules:
         import_module(name)
-    # Ray 2.52 can set a worker's title only if a title was set once before the environment changed.
-    # The titles show which workers are idle.
+    # Set a process title now, because Ray 2.52 can set a worker's title only if some title was set
+    # before the environment changed. The titles show which workers are idle.
     import_module("ray._raylet").setproctitle("raytx fork_server")
-    # Freeze the existing objects. Otherwise the garbage collector would write to them, and so copy
-    # the memory that the workers share.
+    # Freeze the existing objects. Otherwise the garbage collector would write to them, and each
+    # worker would get its own copy of the shared memory pages.
     gc.collect()
     gc.freeze()
-    # Threads do not survive a fork, so give up if something has started one during Python's
-    # startup.
+    # Threads do not survive a fork, so give up if a thread was started during Python's startup.
     if len(os.listdir("/proc/self/task")) > 1:  # noqa: PTH208 - only their number is asked for
         return
     with socket.socket(fileno=int(descriptor)) as listener:
@@ -106,8 +117,8 @@ def _fork_workers(listener: socket.socket) -> bool:
     """Fork a worker per request. Return True in workers, and False when the server must exit."""
     # Let the kernel reap workers that have exited.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    # Avoid select(2), because the listener keeps its descriptor number from the parent, which may
-    # exceed 1,023.
+    # Avoid select(2), which cannot handle descriptors above 1,023. The listener keeps the
+    # descriptor number that it had in the parent, and that number may be higher.
     poll = select.poll()
     for descriptor in (listener.fileno(), 0):
         poll.register(descriptor, select.POLLIN)
@@ -121,7 +132,10 @@ def _fork_workers(listener: socket.socket) -> bool:
 
 
 def _is_fork(connection: socket.socket) -> bool:
-    """Fork the requested worker, and return True in it. If this fails, it starts on its own."""
+    """Fork the requested worker, and return True in the forked process.
+
+    If forking fails, the requesting process becomes the worker itself.
+    """
     connection.settimeout(_REQUEST_S_MAX)
     with ExitStack() as received, suppress(OSError, ValueError):
         _, files, _, _ = socket.recv_fds(connection, 1, 3)
@@ -148,7 +162,7 @@ def _take_over(request: Any, files: Sequence[int], connection: socket.socket) ->
     sys.argv = request["arguments"]
     os.environ.clear()
     os.environ.update(request["environment"])
-    # Ray read most environment variables on import, so make it read them again.
+    # Ray has already read most environment variables on import, so make Ray read them again.
     Config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
     try:

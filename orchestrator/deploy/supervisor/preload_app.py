@@ -1,7 +1,8 @@
-"""Imports the app in a new worker of a private head: Ray imports this module before any actor.
+"""Imports the app in a new worker of a private head, before the worker gets an actor.
 
-This is the only time when the worker runs Python in its main thread without an event loop. The app
-needs that for calls such as `signal.signal`.
+Ray imports this module at the only time when the worker runs Python in its main thread without an
+event loop. The app must be imported under those conditions if it makes calls such as
+`signal.signal`.
 """
 
 import os
@@ -10,7 +11,7 @@ from contextlib import suppress
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP
 from raytx.orchestrator.runtime.app import load_app
 
-# If the import raised here, Ray would silently replace the worker. The actor reports the error when
-# it imports the app again.
+# Ignore errors, because Ray would silently replace a worker whose import raised an exception here.
+# The actor reports the error when it imports the app again.
 with suppress(BaseException):
     load_app(os.environ[PRELOADED_APP])

@@ -1,8 +1,8 @@
 """Selects the RAY_* environment variables that a private head inherits.
 
-Shells, containers and Ray tasks set such variables for other clusters: their store, address,
-namespace and worker hooks. Ray reads most of them on import, so a process that starts a head must
-be launched with `supervisor_environment`.
+Shells, containers and Ray tasks set such variables to describe other clusters, for example a
+cluster's store, address, namespace and worker hooks. Ray reads most of the variables on import, so
+a process that starts a head must be launched with `supervisor_environment`.
 """
 
 from collections.abc import Mapping
@@ -23,18 +23,19 @@ _UV = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 SETTINGS = {
     # This setting makes the head's processes use 127.0.0.1 as the machine's address, on Linux too.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-    # By default Ray gives workers a lower priority than the driver, but here they do the real work.
+    # By default Ray gives workers a lower priority than the driver, but in raytx the workers do the
+    # real work.
     "RAY_worker_niceness": "0",
     # With these settings, callers notice an actor's death and restart in 0.3 s instead of 2 s.
     "RAY_timeout_ms_task_wait_for_death_info": "50",
     "RAY_core_worker_internal_heartbeat_ms": "50",
     # Ray would otherwise kill the largest workers when 95 % of the machine's memory is in use, even
-    # by other programs.
+    # if other programs are using that memory.
     "RAY_memory_monitor_refresh_ms": "0",
     # Under `uv run` Ray would copy the working directory, databases included, to every worker.
     _UV: "0",
-    # Ray's OpenTelemetry exporter has no token for its own agent up to Ray 2.5x, and in later
-    # versions it appends _1 to the names of gauges.
+    # Disable Ray's OpenTelemetry exporter. Up to Ray 2.5x, the exporter lacks the token for Ray's
+    # own agent. In later versions, it appends _1 to the names of gauges.
     "RAY_enable_open_telemetry": "0",
     # Ray would otherwise drop log lines that differ only in their digits, such as ids and amounts.
     "RAY_DEDUP_LOGS": "0",
@@ -52,7 +53,10 @@ def changes_for_head(environment: Mapping[str, str]) -> dict[str, str | None]:
 
 
 def supervisor_environment(environment: Mapping[str, str], *, own_head: bool) -> dict[str, str]:
-    """Return a new supervisor's environment; one that joins a cluster keeps its RAY_* variables."""
+    """Return the environment for a new supervisor.
+
+    A supervisor that joins a cluster keeps its RAY_* variables.
+    """
     changes = changes_for_head(environment) if own_head else {_UV: "0"}
     return {
         name: value for name, value in (dict(environment) | changes).items() if value is not None

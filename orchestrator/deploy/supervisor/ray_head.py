@@ -1,9 +1,9 @@
 """This process's connection to Ray: a private head of its own, or an existing cluster.
 
-Deployments and clients in one process share the connection. The last to leave closes it, but only
-if raytx opened it. A private head listens on loopback and on free ports, keeps its token, sockets
-and logs readable by this user only, and writes no "current cluster" file that would redirect other
-programs to it.
+Deployments and clients in one process share the connection. The last of them to leave closes the
+connection, but only if raytx opened it. A private head listens on loopback and on free ports, and
+keeps its token, sockets and logs readable by this user only. It writes no "current cluster" file,
+because that file would redirect other programs to the private head.
 """
 
 import logging
@@ -53,7 +53,7 @@ from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, 
 
 # How many consecutive ports to try, starting at the preferred port.
 _TRIES = 100
-# The object store stays empty, since Ray inlines every message.
+# The object store can be small, because it stays empty. Ray inlines every message of raytx.
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 PROBE_S_MAX = 10.0
 # Ray's default port. If it is taken, the next free port is used.
@@ -70,21 +70,21 @@ _PRELOAD_APP = "raytx.orchestrator.deploy.supervisor.preload_app"
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 # With any other address, even one on loopback, Ray's servers listen on all interfaces.
 _LOOPBACK = "127.0.0.1"
-# The form of that address that clients use. `ray.init` and Ray's commands would replace the plain
-# form with the default route's address, on which a private head does not listen.
+# Clients use this form of the loopback address. `ray.init` and Ray's commands would replace the
+# plain form with the default route's address, on which a private head does not listen.
 _LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
 # Ignore HTTP_PROXY, as Ray's own processes do.
 _CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
 
 
 class ReservedPorts:
-    """Keeps ports free for a head's servers, which listen seconds after their ports are chosen."""
+    """Keeps ports free for a head's servers, which take several seconds to start listening."""
 
     def __init__(self) -> None:
         self._held = ExitStack()
 
     def reserve_any(self) -> int:
-        """Return a free port that the kernel gives to no other server or connection.
+        """Reserve and return a free port, so that the kernel gives it to no other socket.
 
         A server with SO_REUSEADDR can still listen on the port, since the reserving socket does not
         listen.
@@ -94,7 +94,7 @@ class ReservedPorts:
         return int(holder.getsockname()[1])
 
     def reserve_from(self, preferred: int) -> int:
-        """Return the first free port at or above this one that no head has reserved, or 0."""
+        """Return the first free port from this number up that no head has reserved, or else 0."""
         for port in range(preferred, preferred + _TRIES):
             with ExitStack() as attempt, _reusing_socket() as probe, suppress(OSError):
                 # Two heads could both bind the port, but only one can bind this abstract name; see
@@ -119,7 +119,8 @@ def _reusing_socket() -> socket.socket:
 class Head:
     """The cluster that this process is connected to, at the `address` of its GCS.
 
-    `own` means that this process started it. Only private heads have `temp_dir` and `token_path`.
+    `own` means that this process started the cluster. Only private heads have `temp_dir` and
+    `token_path`.
     """
 
     address: str
@@ -130,11 +131,11 @@ class Head:
 
 
 class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
-    """The servers of a private head: those that ray.init starts, minus unneeded ones.
+    """The servers of a private head, which are a subset of the servers that `ray.init` starts.
 
-    The autoscaler, log monitor and API server take a third of the startup time. The API server is
-    the dashboard, which takes longer to start than everything else, so it is started last, if at
-    all.
+    The autoscaler, log monitor and API server would take a third of the startup time. The API
+    server, which is also the dashboard, takes longer to start than everything else. It is therefore
+    started last, if at all.
     """
 
     def __init__(self, temp_dir: Path, ports: ReservedPorts, dashboard_port: int) -> None:
@@ -165,8 +166,9 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
         """Start the API server now and wait until it listens.
 
         Even with usage statistics off, the API server queries cloud metadata addresses to find out
-        where it runs, unless `~/ray_bootstrap_config.yaml` exists. That process therefore gets its
-        own home directory with this file. Ray offers no argument for setting its environment.
+        where it runs, unless `~/ray_bootstrap_config.yaml` exists. The API server therefore gets
+        its own home directory that contains this file. Ray offers no argument for setting the API
+        server's environment.
         """
         home = Path(self.get_session_dir_path(), "dashboard_home")
         home.mkdir(exist_ok=True)
@@ -181,7 +183,11 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
             services.start_ray_process = start_process
 
     def _get_unused_port(self, _allocated_ports: object = None) -> int:
-        """Reserve the port, because Ray 2.52 does not, and loses its metrics if it is taken."""
+        """Choose a port and reserve it.
+
+        Ray 2.52 does not reserve the port, and loses its metrics if another program takes the port
+        first.
+        """
         return self._ports.reserve_any()
 
 
@@ -208,12 +214,13 @@ def open_head(
     preload: Sequence[str] = (),
     app_path: str = "",
 ) -> Head:
-    """Use this process's connection, or start a private head.
+    """Use this process's existing connection to Ray, or start a private head.
 
-    Call it in the main thread: the kernel kills the head when the thread that started it exits
-    (PR_SET_PDEATHSIG). Workers import from `entries` first. Before they get an actor, they
-    import the modules in `preload` and then the app. `dashboard` only reserves an address.
-    Raises E_UNREACHABLE if Ray did not start; nothing is left behind.
+    Call this function in the main thread, because the kernel kills the head when the thread that
+    started the head exits (PR_SET_PDEATHSIG). Workers import from `entries` first. Before a worker
+    gets an actor, it imports the modules in `preload` and then the app. `dashboard` does not start
+    the dashboard, but only reserves an address. If Ray does not start, this function cleans up and
+    raises E_UNREACHABLE.
     """
     with _Connection.lock:
         if not ray.is_initialized():
@@ -234,10 +241,10 @@ def start_dashboard() -> None:
 
 
 def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
-    """Connect to a running cluster (host:port or "auto"), or reuse the connection to it.
+    """Connect to a running cluster (host:port or "auto"), or reuse an existing connection.
 
-    `token_path` is for a private head; other clusters are configured by the environment. Ray ships
-    `working_dir` to this connection's tasks and actors.
+    `token_path` is needed only for a private head, because other clusters are configured by the
+    environment. Ray ships `working_dir` to this connection's tasks and actors.
 
     Raises:
         DefiniteError: E_CONFIG if this process is connected to another cluster.
@@ -252,7 +259,10 @@ def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
 
 
 def leave() -> None:
-    """Release the connection. If raytx opened it, the last user closes it and any private head."""
+    """Release this user's share of the connection.
+
+    If raytx opened the connection, the last user closes it and stops any private head.
+    """
     with _Connection.lock:
         _Connection.users -= 1
         if _Connection.users <= 0:
@@ -288,7 +298,7 @@ def scrape_nodes(timeout_s: float) -> str:
 
 
 def server_pids() -> dict[str, int]:
-    """Return the pids of the private head's GCS and raylet, without which the cluster is lost."""
+    """Return the pids of the private head's GCS and raylet. The cluster is lost if either exits."""
     servers = _Connection.servers
     if servers is None:
         return {}
@@ -339,8 +349,8 @@ def _start(
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
     try:
         with ExitStack() as stack, warnings.catch_warnings():
-            # The head and its workers inherit PYTHONPATH. Restore it afterwards, so that other
-            # child processes do not.
+            # The head and its workers must inherit PYTHONPATH. Restore the variable afterwards, so
+            # that other child processes do not inherit the change.
             stack.callback(_set_variables, {"PYTHONPATH": os.environ.get("PYTHONPATH")})
             os.environ["PYTHONPATH"] = python_path(entries)
             # Up to Ray 2.5x the head leaves a file open.
@@ -442,7 +452,7 @@ def _set_variables(settings: dict[str, str | None]) -> None:
 
 def _apply(settings: dict[str, str | None]) -> None:
     _set_variables(settings)
-    # Ray read the environment on import, so make it read the environment again.
+    # Ray has already read the environment on import, so make Ray read it again.
     Config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()
 

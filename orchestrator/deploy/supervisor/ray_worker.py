@@ -1,12 +1,12 @@
 """Starts a worker of a raytx head: Ray runs this file for every worker (`worker_path`).
 
-It asks the head's fork server for a process that has already imported everything (see
+This script asks the head's fork server for a process that has already imported everything (see
 `fork_server`). If there is no answer, this process becomes the worker, as it would with Ray's own
 script.
 
-Every Ray process that opens a session makes its directories world-writable (0777), so that users
-can share a cluster. A raytx worker keeps them private. This file imports nothing from raytx, which
-is not yet on the worker's import path.
+Every Ray process that opens a session makes the session's directories world-writable (0777), so
+that users can share a cluster. A raytx worker keeps those directories private. This file imports
+nothing from raytx, because raytx is not yet on the worker's import path.
 """
 
 from __future__ import annotations
@@ -44,10 +44,12 @@ def keep_heads_private() -> None:
 
 
 def find_worker() -> Path:
-    """Return Ray's script for a worker, and import from its folder as if Python had started it.
+    """Return Ray's worker script, and put the script's folder first on the import path.
 
-    Otherwise the import path would start with another file's folder or the working directory, whose
-    modules could shadow the app's.
+    Python would do the same if it had started that script directly.
+
+    Without this change, the import path would start with another file's folder or with the working
+    directory. Modules in those folders could shadow the app's modules.
     """
     from importlib.util import find_spec  # noqa: PLC0415 - not needed if the worker is forked
 
@@ -68,7 +70,7 @@ def run_worker(worker: Path) -> None:
 
 
 def _is_forked() -> bool:
-    """Ask the fork server to start this worker, and return whether it did."""
+    """Ask the fork server to start this worker, and return whether the server did so."""
     import json  # noqa: PLC0415 - other processes import this file for its names
     import socket  # noqa: PLC0415
 
