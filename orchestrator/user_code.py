@@ -166,7 +166,7 @@ def location_of(function: Any) -> str:
 
 
 def failed_in_app(error: BaseException) -> bool:
-    """Whether the app's code or a library was running or being parsed when the error occurred.
+    """Whether an error occurred while running or parsing the app's code or a library.
 
     If not, raytx itself detected the problem.
     """

@@ -27,8 +27,8 @@ class Needs(NamedTuple):
     services: tuple[str, ...] = ()
     # The saga is refused if the bulkhead of any of these (service, operation) pairs is full.
     operations: tuple[tuple[str, str], ...] = ()
-    # The saga is refused if the circuit breaker of any of these services is open. This is empty for
-    # a flow, which may have a fallback.
+    # The saga is refused if the circuit breaker of any of these services is open. This field is
+    # empty for a flow, because a flow may have a fallback for an unavailable service.
     required: tuple[str, ...] = ()
 
 
@@ -126,7 +126,7 @@ class Paused:
         return bool(self.pauses.paused)
 
     def refusal_of(self, saga: str, services: Iterable[str]) -> str:
-        """Return the message of a pause that blocks this saga or its services, or "" if none."""
+        """Return a refusal message if this saga or one of its services is paused, else ""."""
         needed = set(services)
         for pause in self.pauses.paused:
             if pause.saga == saga or pause.service in needed:

@@ -39,7 +39,10 @@ class Attempts:
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """Record that the service is working on the step; resend only in case a call hangs."""
+        """Record that the service is working on the step.
+
+        The message is resent later only in case the service's external call hangs.
+        """
         progress.answered_attempt, progress.working = progress.attempt, True
         progress.outside_calls = reply.calls
         self._service_limits.on_working(progress, self._call.now_ms)

@@ -121,9 +121,10 @@ class Breaker:
             self._reset(now_ms)
 
     def on_sign_of_life(self, now_ms: int) -> None:
-        """Record a reply to a commit or rollback, or a report of work in progress.
+        """Record a reply to a commit or rollback, or a service's report that it is still working.
 
-        Such a reply shows that the service is not silent, but not that it can take new work.
+        Such a reply shows that the service is not silent. It does not show that the service can
+        take new work.
         """
         if not self.has_failures:
             return

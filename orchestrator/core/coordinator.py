@@ -320,7 +320,7 @@ class Coordinator:
     def answer_loaded(
         self, inquiry: Inquiry, stored: StoredTransaction | None, watermark_ms: int
     ) -> Command | None:
-        """Answer an inquiry from the log's copy of its transaction, which may be missing."""
+        """Answer an inquiry from the stored transaction, which is None if the log lacks it."""
         if (txn := self._open.by_id.get(inquiry.transaction)) is not None:
             return inquiries.answer_open(txn, inquiry)
         epoch = self._open.epochs.get(partition_of(inquiry.transaction), 0)
@@ -533,7 +533,7 @@ class Coordinator:
         return None
 
     def _overload_of(self, saga: str) -> Overload | None:
-        """Return the overload that blocks this saga, if too many transactions are waiting."""
+        """Return the overload that blocks this saga, or None if there is none."""
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
         return self._protocol.service_limits.find_overload(
@@ -592,7 +592,7 @@ class Coordinator:
             self._call.reject_key_conflict(subscriber.caller, txn.id)
 
     def _answer(self, stored: StoredTransaction, subscribers: list[Subscriber]) -> None:
-        """Answer callers with a transaction from the log; this never resumes a flow."""
+        """Answer callers from a stored transaction, without ever resuming a flow."""
         has_ended = stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
         if stored.flow is None or has_ended or stored.begun.transaction in self._open.by_id:
             self._recovery.answer(stored, subscribers, self.watermark_ms)

@@ -1,4 +1,6 @@
-"""The effects that the core asks its shell to perform, and the core's other replies to clients.
+"""The effects that the core asks its shell to perform.
+
+This module also builds the replies to clients that carry no outcome, such as rejections.
 
 The items of one `Effects` are independent of each other. A command or outcome is included only
 after the log has confirmed the records that it depends on (`Coordinator.appended`). A shell may
@@ -144,7 +146,7 @@ class Subscriber(NamedTuple):
     until_accepted: bool = False
 
     def fits(self, fingerprint: bytes) -> bool:
-        """Whether the caller's fingerprint matches; an empty fingerprint matches any other."""
+        """Whether the caller's fingerprint matches the given one. An empty one always matches."""
         return self.fingerprint is None or not fingerprint or self.fingerprint == fingerprint
 
 

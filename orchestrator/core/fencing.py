@@ -44,7 +44,9 @@ def ownership_of(
 
 
 class UnknownTransactions:
-    """Detects prepared rows that the log does not know, which suggest a damaged or wrong log.
+    """Detects services' prepared rows whose transactions the log does not know.
+
+    Such a row is a sign that the log has lost data or belongs to another deployment.
 
     A single inquiry about an unknown transaction proves nothing, because retention may have purged
     the ended transaction between the inquiry and the log's reply. In that case the participant's

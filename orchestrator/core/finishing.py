@@ -151,8 +151,8 @@ class Finishing:
         for step in _performs_to_try(txn, acknowledged):
             progress = txn.steps[step.name]
             if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
-                # A step that an earlier incarnation parked has no due time, so it is not skipped
-                # here.
+                # A step that an earlier incarnation parked has no due time, so this condition does
+                # not skip such a step.
                 continue
             unknown = unknown_results(txn, step)
             if not unknown:
@@ -350,7 +350,7 @@ def _performs_to_try(
 
 
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:
-    """Whether a commit that was resent only to fetch its result found no committed row.
+    """Whether a commit that was resent to fetch a step's result found no committed row.
 
     The row is missing if the step was added to the saga after the transaction had ended.
     """

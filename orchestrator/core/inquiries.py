@@ -61,7 +61,11 @@ def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command |
 
 
 def is_asleep(stored: StoredTransaction) -> bool:
-    """Whether services may stop asking about a flow's holds, because the flow is asleep."""
+    """Whether the transaction is a sleeping flow.
+
+    Services may stop asking about a sleeper's holds, because the flow will finish them after it
+    wakes.
+    """
     return stored.decided is None and stored.flow is not None and stored.flow.wake_ms is not None
 
 

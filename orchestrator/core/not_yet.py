@@ -29,7 +29,7 @@ def note_wait(txn: Transaction, progress: StepProgress, reason: str, wall_ms: in
 
 
 def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> None:
-    """Continue the recorded waits of a transaction; after a crash they are recorded again."""
+    """Restore a transaction's recorded waits. After a crash, the waits are recorded again."""
     for record in stored.waits:
         if record.step in txn.steps:
             txn.steps[record.step].waits = True

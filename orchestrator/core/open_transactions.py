@@ -61,7 +61,10 @@ class OpenTransactions:
         return transaction in self._idle
 
     def crowding(self, slots_max: int) -> dict[str, int]:
-        """If waiting transactions fill `slots_max`, return sagas with at least an even share."""
+        """Return the sagas to blame if waiting transactions fill `slots_max` slots.
+
+        These are the sagas that have at least the average number of waiting transactions.
+        """
         counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
         total = sum(counts.values())
         if total < slots_max * PARKED_PER_SLOT:

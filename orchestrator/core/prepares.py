@@ -46,7 +46,7 @@ class FlowDriver(Protocol):
     """Chooses the steps of flows, and proposes their decisions; see `FlowStages`."""
 
     def start(self, txn: Transaction) -> None:
-        """Run the flow's function from its first line, at first and for each new execution."""
+        """Run the flow's function from its first line. Every new execution starts this way."""
 
     def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """Handle a step that has voted or failed."""

@@ -256,7 +256,11 @@ class Recovery:
     def fitting(
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber]
     ) -> list[Subscriber]:
-        """Return the subscribers whose input matches this transaction, and refuse the others."""
+        """Return the subscribers that are still waiting for this transaction's outcome.
+
+        A subscriber is answered at once instead if its input conflicts with the transaction, or if
+        it only waits for the transaction to be accepted.
+        """
         # Do not decode the input of a quarantined transaction, because its validators may crash the
         # shard.
         is_harmless = stored.decided is None or stored.decided.code != ErrorCode.QUARANTINED
@@ -514,7 +518,10 @@ class PendingRecovery(NamedTuple):
 
     @property
     def may_resume(self) -> bool:
-        """Whether the transaction can resume without a trial. Even a suspect can, once decided."""
+        """Whether the transaction can resume without a trial.
+
+        A suspect that is already decided can resume too.
+        """
         if self.txn.run_state is RunState.HELD:
             return False
         return self.txn.trust is not Trust.SUSPECT or self.stored.decided is not None
@@ -525,7 +532,10 @@ class _NoInput(BaseModel):
 
 
 class _Suspect(NamedTuple):
-    """A transaction that must be tried alone. `stored` is None for a resumed, committed one."""
+    """A transaction that must be tried alone.
+
+    `stored` is None if the transaction has committed and has already been resumed.
+    """
 
     txn: Transaction
     stored: StoredTransaction | None
@@ -587,7 +597,11 @@ def _mark_of(stored: StoredTransaction) -> str:
 
 
 def _deadline_of(stored: StoredTransaction, wall_ms: int) -> int:
-    """Return the deadline in Unix ms, which restarts at each wake and is suspended by parking."""
+    """Return the transaction's deadline in Unix ms.
+
+    A flow gets a new deadline at each wake. If such a flow is parked, its deadline counts from now
+    instead.
+    """
     if stored.flow is None or not stored.flow.wakes:
         return stored.begun.deadline_ms
     return (wall_ms if _mark_of(stored) else stored.flow.wakes[-1].at_ms) + WAKE_DEADLINE_MS

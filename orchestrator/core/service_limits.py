@@ -31,7 +31,9 @@ class Overload(NamedTuple):
 
 
 class BreakerReport(NamedTuple):
-    """A circuit breaker as operators see it; the last three fields are empty while it is closed.
+    """The state of a circuit breaker, as shown to operators.
+
+    The last three fields are empty while the breaker is closed.
 
     `since_ms` is when it last opened or closed, in Unix ms, and 0 if it never did.
     """
@@ -125,7 +127,11 @@ class ServiceLimits:
     def on_transient(
         self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
     ) -> None:
-        """Record a transient error; a failed external call still counts as an external wait."""
+        """Record that the service answered with a transient error.
+
+        If the error came from an external call, the step still counts as waiting for an external
+        call.
+        """
         load = self._load_of(progress)
         self._report_to_breaker(load, progress, now_ms)
         if progress.waits:

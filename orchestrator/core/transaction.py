@@ -287,7 +287,10 @@ class Transaction(msgspec.Struct, eq=False):
             self.flow.stop()
 
     def plan_finish(self, decided: Decided) -> None:
-        """Set `steps` to the steps that the decision must finish; a no-op for a saga's commit."""
+        """Set `steps` to the steps that the decision must finish.
+
+        Nothing changes if the decision is the COMMIT of a saga that is not a flow.
+        """
         if self.is_finish_planned:
             return
         self.is_finish_planned = True
@@ -372,7 +375,10 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def is_undefined(self) -> bool:
-        """Whether the transaction is blocked because its saga is not deployed."""
+        """Whether the transaction is blocked because its saga is not deployed.
+
+        A decided flow is not blocked, because it can be finished from its records.
+        """
         return self.saga is None and (self.flow is None or self.decided is None)
 
     @property

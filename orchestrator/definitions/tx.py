@@ -297,7 +297,10 @@ class Asked:
         self._misuses = 0
 
     def checked(self) -> Asked:
-        """Return self if the owning flow is the caller; otherwise fail only the calling flow."""
+        """Return self, after checking that the caller is this flow's running function.
+
+        Any other caller gets a `FlowError`, which does not affect this flow.
+        """
         if not self.is_running:
             self._count_misuse()
             raise FlowError(
@@ -321,7 +324,11 @@ class Asked:
         branches: Collection[tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
         site: CallSite,
     ) -> None:
-        """Close each branch in its context; after an error, the flow closes the other branches."""
+        """Close each branch of a `gather` in the branch's own context.
+
+        If closing a branch raises, the remaining branches are closed later, together with the
+        flow's function.
+        """
         for branch, _ in branches:
             self.awaitables.setdefault(branch, site)
         was_closing, self.is_closing_branches = self.is_closing_branches, True

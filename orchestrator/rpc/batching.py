@@ -65,7 +65,9 @@ class Channel(ABC, Generic[Op, Result]):
 
     @abstractmethod
     def decode(self, answer: bytes) -> tuple[str, list[Result], int]:
-        """Return an answer's session ("" if it has none), its results, and `BatchingServer.sent`.
+        """Decode an answer into its session id, its results, and the count of results sent.
+
+        The session id is "" if the answer has none. The count comes from `BatchingServer.sent`.
 
         The count may be 0 if the sender retries unanswered operations on its own.
         """
@@ -94,7 +96,7 @@ class Channel(ABC, Generic[Op, Result]):
         """Called once per outage, when the server stops answering."""
 
     def repeated(self, keys: Iterable[Hashable]) -> None:
-        """Called for unanswered operations that are resent: the server may run both copies."""
+        """Called when unanswered operations are resent, so the server may run them twice."""
 
 
 @dataclass(slots=True)

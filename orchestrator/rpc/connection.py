@@ -238,7 +238,10 @@ class Session(asyncio.Protocol):
         self._transport.abort()
 
     def leave_to_parent(self) -> None:
-        """Release a forked child's copy of the socket, so the parent can end the connection."""
+        """Release a forked child's copy of the socket.
+
+        Otherwise the connection would stay open after the parent has closed its own copy.
+        """
         number = self._transport.get_extra_info("socket").fileno()
         if self.open and number >= 0:
             nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)

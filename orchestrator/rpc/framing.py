@@ -35,7 +35,10 @@ class FrameError(Exception):
 
 
 class Handshake(msgspec.Struct, frozen=True, array_like=True):
-    """The first frame, with the actor's incarnation and a token that was obtained through Ray."""
+    """The first frame of a connection, which names the actor's incarnation.
+
+    The token proves that the caller obtained the address through Ray.
+    """
 
     schema: int
     incarnation: str

@@ -308,7 +308,10 @@ async def _exchange(transport: httpx2.AsyncBaseTransport, request: httpx2.Reques
 
 
 def _decompressed(content: bytes) -> bytes:
-    """Decompress the content. Damaged content yields b"", since the status may still suffice."""
+    """Decompress the content.
+
+    Damaged content yields b"" instead of an error, because the caller may need only the status.
+    """
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
             return file.read(RESULT_BYTES_MAX + 1)

@@ -129,7 +129,7 @@ class RemoteLog:
         return await self._load_in_parts(LoadRequest(keys, transactions, is_brief=is_brief))
 
     async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
-        """Like `load`, but return only the id for a sleeper that keeps all of its holds."""
+        """Like `load`, but return only the id of a sleeping flow that keeps all of its holds."""
         return await self._load_in_parts(LoadRequest([], transactions, sleepers_by_id=True))
 
     async def _load_in_parts(self, request: LoadRequest) -> list[Any]:

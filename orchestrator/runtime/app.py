@@ -184,7 +184,9 @@ class App:
 
 
 def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
-    """Require a list of instances that have the attribute `part`, and suggest a fix otherwise.
+    """Check that a value is a list of instances with the attribute `part`.
+
+    The error message suggests how to fix the list.
 
     Raises:
         DefiniteError: with the code given.

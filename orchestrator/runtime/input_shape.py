@@ -36,7 +36,10 @@ def shape_of(saga: Saga) -> Shape:
 
 
 class FieldCheck:
-    """Finds input fields that would be lost on the way to a deployment whose shape is `theirs`."""
+    """Finds input fields that would be lost when they are sent to a deployment.
+
+    `theirs` is the shape of the input in that deployment.
+    """
 
     def __init__(self, saga: Saga, theirs: Shape) -> None:
         self._saga, self._ours, self._theirs = saga, shape_of(saga), theirs

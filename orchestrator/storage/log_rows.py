@@ -180,7 +180,10 @@ def records_of(sql: Sql, index: str, transactions: Sequence[str]) -> dict[str, l
 def stored_sizes(
     sql: Sql, transactions: Sequence[str], known: Mapping[str, int] | None = None
 ) -> Counter[str]:
-    """Estimate each transaction's size in bytes; `known` gives some flows' record sizes."""
+    """Estimate each transaction's size in bytes.
+
+    `known` has the size of the records of flows for which that size is already known.
+    """
     sizes = Counter(known)
     others = [txn for txn in transactions if txn not in sizes]
     for txn, size in sql.rows_in(_SIZES, transactions) + sql.rows_in(_FLOW_SIZES, others):

@@ -39,7 +39,10 @@ class _Versioned(msgspec.Struct):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The uuids of the existing stores; a store listed here is never created again."""
+    """The uuids of a deployment's stores.
+
+    A store that is listed here is never created again, even if it goes missing.
+    """
 
     schema: int
     log: str
@@ -242,11 +245,17 @@ class Place(ABC):
 
     @abstractmethod
     def open_log(self, run: str) -> LogTables:
-        """Become the owner of the log's store for one run; a `StoreError` can be retried."""
+        """Open the log's store as its owner for one run.
+
+        After a `StoreError`, the call can be retried.
+        """
 
     @abstractmethod
     def open_service(self, name: str, run: str) -> ServiceTables:
-        """Become the owner of a service's store for one run; a `StoreError` can be retried."""
+        """Open a service's store as its owner for one run.
+
+        After a `StoreError`, the call can be retried.
+        """
 
     @abstractmethod
     def read_log(self) -> StoreSnapshot:
@@ -279,7 +288,10 @@ class Place(ABC):
 
     @abstractmethod
     def read_note(self, name: str) -> Any:
-        """Read plain data that a companion program keeps with the stores; None if missing."""
+        """Read a note, or return None if it is missing.
+
+        A note is plain data that a companion program, such as `raytx serve`, keeps with the stores.
+        """
 
     @abstractmethod
     def write_note(self, name: str, value: object) -> None:
@@ -355,7 +367,10 @@ class Place(ABC):
         return self._read(self._record_path, DeploymentRecord)
 
     def settings(self) -> dict[str, Any]:
-        """The last deployment's settings, without simulated failures, as defaults for the next."""
+        """Return the last deployment's settings, which are the defaults for the next one.
+
+        Simulated failures are left out.
+        """
         record = self.record()
         known = Settings.model_fields.keys() - {"faults"}
         found = record.all_settings if record else {}

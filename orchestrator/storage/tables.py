@@ -179,7 +179,10 @@ class Tables(ABC):
 
     @property
     def sequence(self) -> int:
-        """The number of commits; 0 for a store that cannot be restored separately from others."""
+        """The number of commits, which is used to detect an outdated copy of the store.
+
+        It is 0 if the store cannot be replaced separately from the deployment's other stores.
+        """
         return 0
 
     @property
@@ -492,7 +495,10 @@ class Sql(ABC):
 
 
 class StoreSnapshot(Sql):
-    """A consistent view of a store, with or without an owner; `meta` includes its "uuid"."""
+    """A consistent view of a store, which can be read whether or not the store has an owner.
+
+    `meta` includes the store's "uuid".
+    """
 
     meta: Mapping[str, Any]
     _empty_tables = ""

@@ -77,7 +77,10 @@ class Writer:
             self._start_next()
 
     async def result(self, work: Callable[[], T]) -> T:
-        """Run a job and return its result. On failure, the process exits or stops serving."""
+        """Run a job and return its result.
+
+        If the job fails, this method never returns, and the process exits or stops serving.
+        """
         future: asyncio.Future[T] = self._loop.create_future()
         self.run(work, lambda value: None if future.done() else future.set_result(value))
         return await future

@@ -37,7 +37,10 @@ class MetricsSnapshot:
         self._known: dict[tuple[str, ...], Series] = {}
 
     def value(self, name: str, value: float, **labels: str) -> None:
-        """Add to a counter or gauge; series whose redacted, shortened labels match are merged."""
+        """Add a value to a counter or gauge.
+
+        Labels are redacted and shortened, and series whose labels then match are merged.
+        """
         series = self._add(name, labels)
         series["value"] = series.get("value", 0) + value
 

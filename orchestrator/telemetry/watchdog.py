@@ -80,7 +80,10 @@ class Watchdog:
                 self._end(watched.what, self._stuck_after_ms, _stack(watched.thread()))
 
     def _loop_progress(self) -> object:
-        """Return None if the loop is responsive, or else the progress of the work on the loop."""
+        """Return None if the loop is responsive, or else a value that changes with progress.
+
+        Progress in watched work that runs on the loop counts as progress of the loop.
+        """
         sent = self._probe.progress()
         on_loop = [work for work in self._watched if work.thread() == self._loop_thread]
         return None if sent is None else (sent, *(work.progress() for work in on_loop))

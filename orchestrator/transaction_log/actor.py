@@ -79,7 +79,10 @@ class LogProcess(Process):
         return SqlLookups(place_at(spec.data_dir).read_log())
 
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str] | None:
-        """Load transactions, or return None if the shard must ask for fewer to fit one reply."""
+        """Load the requested transactions.
+
+        Returns None if the reply would be too large. The shard then asks for fewer transactions.
+        """
         with closing(self.read_log(spec)) as log:
             asleep = log.undecided_sleepers(request.transactions) if request.sleepers_by_id else []
             ids = sorted({*request.transactions, *log.bound_to(request.keys).values()} - {*asleep})
@@ -225,7 +228,10 @@ class TransactionLog(Actor):
         return self._waiting_for().encode()
 
     async def load(self, payload: bytes) -> bytes:
-        """Answer a `LoadRequest` with `StoredTransaction`s and ids; nil if too large."""
+        """Answer a `LoadRequest` with a list of `StoredTransaction`s and ids.
+
+        The reply is msgpack's nil if the list would be too large.
+        """
         request = _LOAD.decode(payload)
         await self._serving()
         return await asyncio.get_running_loop().run_in_executor(self._readers, self._load, request)
@@ -333,7 +339,10 @@ class TransactionLog(Actor):
         return None
 
     def _progress(self) -> int | None:
-        """Report progress to the watchdog, except in a server outage, which no restart fixes."""
+        """Report progress to the watchdog.
+
+        Returns None while the database server is unavailable, because a restart would not help.
+        """
         return None if self._store.tables.waiting_for else self._writer.jobs.progress()
 
     async def _confirm(self) -> None:

@@ -150,7 +150,10 @@ class AppendBatch:
                 self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
 
     def apply(self, request: AppendRequest, *, admitting: bool = True) -> list[AppendResult]:
-        """Apply a request and return each record's result; `admitting` allows new transactions."""
+        """Apply a request, and return the result of each record.
+
+        New transactions may begin only if `admitting` is true.
+        """
         self._admitting = admitting
         owners, incarnation = self._owners, request.incarnation
         results = []
@@ -329,7 +332,11 @@ class AppendBatch:
         return STORED
 
     def _resolved_step(self, transaction: OpenTransaction, record: Parked) -> AppendResult:
-        """Handle a Parked record for a resolved step; an empty code means the ledger now agrees."""
+        """Handle a Parked record for a step that an operator has resolved.
+
+        A resolved step is never parked again. A record with an empty code means that the service's
+        ledger now agrees with the resolution.
+        """
         assert transaction.resolved is not None
         if record.code:
             return STORED
@@ -604,7 +611,9 @@ def _is_late(flow: FlowRecords, event: Signalled) -> bool:
 
 
 def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
-    """Return the earliest time at which a wait may have ended in commits lost by a failover.
+    """Return the earliest time at which a wait may have ended without the log knowing it.
+
+    The record that ended the wait may have been among the commits that a failover lost.
 
     If the awaited event is missing, the failover may have lost the event too, at any time since the
     wait began. An event that arrived after the failover lets the flow continue, because otherwise

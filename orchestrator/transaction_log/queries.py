@@ -382,7 +382,7 @@ def _is_unfinished(query: TransactionQuery) -> bool:
 
 
 def _parts(query: TransactionQuery) -> list[Conditions]:
-    """Return conditions that split sleepers from other transactions, if that enables an index."""
+    """Return separate conditions for sleepers and other transactions, if indexes need that."""
     if not _is_unfinished(query):
         return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
     awake, asleep = "ended_sequence = 0", _sleeper_condition(query)

@@ -89,7 +89,9 @@ class LogReader:
         return named(self._sql, text)
 
     def identify(self, text: str, field: str = "transaction") -> str:
-        """Find the one transaction that a text identifies; a complete id need not be in the log.
+        """Find the one transaction that a user's text identifies.
+
+        A complete id is accepted even if the log does not have the transaction.
 
         Raises E_UNKNOWN if no transaction matches, and E_INVALID_INPUT if several match. The error
         message names `field`.
@@ -185,7 +187,11 @@ class LogReader:
         return ReadPosition(self._sql.meta.get(CUTS, [(0, 0)])[-1][0], self.last_record)
 
     def resume(self, position: ReadPosition) -> ReadPosition:
-        """Return where to continue reading, as a failover lets new records reuse lost sequences."""
+        """Return the position from which to continue reading.
+
+        The position may move back after a failover, because new records reuse the sequence numbers
+        of lost records.
+        """
         cuts = [
             last for history, last in self._sql.meta.get(CUTS, ()) if history > position.history
         ]

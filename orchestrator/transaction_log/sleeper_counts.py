@@ -37,7 +37,10 @@ class SleeperCounts:
         self._is_saved = stored is not None or not self.counts
 
     def update(self, changes: LogChanges, before: Mapping[str, StoredTransaction]) -> None:
-        """Count the flows that a batch puts to sleep or wakes; `before` has their stored state."""
+        """Update the counts for the flows that a batch puts to sleep or wakes.
+
+        `before` has the stored state of those flows from before the batch.
+        """
         if not changes.slept and not changes.woken:
             return
         counts = Counter(self.counts)

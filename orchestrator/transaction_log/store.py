@@ -158,7 +158,11 @@ class LogStore:
         return self._first_wake_ms <= now_ms
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
-        """Return the sleepers to wake: cancelled first, then signalled, then by timeout."""
+        """Return the sleepers to wake.
+
+        Cancelled sleepers come first, then those whose event has arrived, and then the others in
+        the order of their timeouts.
+        """
         tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
         self._first_wake_ms = tables.first_wake_ms()
         due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]

@@ -195,7 +195,10 @@ class _Verification:
         return ""
 
     def _check_counts(self) -> None:
-        """Compare counts: each record has one index row, so a surplus row means a lost record."""
+        """Compare the number of records with the number of index rows.
+
+        Each record has one index row, so a surplus row means that a record was lost.
+        """
         for kinds, query in (
             ((Begun,), "SELECT COUNT(*) FROM transactions"),
             ((Decided,), "SELECT COUNT(*) FROM transactions WHERE decided_sequence > 0"),

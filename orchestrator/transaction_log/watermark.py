@@ -67,7 +67,10 @@ class Watermark:
         self.exempt = self._exempt_below()
 
     def advance(self, now_ms: int) -> None:
-        """Raise the watermark, once a second or when the wall clock is set; `save` must follow."""
+        """Raise the watermark; the caller must then call `save`.
+
+        The watermark rises once a second, and also when the wall clock is set.
+        """
         if self._due_ms - WATERMARK_EVERY_MS <= now_ms < self._due_ms:
             return
         self._due_ms, self._has_changed = now_ms + WATERMARK_EVERY_MS, True

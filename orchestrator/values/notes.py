@@ -81,14 +81,19 @@ def members_of(payload: bytes) -> str | None:
 
 
 def decode_with_types(payload: bytes) -> Any:
-    """Like `decode_plain`, but a result with a field of several types keeps all of its types."""
+    """Like `decode_plain`, but restores the original types if the notes ask for that.
+
+    The notes do so for a result with a field that allows several types.
+    """
     if payload.startswith(BEGINS_EXACT) and (notes := notes_of(payload)).shows_types:
         return _with_types(decode_plain(payload), notes.patch)
     return decode_plain(payload)
 
 
 def patch_between(plain: Any, typed: Any) -> Any:
-    """Describe how to turn plain data into the result of `TypedForm.of`; None if they are equal.
+    """Return a patch that turns plain data into the result of `TypedForm.of`.
+
+    Returns None if the two are already equal.
 
     A patch is a one-element list with the replacement value, an empty list to remove a member, or a
     map of patches by key or position.

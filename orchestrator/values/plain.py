@@ -87,7 +87,10 @@ def encode_unchecked(value: Any) -> bytes:
 
 
 def decode_plain(payload: bytes) -> Any:
-    """Decode msgpack to plain data, with secrets as `SecretStr` or `SecretBytes`; b"" is None."""
+    """Decode msgpack to plain data, or return None for an empty payload.
+
+    Secrets are decoded as `SecretStr` or `SecretBytes`.
+    """
     return _DECODER.decode(payload) if payload else None
 
 

@@ -45,7 +45,10 @@ def is_plain(model: type[BaseModel]) -> bool:
 
 
 def is_open(model: type[BaseModel]) -> bool:
-    """Whether a model may distinguish a value from its plain form, such as a UUID from its text."""
+    """Whether a model may treat a value differently from its plain form.
+
+    For example, such a model may distinguish a UUID from the UUID's text.
+    """
     schema = schema_of(model)
     return not model.__pydantic_complete__ or any(
         node["type"] in _OPEN
@@ -77,7 +80,10 @@ def converting_fields(model: type[BaseModel]) -> frozenset[str]:
 
 @cache
 def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
-    """Return `lead` and the reason why a model's instances cannot be read back; "" if they can."""
+    """Return why instances of a model cannot be read back, or "" if they can.
+
+    The explanation begins with `lead`.
+    """
     for cls in models_in(model):
         for name, field in cls.model_fields.items():
             if field.exclude and field.is_required():
@@ -135,7 +141,10 @@ def nodes(schema: Any) -> Iterator[dict[str, Any]]:
 
 
 def is_node(schema: Any) -> bool:
-    """Whether this is a schema rather than a map of fields, whose names may be in `NO_SCHEMAS`."""
+    """Whether a node is a schema rather than a map of fields.
+
+    The difference matters because a field may have a name that is listed in `NO_SCHEMAS`.
+    """
     return isinstance(schema, dict) and isinstance(schema.get("type"), str)
 
 

@@ -185,7 +185,7 @@ class Ended(Wire, frozen=True, tag="ended"):
 
 
 class Parked(Wire, frozen=True, tag="parked"):
-    """Records that a step has started or stopped being parked, or waiting on `NotYet`.
+    """Records a change in whether a step is parked or is waiting on `NotYet`.
 
     Create instances with the four constructors below. An empty code unparks the step, and an empty
     message ends a wait. The record of a wait also has an empty code, so releases that predate waits
@@ -205,7 +205,10 @@ class Parked(Wire, frozen=True, tag="parked"):
     def park(
         cls, transaction: str, step: str, at_ms: int, *, code: str, message: str, service: str = ""
     ) -> Parked:
-        """Record that the step needs an operator, and is retried slowly if at all."""
+        """Record that the step needs an operator.
+
+        A parked step is retried only slowly, or not at all.
+        """
         return cls(transaction, step, str(code), message, at_ms, service)
 
     @classmethod
@@ -232,7 +235,7 @@ class Parked(Wire, frozen=True, tag="parked"):
 
 
 class CancelledKey(Wire, frozen=True, tag="cancelled_key"):
-    """A cancel by key, which binds an unused key to an aborted transaction."""
+    """Records the cancellation of an unused key, and binds the key to an aborted transaction."""
 
     transaction: str
     key: str

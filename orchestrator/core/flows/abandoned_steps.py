@@ -18,7 +18,10 @@ from raytx.orchestrator.wire.records import Staged
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
-    """Return the abandoned steps to roll back now: in reverse order, only the latest stage's."""
+    """Return the abandoned steps to roll back now.
+
+    If the flow rolls back in reverse order, only the steps of the latest stage are returned.
+    """
     steps = [txn.steps[name] for name in flow.unreleased]
     if flow.rolls_back_in_reverse:
         latest = max(map(_stage_of, steps), default=0)

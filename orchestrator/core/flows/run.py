@@ -65,7 +65,10 @@ _NOT_DETERMINISTIC = (
 
 
 class Send(msgspec.Struct, frozen=True):
-    """An instruction to send prepares, all of one kind, once `record` is durable."""
+    """An instruction to send the prepares of these steps once `record` is durable.
+
+    The steps are either all locking steps or all compensating steps.
+    """
 
     # Empty if the record only abandons steps before a wait.
     steps: list[FlowStep]
@@ -252,7 +255,10 @@ class FlowRun:
         return fault if fault and self._is_asleep else following
 
     def _resume(self, wall_ms: int) -> Next | None:
-        """Run the function to its next await; return None if the log has that await's answer."""
+        """Run the flow's function to its next await.
+
+        Returns None if the log already has the answer to that await.
+        """
         function, asked, stages = self._function, self._asked, self.stages
         assert function is not None
         asked.is_running, asked.is_replaying = True, self._is_replaying
@@ -435,7 +441,10 @@ class FlowRun:
         return record
 
     def _take(self, steps: list[FlowStep], answers: Sequence[StepAnswer]) -> Fail | None:
-        """Give the steps their answers. The function never sees the failure of a locking step."""
+        """Give the steps their answers.
+
+        The failure of a locking step is never passed to the flow's function.
+        """
         for answer in answers:
             self.size += len(answer.result)
         if self.size > FLOW_BYTES_MAX:

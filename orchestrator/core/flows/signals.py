@@ -76,7 +76,10 @@ class Signals:
     def signal(
         self, caller: ReplyTo, request: SignalRequest, stored: StoredTransaction, *, is_brief: bool
     ) -> None:
-        """Append the event, or refuse it. With `is_brief`, `stored` lacks the flow's records."""
+        """Append an event to the log, or refuse the event.
+
+        If `is_brief` is true, `stored` was loaded without the flow's records.
+        """
         try:
             body = self._body_of(request, stored)
         except DefiniteError as error:

@@ -35,7 +35,10 @@ class WakeQuota:
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
     def room(self, saga: str = "") -> int:
-        """Return how many more flows of a saga may wake; by default, of a saga with none awake."""
+        """Return how many more flows of a saga may wake.
+
+        Without a saga's name, the result applies to any saga that has no flow awake.
+        """
         used = self._used[saga]
         free = (self._shared - self._used.total() - used) // (2 * PARKED_PER_SLOT)
         return max(min(BATCH_MAX, free), 0 if used else 1)

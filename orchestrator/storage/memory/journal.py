@@ -1,4 +1,4 @@
-"""The simulated disk of most simulations: a journal of batches that are written, then synced."""
+"""The disk that most simulations use: a journal of batches that are written and then synced."""
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum
@@ -41,7 +41,10 @@ class Journal:
         self.at(self, Point.SYNCED)
 
     def lose_unsynced(self, kept: int) -> int:
-        """Simulate a power loss that spares `kept` unsynced batches; return how many are lost."""
+        """Simulate a power loss, and return the number of lost batches.
+
+        `kept` is the number of unsynced batches that survive.
+        """
         length = min(self.synced + kept, len(self.entries))
         lost = len(self.entries) - length
         del self.entries[length:]

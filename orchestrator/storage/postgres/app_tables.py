@@ -116,7 +116,11 @@ class AppTables(PostgresServiceTables):
         self._days.update(days)
 
     def _was_committed(self, connection: PostgresConnection) -> bool:
-        """Return whether the commit happened. Claiming its number again waits for the outcome."""
+        """Return whether the write transaction was committed.
+
+        This claims the transaction's number again, which waits until the first claim has committed
+        or rolled back.
+        """
         connection.script("BEGIN")
         is_free = connection.value(self._claim_statement())
         connection.script("ROLLBACK" if is_free else "COMMIT")

@@ -221,7 +221,7 @@ def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
 
 
 def begin_test(url: DatabaseUrl, timeouts: Timeouts) -> AppTransaction:
-    """Begin a transaction on a new connection; raises like `borrowed`."""
+    """Begin a transaction on a new connection, raising the same errors as `borrowed`."""
     try:
         return AppTransaction(PostgresConnection(url, "test"), timeouts, _NO_TIMEOUTS)
     except psycopg.Error as error:
@@ -235,7 +235,10 @@ def is_conflict(error: BaseException) -> bool:
 
 @contextmanager
 def _guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]]:
-    """Lend the real connection, because a proxy would fail type checks and miss cursor calls.
+    """Lend psycopg's real connection to the app's code.
+
+    A proxy would not work, because libraries check the connection's type and cursors would bypass
+    the proxy.
 
     The borrower gets copies of the adapters and the lists of callbacks, and every attribute is
     restored afterwards. psycopg has no public way to unregister an adapter.

@@ -158,7 +158,10 @@ def drop_day(
 
 @contextmanager
 def unless_read(connection: PostgresConnection) -> Iterator[None]:
-    """Roll the block back if a reader locks a table for too long, so audits cannot stall writes."""
+    """Run a block, and roll it back if a reader keeps a table locked for too long.
+
+    A long audit therefore cannot stall writes.
+    """
     with suppress(psycopg.errors.LockNotAvailable), connection.driver.transaction():
         # Only a custom plan can hash a large array of values.
         connection.script(

@@ -126,7 +126,9 @@ class Lease:
         self._changed = threading.Condition()
 
     def try_take(self, state: LeaseState) -> bool:
-        """Take the lease if it is free, or if repeated calls have seen no renewal for `LEASE_S`.
+        """Take the lease if it is free or has expired.
+
+        The lease has expired if repeated calls of this method have seen no renewal for `LEASE_S`.
 
         `state` must be freshly read. The lease's age proves nothing, since every lease is old after
         a database outage.
@@ -178,7 +180,10 @@ class Lease:
             return self._written == self._changes
 
     def release(self, wait_s: float) -> None:
-        """Let another supervisor take the lease at once; if that fails, the lease just expires."""
+        """Release the lease, so that another supervisor can take it at once.
+
+        If the release fails, the lease simply expires.
+        """
         with self._changed:
             if self._term and self._holder:
                 self._holder = ""

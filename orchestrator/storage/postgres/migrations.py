@@ -38,8 +38,8 @@ def migrate(connection: PostgresConnection, url: DatabaseUrl) -> None:
         if stores := _outdated(connection, url):
             for store in stores:
                 _migrate_store(connection, store)
-            # Fence the earlier release's owners, which would create and drop days without the new
-            # tables.
+            # Fence the owners that run an earlier release, because they would create and drop daily
+            # partitions without those of the new tables.
             connection.script(_FENCE_OWNERS)
             connection.rows("UPDATE deployment SET schema = ?", [SCHEMA_VERSION])
             versions = f"from version {stores[0].version} to {SCHEMA_VERSION}"

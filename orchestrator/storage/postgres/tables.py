@@ -1,4 +1,6 @@
-"""The owner of a store in PostgreSQL: each write transaction claims the store's next number.
+"""Writes a store in PostgreSQL on behalf of the store's only owner.
+
+A store's write transactions are numbered, and each one must claim the next number.
 
 The claims are the rows of the table `turns`. A number can be claimed only once, and only by the
 owner of the previous number. Failures are handled as follows:
@@ -252,7 +254,10 @@ class PostgresTables(Tables, PostgresSql):
         self._days: set[int] = {day for (day,) in days}
 
     def _plan_again(self, changes: LogChanges | ServiceChanges) -> None:
-        """Drop cached plans once the tables may have doubled, since tiny tables get scan plans."""
+        """Drop the cached query plans if the tables may have doubled in size.
+
+        Plans that were made for tiny tables scan the whole table.
+        """
         self._written += sum(map(len, msgspec.structs.astuple(changes)))
         if self._written > 2 * self._planned:
             self._planned = self._written

@@ -298,7 +298,10 @@ class OwnedDatabase:
             self._sync_mark_and_directory()
 
     def _take_over(self, run: str) -> tuple[int, int]:
-        """Become the owner, using reserved space if necessary; return the epoch and restarts."""
+        """Become the database's owner, and return the new epoch and the number of restarts.
+
+        The reserved space is used if the disk is full.
+        """
         try:
             return self._raise_epoch(run)
         except (sqlite3.Error, OSError) as error:

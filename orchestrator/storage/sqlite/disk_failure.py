@@ -140,7 +140,7 @@ def _copy_bytes(files: Files, source: Path, target: Path) -> None:
 
 
 def _apply_log(files: Files, draft: Path) -> None:
-    """Copy the draft's write-ahead log into the draft, and check the result."""
+    """Copy the write-ahead log of the incomplete copy into that copy, and check the result."""
     connection = files.connect(draft, "rw")
     try:
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
@@ -197,7 +197,10 @@ class ReservedSpace:
         return True
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether to retry reserving the space: once a second, but not right after a release."""
+        """Whether to try reserving the space again.
+
+        This is due once a second, but not immediately after a release.
+        """
         if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
             return False
         first, self._due_ms = not self._due_ms, now_ms + REFILL_EVERY_MS

@@ -27,7 +27,10 @@ def schema_after(migrations: tuple[Migration, ...]) -> int:
 
 
 def statements(*sql: str) -> Migration:
-    """Build a migration from single statements, since `executescript` would end the transaction."""
+    """Build a migration from single SQL statements.
+
+    The statements run one by one, because `executescript` would end the open transaction.
+    """
 
     def apply(connection: sqlite3.Connection) -> None:
         for one in sql:

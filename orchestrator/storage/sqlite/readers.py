@@ -97,5 +97,8 @@ class SqliteServiceSnapshot(SqliteSnapshot):
 
 
 def _text(stored: bytes) -> str:
-    """Decode text even if corruption made it invalid UTF-8; the checksum reports the damage."""
+    """Decode text even if corruption has made it invalid UTF-8.
+
+    The checksum reports the damage later.
+    """
     return stored.decode("utf-8", "backslashreplace")
