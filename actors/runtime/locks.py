@@ -157,7 +157,7 @@ class LockTable:
         return [lock for steps in self._rows.values() for lock in steps.values()]
 
     def rows_of(self, transaction: str) -> Mapping[str, LockRow]:
-        """A transaction's rows by step, in the order in which they ran."""
+        """A transaction's lock rows by step, in the order in which the steps ran."""
         return self._rows.get(transaction, _NOBODY)
 
     def waiters_of(self, transaction: str) -> Mapping[str, Waiter]:

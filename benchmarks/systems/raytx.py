@@ -62,7 +62,7 @@ def deploy(plan: Plan, data: Path | str, app: str) -> Client:
     open_max = max(settings.open_transactions_max, ROOM * plan.orders if plan.kill else 0)
     settings = settings.model_copy(update={"open_transactions_max": open_max})
     client = connect(data, app=app, settings=settings)
-    # The client's connections also write log events.
+    # Configure logging in this process too, because the client's connections write log events.
     configure_logging(CLIENT, place.path, LogLevel.WARNING, stderr=False)
     return client
 

@@ -524,7 +524,7 @@ class _Replay:
     def _is_pure(self, step: Step, context: Context) -> bool:
         """Return whether a request builder is deterministic.
 
-        If it is not, its output differs even when the code is unchanged.
+        The output of a nondeterministic builder differs even when the code is unchanged.
         """
         return self._build(step, context) == self._build(step, context)
 

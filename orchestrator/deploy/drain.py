@@ -85,7 +85,8 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
         held = _renew_leases(deployment, LEASE_MS)
         with closing(LogReader(place.read_log())) as log:
             left, parked = log.find(_AWAKE(parked=False)), log.find(_AWAKE(parked=True))
-            # If the counts differ, a transaction's beginning or end has not reached the log yet.
+            # If the shards and the log count different numbers of open transactions, a
+            # transaction's beginning or end has not reached the log yet.
             at_rest = not left and held == log.open_count()
             seconds = time.monotonic() - began_s
             if at_rest or seconds >= timeout_s:

@@ -392,7 +392,7 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
 
 
 def cluster_id(address: str) -> bytes:
-    """Return the id of a head's cluster, which changes when the head loses its state.
+    """Return the id of a head's cluster. The id changes when the head loses its state.
 
     Raises E_UNREACHABLE, or ConnectionError if "auto" finds no cluster.
     """
