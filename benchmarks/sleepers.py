@@ -85,7 +85,7 @@ def _place(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
     began_s = time.perf_counter()
     _request_all(submit, range(count), plan.concurrency)
     placed_s = time.perf_counter() - began_s
-    _wait_until(lambda: not _holds_tracked(client))
+    _wait_until(lambda: _inquiries_are_over(client))
     after = _load(client, plan)
     if not after.ok:
         mark_invalid(before, "; ".join(after.notes))
@@ -137,8 +137,10 @@ def _count(place: Place) -> tuple[int, int]:
         return sum(log.sleeper_counts().values()), log.open_count()
 
 
-def _holds_tracked(client: Client) -> float | None:
-    return MetricsWindow.between((), client.deployment.statuses(STATUS_S)).total("held")
+def _inquiries_are_over(client: Client) -> bool:
+    """Whether the services have asked about every hold; they ask about a sleeper's only once."""
+    metrics = MetricsWindow.between((), client.deployment.statuses(STATUS_S))
+    return (metrics.total("inquiries") or 0) >= (metrics.total("held") or 0)
 
 
 def _wait_until(is_done: Callable[[], bool]) -> None:

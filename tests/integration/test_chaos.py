@@ -83,7 +83,7 @@ def test_faults_are_injected_while_a_load_runs(head, tmp_path):
 def test_faults_that_a_load_would_not_survive_are_refused(tmp_path):
     ended = raytx("load", "--chaos", "faults=gcs", "--data", tmp_path / "data")
     assert ended.returncode == 2
-    assert "no 'gcs' here" in ended.stderr
+    assert "'gcs' is not available here" in ended.stderr
     assert not (tmp_path / "data").exists()
 
 
