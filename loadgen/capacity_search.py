@@ -18,10 +18,10 @@ from raytx.orchestrator.errors import invalid_input
 STEP_S: Final = 5.0
 # The search ends when the lowest failing rate is within 5 % of the highest passing rate.
 SEARCH_RATIO: Final = 1.05
-# The rate is multiplied by this factor if it fails the confirmation run.
+# If a rate fails its confirmation run, the search multiplies the rate by this factor.
 RETRY_FACTOR: Final = 0.95
 RATE_MIN: Final = 2.0
-# Each step lasts for at least this many orders, because the p99 of fewer is meaningless.
+# Each step places at least this many orders, because a p99 of fewer orders is meaningless.
 ORDERS_MIN: Final = 100
 # The number of arrivals may fall this many standard deviations below its expected value.
 DEVIATIONS: Final = 3
@@ -31,8 +31,8 @@ Run = Callable[[LoadPlan], PlacedOrders]
 def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> CapacityResult:
     """Find the rate by bisection, then confirm it in one final run.
 
-    The plan's duration and warm-up apply to each step. `run` places one load with its own seed data
-    and waits for it to finish.
+    The plan's duration and warm-up apply to each step of the search. The callback `run` runs one
+    load, with its own seed data, and waits for that load to finish.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when no rate, or every rate, is within the bound.

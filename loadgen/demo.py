@@ -33,7 +33,7 @@ REASONS = {"OUT_OF_STOCK": "out of stock", "SIMULATED_DECLINE": "payment decline
 
 
 class KillAndRecover:
-    """Kills one shard midway, and measures the time until it answers an order placed afterwards."""
+    """Kills one shard midway, and measures the time until the shard answers a new order."""
 
     def __init__(self, statuses: Statuses, console: Console) -> None:
         pid = next(status["pid"] for status in statuses if status["name"] == KILLED)

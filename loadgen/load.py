@@ -46,8 +46,8 @@ REPLAY_ROWS_MAX = 5_000
 def run_load(plan: LoadPlan, console: Console) -> Summary:
     """Place the orders of a plan, then audit the stores and check the history.
 
-    A run that ends with an error or an interrupt is also audited and checked; the console shows
-    that result before the error is raised.
+    A run that ends with an error or an interrupt is also audited and checked. The console shows the
+    result of those checks before the error is raised.
     """
     plan.check()
     bound_ms, capacity = plan.capacity_p99_ms, None
@@ -62,7 +62,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
 
 
 class LoadSession:
-    """Connects for a `with` block, runs one plan after another, and reports the last one."""
+    """A context manager that connects, runs several plans in turn, and reports the last plan."""
 
     def __init__(self, plan: LoadPlan, console: Console) -> None:
         self._plan, self._console = plan, console
@@ -129,7 +129,8 @@ class LoadSession:
             seed=plan.seed,
             settings={
                 **plan.to_json(),
-                # The plans of a search's individual steps do not carry the p99 bound.
+                # Take the p99 bound from the overall plan, because the plans of a search's
+                # individual steps do not have it.
                 "capacity_p99_ms": self._plan.capacity_p99_ms,
                 "embedded": deployment.owned,
                 "deployment": deployment.settings.model_dump(mode="json"),
@@ -153,8 +154,8 @@ class LoadSession:
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
             self._placed = place_all(progress=show)
-        # The actors' work after the last outcome is part of an order's cost, but the clients are
-        # idle by then.
+        # Stop measuring only the clients, which are idle by now. The actors' work after the last
+        # outcome is still part of an order's cost.
         meter.end_clients()
         self._all_ended = self._wait_until_ended(END_WAIT_S_MAX, began_ms)
         self._usage = meter.stop()
@@ -176,7 +177,8 @@ class LoadSession:
         say = partial(self._console.print, highlight=False, soft_wrap=True)
         say("the run ended early; checking the orders placed so far:")
         try:
-            # An embedded deployment waits for its open transactions when it stops.
+            # An embedded deployment needs no wait here, because it waits for its open transactions
+            # when it stops.
             if not self.deployment.owned:
                 self._wait_until_ended(EARLY_END_WAIT_S_MAX, self._began_ms)
             audited, checked = self._check()
@@ -246,7 +248,10 @@ def _shown(console: Console, total: int | None, meter: Meter) -> Iterator[Progre
 
 
 def describe(tally: Tally, in_flight: int, total: int | None, recovered: int) -> tuple[int, str]:
-    """Return the number of ended orders, and a line with the counts and the last whole second."""
+    """Return the number of ended orders, and a progress line.
+
+    The line shows the counts so far and the metrics of the last whole second.
+    """
     counts = tally.orders
     done = counts.outcomes.total()
     last = max(tally.seconds, default=0)

@@ -302,7 +302,10 @@ def report_result(
 
 
 def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
-    """Reject unwritable output files before the load starts; `data` need not exist yet."""
+    """Reject unwritable output files before the load starts.
+
+    A file may be inside the data directory, even if that directory does not exist yet.
+    """
     for option, path in (("--save", save), ("--report", report)):
         if path is None or (path.parent == data and not data.exists()):
             continue
@@ -342,7 +345,10 @@ def quiet_stdout() -> redirect_stdout[TextIO]:
 
 
 def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:
-    """Group texts such as `payment.decline=0.05` by service; the settings validate the names."""
+    """Group fault options such as `payment.decline=0.05` by service.
+
+    The names are validated later, by the settings.
+    """
     faults: dict[str, dict[str, Any]] = {}
     for text in texts:
         found = _FAULT.fullmatch(text)
@@ -382,7 +388,7 @@ def parse_search(
 
 
 def parse_columns(texts: list[str]) -> dict[str, str]:
-    """Return the file's column names by standard name, from texts such as `CustomerID=Kunde`."""
+    """Map standard column names to the file's own, from options such as `CustomerID=Kunde`."""
     known = {plain_name(name): name for name in (*COLUMNS, TIME, COUNT)}
     found: dict[str, str] = {}
     for text in texts:
@@ -406,7 +412,10 @@ def parse_arrivals(
     trace: Path | None = None,
     table: TableFormat | None = None,
 ) -> Schedule | None:
-    """Return an open loop's arrivals (10 s or as recorded by default); None for a closed loop."""
+    """Return the arrivals of an open loop, or None for a closed loop.
+
+    By default, generated arrivals last 10 s and recorded arrivals keep their own duration.
+    """
     if trace is not None:
         return read_arrivals(
             trace,

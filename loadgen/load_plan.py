@@ -33,8 +33,8 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.run_all import CheckPlan, find_sagas
 
 ORDERS_DEFAULT: Final = 10_000
-# This exceeds any deployment's throughput. It sizes the seed data of a closed loop that runs for a
-# duration.
+# The seed data of a timed closed loop is sized for this rate, which exceeds any deployment's
+# throughput.
 ORDERS_PER_S_MAX: Final = 60_000
 # Cache the baskets, because a capacity search prepares the same orders a dozen times.
 _cached_baskets = lru_cache(maxsize=2)(make_baskets)
@@ -42,12 +42,16 @@ _cached_baskets = lru_cache(maxsize=2)(make_baskets)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadPlan:
-    """The parsed options of a run; `LoadCommand` describes those that have a flag.
+    """The parsed options of a run. `LoadCommand` describes the options that have a flag.
 
-    Without `arrivals` the loop is closed, and `duration_s` counts from the end of the warm-up.
-    `capacity_p99_ms` selects a search for the highest rate within that p99. All processes share
-    `first_sample`, the number of the first example of a user's saga. The load is split into `of`
-    parts, and this process places part `index`, counted from 0.
+    Attributes:
+        arrivals: the arrivals of an open loop. Without them, the loop is closed.
+        duration_s: the duration of a closed loop, counted from the end of the warm-up.
+        capacity_p99_ms: if set, search for the highest rate whose p99 is within this bound.
+        first_sample: the number of the first example of a user's saga. It is the same in all
+            processes.
+        of: the number of parts into which the load is split.
+        index: the part that this process places, counted from 0.
     """
 
     data: Path
@@ -174,8 +178,8 @@ class LoadPlan:
     def orders_made(self) -> int:
         """Return how many orders to generate if there is no trace.
 
-        With `stock_share`, generate exactly the orders that will arrive, since their demand
-        determines the stock.
+        With `stock_share`, the number is exactly that of the arrivals, because the stock is
+        computed from the demand of the generated orders.
         """
         if self.arrivals is not None and self.stock_share is not None:
             return max(1, sum(1 for _ in self.arrivals.offsets()))
@@ -271,8 +275,8 @@ class Prepared:
 def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Prepared:
     """Read the trace, or generate the orders.
 
-    `run` is the token in ids and keys, by default a new one. `baskets` is this process's part of a
-    trace that the parent has already read.
+    `run` is the token that makes ids and keys unique, and defaults to a new token. If the parent
+    process has already read the trace, `baskets` is this process's part of it.
 
     Raises:
         DefiniteError: E_INVALID_INPUT, E_TRACE_ROW; E_CONFIG and E_SAGA_DEFINITION for a user's own
@@ -308,7 +312,9 @@ def _generated(plan: LoadPlan, run: str) -> Source:
 def app_for(
     workload: str, data: Path, chosen: str | None, *, serializable: bool = False, flow: bool = False
 ) -> str:
-    """Return the import path of the chosen app, else the last deployed one, else the workload's.
+    """Return the import path of the app to use.
+
+    The chosen app comes first, then the app that was deployed last, then the workload's app.
 
     `serializable` and `flow` choose among the example apps.
     """

@@ -36,7 +36,7 @@ HEAD_START_NS: Final = 100_000_000
 
 @dataclass(slots=True)
 class PlacedOrders:
-    """The result of placing orders, whose tally began at `begin_ns` (`time.perf_counter_ns`).
+    """The result of placing orders. The tally began at `begin_ns` (`time.perf_counter_ns`).
 
     `skipped` counts returns whose order did not commit; `contents` has totals such as units.
     """
@@ -105,7 +105,7 @@ class MultiProcessRun:
         return [status_of(CLIENT, child.name, child.process.pid) for child in self._children]
 
     def place(self, progress: Progress) -> PlacedOrders:
-        """Start all processes at the same time; raise the first error of any of them."""
+        """Start placing orders in all processes at once, and raise the first error that occurs."""
         begin_ns = time.perf_counter_ns() + HEAD_START_NS
         for child in self._children:
             child.pipe.send(begin_ns)
@@ -132,9 +132,9 @@ def driver_processes(
 ) -> Iterator[MultiProcessRun]:
     """Start one driver process per history file and wait until all are ready.
 
-    Each process appends a letter to the token `run`. It gets a part of `baskets`, or else generates
-    its own orders. The processes exit when the context does. No order is placed if this function
-    raises.
+    Each process appends a letter to the token `run`. A process gets a part of `baskets` if they are
+    given, and otherwise generates its own orders. The processes exit at the end of the `with`
+    block. No order is placed if this function raises.
     """
     context = get_context("spawn")
     children = []
@@ -197,7 +197,7 @@ def _together(parts: Sequence[PlacedOrders], begin_ns: int) -> PlacedOrders:
 def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
     # Ray prints to stdout, which is reserved for the result.
     os.dup2(2, 1)
-    # Ignore Ctrl-C: the terminal also sends it to the parent, which then stops this process.
+    # Ignore Ctrl-C, because the parent gets the same signal and then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         baskets = pipe.recv()

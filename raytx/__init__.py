@@ -98,8 +98,8 @@ __all__ = [
 
 old_names.install()
 
-# These names are imported on first use. Importing them takes most of a second, which commands such
-# as `raytx list` can avoid.
+# These names are imported on first use, because importing them takes most of a second and commands
+# such as `raytx list` do not need them.
 _LATER = {
     **dict.fromkeys(
         (

@@ -1,8 +1,8 @@
 """The import names of earlier releases, which programs and data directories still use.
 
-The first release had `orchestrator`, `actors` and `loadgen` without `raytx.`, and modules have
-moved since. A module imported by an old name is the same object as the current one, so that
-classes and errors are the same under both names.
+The first release had the top-level packages `orchestrator`, `actors` and `loadgen`, and some
+modules have moved since. Importing a module by its old name returns the same module object as the
+current name does. Classes and errors are therefore identical under both names.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ MOVED = {
 def install() -> None:
     """Make the old module names within `raytx` importable."""
     if not any(isinstance(finder, _OldNames) for finder in sys.meta_path):
-        # Insert this ahead of the path finder, which would load a second copy from the package's
-        # folder.
+        # Insert this finder ahead of Python's path finder, which would load a second copy of a
+        # module from the package's folder.
         sys.meta_path.insert(0, _OldNames())
 
 
@@ -96,7 +96,8 @@ def alias(name: str) -> None:
     """Make an old top-level name refer to its package in raytx.
 
     Args:
-        name: one of `OLD_NAMES`; its module calls this while it is imported.
+        name: one of `OLD_NAMES`. The module of that name calls this function while it is being
+            imported.
     """
     sys.modules[name] = import_module(f"raytx.{name}")
 

@@ -77,7 +77,7 @@ class Fault(ABC):
         self.counts: Counter[str] = Counter()
         self.required = RequiredFaults(others={self.kind: rounds} if self.kind else {})
         self.draw = random.Random(options.seed)
-        # A run with fewer outcomes than these proves nothing.
+        # A run that stays below these minimum counts proves nothing.
         self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
 
     def settings(self, **more: object) -> Settings:
@@ -96,7 +96,10 @@ class Fault(ABC):
 
     @abstractmethod
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        """Start the servers and a deployment on them; `stack` stops them after the run."""
+        """Start the servers and a deployment on them.
+
+        `stack` stops the servers and the deployment after the run.
+        """
 
     @abstractmethod
     def inject(self, number: int) -> None:
@@ -109,15 +112,15 @@ class Fault(ABC):
         """End any fault that is still active. This is also called after a round has raised."""
 
     def amend(self, history: History) -> None:  # noqa: B027 - optional
-        """Mark the outcomes that the fault may lose, before the history is checked."""
+        """Mark the outcomes in `history` that this fault may have lost, before the check."""
 
     @abstractmethod
     def verify(self) -> Iterator[str]:
-        """Add to `counts`, and yield the failures that are specific to this kind of run."""
+        """Add this run's own counts to `counts`, and yield the failures specific to its kind."""
 
 
 def run_campaign(fault: Fault, console: Console) -> ChaosReport:
-    """Run a campaign, and stop all processes that it started, also on an error or SIGTERM.
+    """Run a campaign, then stop all its processes, even after an error or SIGTERM.
 
     Raises:
         DefiniteError: E_CONFIG, E_INVALID_INPUT or E_DATA_DIR_IN_USE; no fault was injected.
@@ -143,8 +146,9 @@ def run_campaign(fault: Fault, console: Console) -> ChaosReport:
 class CliDeployment:
     """A deployment that is started with `raytx up`; a `with` block runs it.
 
-    It joins the Ray cluster at `address`, or else starts its own head. `command` is a command
-    prefix such as `ip netns exec NAME`. The load driver gets the same prefix and environment.
+    The deployment joins the Ray cluster at `address`. Without an address, it starts its own head.
+    `command` is a command prefix such as `ip netns exec NAME`. The load driver gets the same prefix
+    and environment.
     """
 
     def __init__(
@@ -194,7 +198,7 @@ class CliDeployment:
 
 
 class Campaign:
-    """The load on a serving deployment, its history, and the report that is built from them."""
+    """Runs the load on a deployment, records its history, and builds the report."""
 
     def __init__(
         self, fault: Fault, deployed: CliDeployment, histories: Path, console: Console
@@ -320,7 +324,7 @@ class Campaign:
             self.load.start()
 
     def _wait_until_unlocked(self) -> None:
-        """Wait for the inquiries that remove the lock rows of late prepares."""
+        """Wait until inquiries have removed the lock rows that late prepares left behind."""
         until_s = time.monotonic() + TERMINAL_S_MAX
         for service in filter(attrgetter("is_serializable"), self._app.services):
             while time.monotonic() < until_s:
@@ -348,8 +352,8 @@ class Campaign:
 def terminal_s_max(app: App) -> float:
     """Return how long after the last fault a transaction may still be open.
 
-    When the outcome of a call to a provider is unknown, its rollback waits for the service's
-    `call_ms_max`.
+    When the outcome of a call to a provider is unknown, the step's rollback first waits for the
+    service's `call_ms_max`.
     """
     waits_ms = [
         operation.call_ms_max

@@ -1,7 +1,7 @@
 """The requests of a chaos run: transactions, probes, retries, cancels, events and snapshots.
 
-Every request is derived from a transaction's number or key, so a restarted driver repeats it
-exactly.
+Every request is derived from a transaction's number or key, so a restarted driver sends exactly the
+same requests again.
 """
 
 import heapq
@@ -47,8 +47,8 @@ SCARCE_ONE_IN, SCARCE_PART = 8, 200
 TWICE_ONE_IN, CANCELLED_ONE_IN = 40, 80
 # One flow in WAITS_ONE_IN waits for an event, for at most WAIT_MS.
 WAITS_ONE_IN, WAIT_MS = 32, 1_500
-# Delays between a submit and its event. The event arrives before the wait, during it, at its end,
-# too late, or never.
+# The delays between a submit and its event. They are chosen so that events arrive before the flow's
+# wait, during the wait, at its timeout, too late, or never.
 EVENT_DELAYS_S = (0.0, 0.0, 0.5, 0.5, 1.2, 1.5, 3.0, None)
 # For each flow, the input field that makes it wait and the event that it waits for.
 _WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
@@ -76,7 +76,10 @@ class LoadOptions(msgspec.Struct, kw_only=True):
 
 
 class ChaosWorkload:
-    """A run's numbered transactions, followed by the `PROBES`. `mixed` alternates workloads."""
+    """The numbered transactions of a run, followed by `PROBES` more that serve as probes.
+
+    The workload `mixed` alternates between the shop's orders and list appends.
+    """
 
     def __init__(self, options: LoadOptions) -> None:
         self.run, self.orders, self._flows = options.run, options.orders + PROBES, options.flows
@@ -101,7 +104,7 @@ class ChaosWorkload:
         return work
 
     def queries(self, numbers: range, draw: random.Random, *, outbox: bool) -> list[Query]:
-        """Return queries of data that the transactions with these numbers change."""
+        """Return queries that read the data changed by the transactions with these numbers."""
         found: list[Query] = []
         for number in draw.choices(numbers, k=SNAPSHOT_ORDERS) if self.shop else ():
             order = self.work(number - number % len(self._sources)).input
@@ -131,7 +134,7 @@ def make_workload(run: str, seed: int, orders: int, lines: LineRange | None) -> 
 
 
 def scarce_seed_inputs(workload: ShopWorkload) -> list[dict[str, Any]]:
-    """Return the seed data with too little stock of some SKUs, so that orders for them abort."""
+    """Return seed data in which some SKUs are scarce, so that some orders abort."""
     inputs = workload.seed_inputs()
     for seed in inputs:
         for line in seed["stock"]:
@@ -141,7 +144,7 @@ def scarce_seed_inputs(workload: ShopWorkload) -> list[dict[str, Any]]:
 
 
 class EndlessFeed(Feed):
-    """The orders from `first` on, without the probes, until `draining` is set."""
+    """Supplies the regular orders, starting at number `first`, until `draining` is set."""
 
     def __init__(self, workload: ChaosWorkload, first: int) -> None:
         super().__init__(workload.work, self._until_drained(workload.orders - PROBES))
@@ -218,7 +221,7 @@ class ChaosClient:
             self._signal(key, event)
 
     def take_snapshot(self, queries: list[Query]) -> None:
-        """Record a snapshot, unless a fault makes it fail."""
+        """Take and record a snapshot. A snapshot that fails because of a fault is skipped."""
         began_us = time.monotonic_ns() // 1_000
         labelled = {str(number): query for number, query in enumerate(queries)}
         try:

@@ -111,7 +111,10 @@ class InProcessLoad(Load):
         self._recoveries = RecoveryTimer(deployment.settings.shards, self._on_recovery)
 
     def watch(self, key: str, began_ns: int, ended_ns: int) -> None:
-        """Observe an outcome; the driver's `time.perf_counter_ns` is Linux's monotonic clock."""
+        """Observe an outcome and its times from the driver.
+
+        The driver uses `time.perf_counter_ns`, which is the monotonic clock on Linux.
+        """
         self._recoveries.see(key, began_ns, ended_ns, committed=True)
         if not self._placing:
             with self._changing():

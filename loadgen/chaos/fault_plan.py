@@ -43,7 +43,7 @@ class FaultKind(StrEnum):
     ALL = "all"
     # SIGKILL of every process on a machine, which also loses its disk. Used only by --nodes.
     NODE = "node"
-    # SIGSTOP of a node's raylet, so that its actors keep running alongside their successors. Used
+    # SIGSTOP of a node's raylet. The node's actors keep running alongside their successors. Used
     # only by --zombies.
     ZOMBIE = "zombie"
     # A node's packets are dropped. Used only by --partitions.
@@ -64,7 +64,7 @@ ONE_ACTOR = frozenset(
     }
 )
 HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
-# Faults that a driver in the same process survives.
+# The faults that a load driver survives when it runs in the injector's own process.
 ON_ACTORS = ONE_ACTOR | {FaultKind.TOGETHER}
 PLANNED = frozenset(FaultKind) - {
     FaultKind.FAILOVER,
@@ -76,7 +76,7 @@ USUAL = PLANNED - {FaultKind.FULL_DISK}
 # Faults of actors that have a database.
 DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ERROR})
 LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, FaultKind.ALL})
-# Faults of a node or a database server that the actors survive.
+# Faults that hit a node or a database server but leave the actors running.
 OUTSIDE = frozenset({FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION})
 # Faults that do not kill a process directly.
 LEAVES_ALIVE = OUTSIDE | {
@@ -86,8 +86,8 @@ LEAVES_ALIVE = OUTSIDE | {
     FaultKind.DISK_ERROR,
 }
 
-# For each frequent fault, its weight in the random draw and the approximate seconds that a step
-# takes, including recovery but excluding the pause.
+# Each frequent fault has a weight in the random draw and an approximate duration in seconds. The
+# duration includes the recovery but not the pause before the fault.
 _FREQUENT = {
     FaultKind.KILL: (40, 0.6),
     FaultKind.RAY_KILL: (12, 0.6),
@@ -116,10 +116,10 @@ _SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """One fault, which follows `pause_ms` after the last recovery and lasts `hold_ms`.
+    """One fault, which begins `pause_ms` after the last recovery and lasts for `hold_ms`.
 
-    A nested fault kills the actor `times` times. A disk fault affects the `at`-th of the system
-    calls named in `calls`.
+    A nested fault kills the actor `times` times. A disk fault counts the system calls named in
+    `calls`, and hits call number `at`.
     """
 
     number: int
@@ -157,7 +157,8 @@ def make_plan(
 ) -> FaultPlan:
     """Return a plan that takes about `budget_s`; the same arguments give the same plan.
 
-    `actors` lists log and services before the shards. Raises E_INVALID_INPUT if no step fits.
+    `actors` must list the log and the services before the shards. Raises E_INVALID_INPUT if no
+    fault fits into the budget.
     """
     # Do not change this string: every seed would then produce a different plan.
     draw = random.Random(f"{seed}/nemesis")

@@ -112,7 +112,8 @@ class PlannedFaults(Fault):
         super().__init__(options, len(self._plan.steps))
         self.seconds = minutes * 60
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
-        # When --faults restricts the kinds, the head may be down most of the time.
+        # When --faults restricts the kinds of fault, the head may be down most of the time, so
+        # require less of the run.
         self.required = RequiredFaults(deployments=self._plan.kinds()[FaultKind.ALL] // 2)
         if kinds >= USUAL - DISK_KINDS:
             commits = round(self.COMMITS_PER_MINUTE * minutes)
@@ -190,9 +191,9 @@ def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
 class Failovers(Fault):
     """`--failovers`: the primary of PostgreSQL crashes in every round.
 
-    The other server becomes a standby and catches up. Then the primary stops replicating for a
-    while and crashes, and the standby is promoted. A synchronous standby must lose nothing. A
-    lagging standby loses outcomes, and the deployment must report how many.
+    In each round, the second server becomes a standby and catches up. Then the primary stops
+    replicating for a while and crashes, and the standby is promoted. A synchronous standby must
+    lose nothing. A lagging standby loses outcomes, and the deployment must report how many.
     """
 
     kind = FaultKind.FAILOVER
@@ -277,9 +278,9 @@ class Failovers(Fault):
 class KilledNodes(Fault):
     """`--nodes`: whole nodes of a Ray cluster are killed, including the head.
 
-    Each node is a simulated machine, and PostgreSQL runs outside them. Two nodes have a supervisor.
-    The load also runs outside all nodes and is never restarted. As in Kubernetes, a killed node
-    starts again at the same address with an empty disk. The GCS has no persistent storage.
+    Each node is a simulated machine, and two of the nodes run a supervisor. PostgreSQL and the load
+    run outside all nodes, and the load is never restarted. As in Kubernetes, a killed node starts
+    again at the same address with an empty disk. The GCS has no persistent storage.
     """
 
     kind = FaultKind.NODE
@@ -319,8 +320,8 @@ class KilledNodes(Fault):
         campaign.record(fault)
         with ThreadPoolExecutor(1) as starting:
             restarted = starting.submit(self._restart, ip)
-            # The old run may keep serving for a while without its head, which does not count as
-            # recovery.
+            # The old run may keep serving for a while without its head. Wait until it stops,
+            # because its answers do not prove a recovery.
             until_s = time.monotonic() + OUTCOME_S_MAX
             while kind == self.HEAD and self._deployment.serves() and time.monotonic() < until_s:
                 time.sleep(POLL_S)
@@ -356,7 +357,7 @@ class KilledNodes(Fault):
             self._deploy(environment=cluster.environment, command=command).up()
 
     def _took_ms(self, at_ns: int) -> float | None:
-        """Return the time until a new order has committed and every shard has answered one."""
+        """Return the time until a new order has committed and every shard has answered an order."""
         load, actors = self.campaign.load, self.campaign.targets.actors()
         numbers = [load.watch_recovery(actor, at_ns) for actor in actors if is_waited_for(actor)]
         longest_ms = 0.0
@@ -368,7 +369,7 @@ class KilledNodes(Fault):
 
 
 def _temporary_location(url: str, stack: ExitStack) -> Path:
-    """Return the local directory of a temporary database; `stack` removes it."""
+    """Return the local directory of a temporary database, which `stack` removes afterwards."""
     path = place_at(url).path
     stack.callback(shutil.rmtree, path, ignore_errors=True)
     return path
@@ -391,7 +392,10 @@ class _LostNodes(Fault):
         )
 
     def _fullest(self, nodes: Sequence[RayNode]) -> tuple[RayNode, dict[str, ProcessId]]:
-        """Return the node with the most shards (or on a tie, the most actors), and its actors."""
+        """Return the node with the most shards, and the actors on that node.
+
+        On a tie, the node with the most actors is chosen.
+        """
         running = self.campaign.targets.running()
         placed = [
             (node, {actor: process for actor, process in running.items() if node.hosts(process)})
@@ -414,7 +418,7 @@ class Zombies(_LostNodes):
 
     Ray starts the node's actors elsewhere while the old processes are still running. The new log
     and services terminate their predecessors when they take over the databases, but the old shards
-    remain as zombies. In every other round the shards are stopped too. They resume once their
+    remain as zombies. In every other round the old shards are stopped too. They resume once their
     successors are serving, and send their pending messages. Finally the raylet resumes, learns that
     its node is dead, and is replaced.
     """

@@ -1,9 +1,11 @@
 """Find the processes of one deployment without a connection to its Ray cluster.
 
-An actor's process opens `logs/ROLE-PID.jsonl` at startup and keeps it open. The open file
-identifies the process long before it serves, so it can be killed during its recovery, and it proves
-that the pid has not been reused. The fault injector must not be connected to Ray, since Ray
-terminates every connected process when the head is lost.
+An actor's process opens `logs/ROLE-PID.jsonl` at startup and keeps the file open. The open file
+identifies the process long before the actor serves, so an actor can be killed during its recovery.
+The open file also proves that the pid has not been reused.
+
+The fault injector must not be connected to Ray, since Ray terminates every connected process when
+the head is lost.
 """
 
 import os
@@ -49,7 +51,7 @@ class Targets:
         return {name: process for name in self.actors() if (process := self.actor(name))}
 
     def living_processes(self, name: str) -> list[ProcessId]:
-        """Return the actor's processes, including any that have not noticed their successor."""
+        """Return the actor's live processes, including those that have been superseded."""
         found = []
         for path in self.place.path.joinpath("logs").glob(f"{name}-*.jsonl"):
             match = _LOG_FILE.fullmatch(path.name)
@@ -74,13 +76,13 @@ class Targets:
         return [record.owner, *processes_of_head(Path(record.temp_dir))]
 
     def successor(self, name: str, before: ProcessId | None, limit_s: float) -> ProcessId | None:
-        """Wait for a newer process of an actor than `before`; return None after the time limit."""
+        """Wait for the process that replaces `before`; return None after the time limit."""
         return dict(self.successors({name: before}, limit_s)).get(name)
 
     def successors(
         self, before: Mapping[str, ProcessId | None], limit_s: float
     ) -> Iterator[tuple[str, ProcessId]]:
-        """Yield each actor's newer process as soon as it is found, until the time is up."""
+        """Yield the replacement process of each actor as it appears, until the time is up."""
         waiting, end_s = dict(before), time.monotonic() + limit_s
         while waiting and time.monotonic() < end_s:
             for name, old in list(waiting.items()):

@@ -25,15 +25,15 @@ SUCCESSOR_S_MAX = 20.0
 STRACE_S_MAX = 6.0
 SERVING_S_MAX = 180.0
 DELAY_US = 400_000
-# Refuse to fill a file system larger than this, since it cannot have been created for this test.
+# Refuse to fill a larger file system, because it is too large to be a dedicated test disk.
 FULL_BYTES_MAX = 4 << 30
 
 
 class FaultInjector:
     """Injects the steps of a plan, one after the other.
 
-    `bring_up` restarts the deployment after its supervisor was killed. `on_fault` is called with
-    every fault when it is injected, and again after the recovery.
+    `bring_up` restarts the deployment after its supervisor was killed. `on_fault` is called twice
+    for every fault: once at the injection, and once after the recovery.
     """
 
     def __init__(

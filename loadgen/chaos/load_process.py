@@ -1,8 +1,8 @@
 """The load driver of a chaos run: a child process that is killed and restarted.
 
 `LoadProcess` is the parent's side, and `LoadWorker` is the child's. The child reads commands from
-stdin and writes messages to stdout, both as JSON lines. It exits with its parent, and Ray
-terminates it when the head is lost. After a restart it retries its most recent keys.
+stdin and writes messages to stdout, both as JSON lines. The child exits with its parent, and is
+terminated by Ray when the head is lost. A restarted child retries the most recent keys.
 """
 
 import json
@@ -49,7 +49,7 @@ SNAPSHOT_PAUSE_S = 0.1
 
 
 class Progress(msgspec.Struct):
-    """A driver process's next order and probe, and its counts since it started."""
+    """The numbers of a driver's next order and next probe, and its counts since it started."""
 
     next: int = 0
     probe: int = 0
@@ -175,7 +175,8 @@ class LoadProcess(Load):
     def _send(self, **command: Any) -> None:
         assert self._process is not None
         assert self._process.stdin is not None
-        # If the driver has exited, the caller notices that while it waits for the answer.
+        # Ignore a driver that has exited, because the caller finds out while waiting for the
+        # answer.
         with suppress(OSError):
             self._process.stdin.write(json.dumps(command).encode() + b"\n")
             self._process.stdin.flush()
@@ -185,7 +186,10 @@ class LoadProcess(Load):
 
 
 class LoadWorker:
-    """Places orders until the command `drain`; `out` is the file descriptor for its messages."""
+    """Places orders until it gets the command `drain`.
+
+    The worker writes its messages to the file descriptor `out`.
+    """
 
     def __init__(
         self, client: Client, options: LoadOptions, life: int, first: Progress, out: int
@@ -254,7 +258,7 @@ class LoadWorker:
 
 def _main(arguments: str) -> int:
     out = os.dup(1)
-    # Ray prints to stdout, which carries the messages.
+    # Redirect Ray's output to stderr, because stdout carries the messages to the parent.
     os.dup2(2, 1)
     options, life, first = msgspec.json.decode(arguments, type=tuple[LoadOptions, int, Progress])
     try:

@@ -60,7 +60,8 @@ class RayNode:
 class RayCluster:
     """The nodes of one cluster, for a `with` block; the first node that is started is the head.
 
-    `address` is that of the GCS. Processes that use the cluster need its `environment`.
+    `address` is the address of the GCS. Processes that use the cluster need the variables in
+    `environment`.
     """
 
     def __init__(self) -> None:
@@ -90,7 +91,7 @@ class RayCluster:
         options = usual | {"resources": list(resources)} | options
         node = [sys.executable, "-m", "raytx.loadgen.chaos.ray_node", json.dumps(options)]
         log = self._directory / f"node-{ip}.log"
-        # Ray allows a node 30 s for its start, which a busy machine may exceed.
+        # Retry the start, because Ray allows a node only 30 s and a busy machine may take longer.
         for _ in range(_STARTS_MAX):
             with log.open("ab") as errors:
                 process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
@@ -126,7 +127,7 @@ def _descendants(process: subprocess.Popen[bytes], name: str = "") -> list[Proce
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """Close a node's stdin, which makes it exit, and kill any of its remaining processes."""
+    """Make a node exit by closing its stdin, then kill any processes that remain."""
     left = _descendants(process)
     with process:
         assert process.stdin is not None
@@ -188,7 +189,10 @@ class MachineCluster(RayCluster):
 
 
 def _free_port(ip: str) -> int:
-    """Return a port below the ephemeral range, so that it stays free while the head is down."""
+    """Return a free port below the ephemeral range.
+
+    No other socket is assigned such a port while the head is down.
+    """
     while True:
         port = 20_000 + secrets.randbelow(10_000)
         with suppress(OSError), socket.create_server((ip, port)):
@@ -196,7 +200,8 @@ def _free_port(ip: str) -> int:
 
 
 _NAMESPACES = ("--mount", "--pid", "--uts")
-# The init process of a simulated machine. When it exits, the kernel kills all the others.
+# The init process of a simulated machine. When this process exits, the kernel kills all other
+# processes of the machine.
 _BOOT = """set -e
 mount -t tmpfs -o mode=700 tmpfs "$1"
 cat /proc/sys/kernel/random/uuid > "$1/boot_id"
@@ -209,8 +214,9 @@ read -r _"""
 class SimulatedMachine:
     """A freshly booted machine with an empty disk, which never outlives this process.
 
-    `ip` is its loopback address and host name. Each machine sees different files in the directory
-    `disk`, which this process reaches as `home`. Raises E_CONFIG if namespaces are not allowed.
+    `ip` is the machine's loopback address and also its host name. Each machine sees its own files
+    in the directory `disk`. This process can reach those files under the path `home`. Raises
+    E_CONFIG if namespaces are not allowed.
     """
 
     def __init__(self, ip: str, disk: Path) -> None:

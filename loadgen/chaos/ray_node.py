@@ -25,7 +25,7 @@ def run(
     port: int | None = None,
     end_with_raylet: bool = False,
 ) -> None:
-    """Join the cluster at `gcs`; if that is empty, start a head with its GCS on `port`."""
+    """Join the cluster at `gcs`. If `gcs` is empty, start a head with its GCS on `port`."""
     parameters = RayParams(
         num_cpus=4,
         object_store_memory=100 << 20,

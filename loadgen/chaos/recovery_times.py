@@ -22,10 +22,12 @@ OUTCOME_S_MAX = 120.0
 class InjectedFault:
     """One fault of one process, injected at `at_ns` by the machine's monotonic clock.
 
-    `actor` is an actor's name, or driver, raylet, gcs_server, keeper or deployment. `took_ms` is
-    the time to the first outcome that needed a successor, or None if there was no such outcome. An
-    outcome is expected only if callers `waited` for this actor. `missed` means that the process was
-    not found, or survived.
+    Attributes:
+        actor: an actor's name, or one of driver, raylet, gcs_server, keeper and deployment.
+        took_ms: the time until the first outcome that needed the successor, or None if there was no
+            such outcome.
+        waited: whether callers waited for this actor. Only then is an outcome expected.
+        missed: whether the process was not found, or survived.
     """
 
     step: int
@@ -65,7 +67,7 @@ class Load(ABC):
         self._placing = self._ended = False
 
     def watch_recovery(self, actor: str, at_ns: int) -> int:
-        """Watch for the first outcome after a kill; return a number for `took_ms`."""
+        """Watch for the first outcome after a kill; return an id to pass to `took_ms`."""
         self._watch(kill := Kill(next(self._numbers), actor, at_ns))
         return kill.number
 
@@ -117,11 +119,12 @@ def is_waited_for(actor: str) -> bool:
 
 
 class RecoveryTimer:
-    """Finds the first outcome after each kill that the killed actor took part in.
+    """After each kill, finds the first outcome that involved the killed actor.
 
-    Only orders submitted after the kill count. A shard takes part in the orders of its partitions,
-    the log in all orders, and a service that prepares in those that committed. A service that only
-    acts after the commit is not measured. `on_recovery` gets the kill and the milliseconds.
+    Only orders submitted after the kill count. A shard is involved in the orders of its partitions,
+    and the log is involved in all orders. A service that prepares is involved in the orders that
+    committed. A service that only acts after the commit is not measured. `on_recovery` is called
+    with the kill and the recovery time in milliseconds.
     """
 
     def __init__(self, shards: int, on_recovery: Callable[[Kill, float], None]) -> None:

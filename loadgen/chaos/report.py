@@ -28,7 +28,10 @@ class Checked(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RequiredFaults:
-    """The minimum faults for a meaningful run. Killing a whole deployment counts as one kill."""
+    """The minimum numbers of faults that make a run meaningful.
+
+    Killing a whole deployment counts as one kill.
+    """
 
     kills: int = 0
     deployments: int = 0
@@ -39,10 +42,14 @@ class RequiredFaults:
 class ChaosReport:
     """The result of a chaos run. `failures` lists the problems that no checker reports.
 
-    `planned` and `done` count steps, and `starts` counts starts of the driver. `placed_s` includes
-    outages. `outcomes` also counts the orders that were repeated or cancelled on purpose.
-    `terminal_s` is the time from the last heal until no transaction was open, or None if some
-    stayed open.
+    Attributes:
+        planned: the number of planned steps.
+        done: the number of steps that were carried out.
+        starts: how often the driver was started.
+        placed_s: the time spent placing orders, including outages.
+        outcomes: the outcomes, including those of deliberately repeated or cancelled orders.
+        terminal_s: the time from the last heal until no transaction was open, or None if some
+            transactions stayed open.
     """
 
     seed: int
@@ -132,7 +139,8 @@ class ChaosReport:
     def recoveries(self) -> dict[str, list[float]]:
         """Return the ms from each kill of an actor to the first outcome that needed a successor.
 
-        `all` splits into `together` and `one`, and `one` splits by role.
+        The times are grouped. The group `all` is divided into `together` (several actors killed at
+        once) and `one` (a single actor), and `one` is further divided by role.
         """
         found: dict[str, list[float]] = {"all": [], "together": [], "one": []}
         for fault in self.faults:
@@ -263,7 +271,7 @@ class ChaosView:
         self._console.print(line, highlight=False, soft_wrap=True, markup=False)
 
     def show(self, fault: InjectedFault) -> None:
-        """Show a fault: the first call is its start, and the second its recovery."""
+        """Show a fault. This is called when the fault starts, and again after the recovery."""
         if fault not in self.faults:
             self.faults.append(fault)
         elif not self._console.is_terminal:

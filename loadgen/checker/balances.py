@@ -1,9 +1,10 @@
 """Check stock and money, in the shop and in the banks.
 
-A SKU and an account are both a `Balance`. `Expected` derives their totals from the log's decisions
-alone, without any ledger or service code, and `check_states` compares the services' final states
-with those totals. Balances and orders that an open transaction touches are not compared, since its
-effects may or may not have been applied. `NeverNegativeCheck` follows the balances over time.
+A SKU and an account are both a `Balance`. `Expected` derives the expected totals from the log's
+decisions alone, without any ledger or service code. `check_states` compares the services' final
+states with those totals. Balances and orders that an open transaction touches are not compared,
+since the transaction's effects may or may not have been applied. `NeverNegativeCheck` follows the
+balances over time.
 """
 
 import re
@@ -27,8 +28,8 @@ from raytx.orchestrator.wire.records import Begun, Decision
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
 BANKS: Final = ("north_bank", "south_bank")
-# The change to a balance for each transition of one unit, followed by the operations that credit at
-# commit.
+# How each kind of transition changes a balance, per unit. `_CREDITS` lists the operations that
+# credit a balance at commit.
 _HOLD, _RELEASE = Balance(0, 1, 0, 0, 0), Balance(0, -1, 0, 0, 0)
 _SELL, _RETURN, _RECEIVE = Balance(-1, -1, 1, 0, 0), Balance(1, 0, 0, 1, 0), Balance(1, 0, 0, 0, 1)
 _CREDITS: Final = {
@@ -40,7 +41,10 @@ _CREDITS: Final = {
 
 
 class Transition(NamedTuple):
-    """One change made by a row. Its `last` change follows its first, even within a millisecond."""
+    """One change that a ledger row makes to a balance.
+
+    A row's `last` change always follows its first change, even within one millisecond.
+    """
 
     ms: int
     last: bool
@@ -126,7 +130,7 @@ class _Order(msgspec.Struct):
     lines: list[_Line]
     amount_minor: int
     phone: str | None = None
-    # Only a return can leave the stock unchanged.
+    # This can be False only for a return, which then leaves the stock unchanged.
     restock: bool = True
 
     @property
@@ -194,9 +198,9 @@ class Bought(msgspec.Struct, gc=False):
 class Expected:
     """The balances and orders that follow from the committed transactions.
 
-    `services` tells whether the app is the shop or the banks. In any other app, sagas with the same
-    names may mean something else, so nothing is expected. `amounts` keeps the logged amounts of the
-    `asked` keys.
+    `services` tells whether the app is the shop or the banks. Nothing is expected of any other app,
+    because its sagas may have the same names but mean something else. `amounts` keeps the logged
+    amount for each key in `asked`.
     """
 
     def __init__(self, services: Iterable[str], asked: Container[str]) -> None:
@@ -265,7 +269,7 @@ class Expected:
 def check_amounts(
     claims: Mapping[str, Claims], expected: Expected, found: Transactions, report: CheckReport
 ) -> None:
-    """Check that the log has each client's amount, and that no order is paid twice."""
+    """Check that the logged amounts match the clients' requests, and no order is paid twice."""
     for key, claim in claims.items():
         asked, logged = claim.asked.get("amount_minor"), expected.amounts.get(key)
         if asked is not None and logged is not None and key in found.by_key:
@@ -282,7 +286,7 @@ def check_amounts(
 def check_states(
     expected: Expected, ledgers: Mapping[str, LedgerView], report: CheckReport
 ) -> None:
-    """Compare the services' final states with `expected`, which must already be closed."""
+    """Compare the services' final states with `expected`. Call `expected.close` first."""
     states = _StateCheck(expected, report)
     if expected.is_bank:
         money = sum(states.check(bank, ledgers[bank].state()) for bank in BANKS)
@@ -468,12 +472,13 @@ _SHORT_OF_MONEY: Final = re.compile(r"account \S+ is short by (\d+) ")
 
 
 class NeverNegativeCheck:
-    """Checks that the available units, rebuilt over time from the rows, are never negative.
+    """Checks that no balance ever had a negative number of available units.
 
-    A row records the milliseconds at which it was prepared and finished. Each batch is one local
-    transaction, and all its rows have the same times. The state at the end of each millisecond
-    therefore really existed, and only these states are checked. The order within a millisecond is
-    unknown, so the amount that a refusal reports must lie between the possible extremes.
+    The balances are rebuilt from the ledger rows, which record the milliseconds at which they were
+    prepared and finished. Each batch is one local transaction, and all its rows have the same
+    times. The state at the end of each millisecond therefore really existed, and only these states
+    are checked. The order within a millisecond is unknown, so a refusal may report any amount
+    between the lowest and the highest possible one.
 
     The moves are kept in a temporary database, not in memory.
     """
@@ -502,7 +507,7 @@ class NeverNegativeCheck:
             self._store()
 
     def finish(self, ledgers: Mapping[str, LedgerView]) -> None:
-        """Check every state, the numbers that refusals report, and the final state."""
+        """Check every intermediate state, the amounts in refusals, and the final state."""
         self._store()
         self._database.executescript(_RUNNING)
         purged = [service for service, ledger in ledgers.items() if ledger.purged()]

@@ -1,8 +1,8 @@
 """Check a run: the clients' history against offline reads of the log and of every database.
 
-Besides the invariants on its data, a run must meet three kinds of limit. Liveness (L): after the
-last fault, every transaction ends in time. Bounds (B): measured values are within their caps.
-Enough (N): the run had enough activity to prove something.
+Besides keeping the invariants on its data, a run must meet three kinds of limit. Liveness (L) means
+that every transaction ends in time after the last fault. Bounds (B) means that measured values are
+within their caps. Enough (N) means that the run had enough activity to prove something.
 """
 
 from collections import Counter
@@ -35,11 +35,15 @@ HEALED = "healed"
 class Limits:
     """The limits that a run must meet. The defaults suit every run.
 
-    `duplicates_min` is the minimum number of keys with several requests, and `counts_min` holds
-    minimums for other counts of the report. With `settle_ms`, every transaction must end within
-    that time of its start or of the last `healed` note. `caps` limit the values in `measured`
-    notes, by names that may contain the wildcards * and ?. The clock may have been set back by up
-    to `clock_ms`. A ledger with more than `replay_rows_max` rows is not replayed.
+    Attributes:
+        duplicates_min: the minimum number of keys with several requests.
+        counts_min: the minimums for other counts of the report.
+        settle_ms: if set, every transaction must end within this time of its start or of the last
+            `healed` note.
+        caps: upper limits for the values in `measured` notes, by name. A name may contain the
+            wildcards * and ?.
+        clock_ms: how far the clock may have been set back.
+        replay_rows_max: a ledger with more rows than this is not replayed.
     """
 
     commits_min: int = 0
@@ -134,8 +138,8 @@ def check(
 ) -> CheckReport:
     """Check a run, with its deployment stopped or running; open transactions are left out.
 
-    Pass `audited` to avoid a second audit if one was made while nothing was open. `earlier` comes
-    from `read_state_before`.
+    If the stores were already audited while no transaction was open, pass the result as `audited`
+    to avoid a second audit. `earlier` is the result of `read_state_before`.
 
     Raises:
         DefiniteError: E_STORE_REFUSED when a database cannot be read; E_DATA_DIR when there is
@@ -159,7 +163,7 @@ def check_stores(
     *,
     earlier: Mapping[str, StateBefore] = NO_STATES,
 ) -> None:
-    """Check a history against open stores, except for the audit, caps and minimum counts."""
+    """Check a history against open stores, without the audit, caps and minimum counts."""
     report.counts["recoveries"] += len(history.noted(RECOVERED))
     report.counts.update(records=0, ledger_rows=0)
     asked = {operation.key for operation in history.operations if operation.asked}

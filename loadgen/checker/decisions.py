@@ -16,12 +16,16 @@ from raytx.orchestrator.wire.ids import oldest_id
 
 
 class Claims(msgspec.Struct):
-    """All outcomes of one key. `transaction` and `outcome` come from the first of them.
+    """All outcomes that clients got for one key.
 
-    Of the key's `calls`, `submits` counts the submits and cancels, which may bind the key.
-    `rejections` counts those submits and cancels that began nothing, and `conflicts` counts replies
-    that the key is bound to another input. `asked` holds the integers from the first submit that
-    the checker compares.
+    Attributes:
+        transaction: the transaction of the first outcome.
+        outcome: the first outcome.
+        calls: all calls with this key.
+        submits: the number of submits and cancels, which are the calls that may bind the key.
+        rejections: how many of those submits and cancels began no transaction.
+        conflicts: the number of replies saying that the key is bound to another input.
+        asked: the integers from the first submit that the checker compares with the log.
     """
 
     calls: int = 0
@@ -34,7 +38,7 @@ class Claims(msgspec.Struct):
 
 
 def check_answers(history: History, found: Transactions, report: CheckReport) -> dict[str, Claims]:
-    """Check every key's outcomes against the log and each other, and return them by key."""
+    """Check each key's outcomes against the log and each other; return the outcomes by key."""
     claims: dict[str, Claims] = {}
     for operation in history.operations:
         _gather(claims.setdefault(operation.key, Claims()), operation, report)
@@ -117,7 +121,7 @@ def _check_unanswered(
 def check_events(
     signals: Iterable[RecordedOperation], found: Transactions, report: CheckReport
 ) -> None:
-    """Check that accepted events are in the log and late ones are not, with one event per flow."""
+    """Check that the log has all accepted events, no late events, and one event per flow."""
     for signal in signals:
         logged = found.by_key.get(signal.key)
         is_stored = bool(logged and logged.flow and logged.flow.events)

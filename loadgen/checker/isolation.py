@@ -5,10 +5,10 @@ is never seen released after it was held, and an aborted order is never seen set
 
 Cycles (G): the dependencies between a service's transitions and its snapshots form no cycle.
 
-Every SKU, account and order record that was read is a key. Its versions are rebuilt from the times
-in the ledger's rows, and a read is matched with the version that has the same values. Transitions
-within one millisecond have no known order, so none is assumed. Transitions in different
-milliseconds are ordered, since a service commits one batch at a time.
+Every SKU, account and order record that was read is a key. A key's versions are rebuilt from the
+times in the ledger's rows, and a read is matched with the version that has the same values.
+Transitions within one millisecond have no known order, so no order is assumed. Transitions in
+different milliseconds are ordered, since a service commits one batch at a time.
 
 No such ordering is promised across services: two transactions may reserve stock in one sequence and
 pay in the opposite sequence. Sagas as a whole are not serializable.
@@ -41,7 +41,7 @@ Value = tuple[int, ...] | str
 
 
 def check_reads(reads: Iterable[Read], found: Transactions, report: CheckReport) -> None:
-    """Check the isolation of each read on its own, and of the successive reads of each order."""
+    """Check the isolation of each single read, and of the successive reads of each order."""
     orders = orders_by_id(found)
     last: dict[tuple[str, str], str] = {}
     for read in reads:
@@ -59,7 +59,7 @@ def check_reads(reads: Iterable[Read], found: Transactions, report: CheckReport)
 
 
 def orders_by_id(found: Transactions) -> dict[str, Logged]:
-    """Return the transaction that placed each order: the one that committed, if any did."""
+    """Return the transaction that placed each order, preferring one that committed."""
     orders: dict[str, Logged] = {}
     for logged in found.by_id.values():
         if logged.saga == PLACE_ORDER and (logged.committed or logged.business_key not in orders):
@@ -185,7 +185,7 @@ class _Move(NamedTuple):
 
 
 class _Chain:
-    """The versions of one key at the end of each millisecond; version 0 is before the first."""
+    """The versions of one key at the end of each millisecond; version 0 is the initial value."""
 
     def __init__(self, moves: list[_Move]) -> None:
         self.ms: list[int] = []
@@ -209,9 +209,9 @@ class _Chain:
         return [0, *later] if value == first else later
 
     def between(self, value: Value) -> bool:
-        """Return whether some of the transitions of one millisecond can give this value."""
-        # Turnover never decreases, so among the milliseconds that start with a lower turnover, only
-        # the last can match.
+        """Return whether a key could have had this value partway through a millisecond."""
+        # Turnover never decreases. The only candidate is therefore the last millisecond that starts
+        # with a lower turnover than this value has.
         turnover = _turnover(value)
         first = bisect_left(self._crowded, turnover, key=lambda one: _turnover(one[0]))
         end = bisect_right(self._crowded, turnover, key=lambda one: _turnover(one[0]))
@@ -240,7 +240,7 @@ def _after(value: Value, change: Value) -> Value:
 
 
 def _writers(service: str, chains: Mapping[str, _Chain]) -> Iterator[ObservedTransaction]:
-    """Yield the transitions, with a barrier after each millisecond that has any."""
+    """Yield the transitions as transactions, with a barrier node after each millisecond."""
     by_ms: defaultdict[int, list[Access]] = defaultdict(list)
     for name, chain in chains.items():
         for version, ms in enumerate(chain.ms, 1):

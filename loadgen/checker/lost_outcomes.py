@@ -1,8 +1,8 @@
 """Check the losses that a deployment reports against the outcomes that its callers got.
 
 An outcome is lost if the log has no decision for its transaction, or only a decision that was made
-after the caller got the outcome. This check needs callers and log to share a clock, but it does not
-rely on the counters that the deployment uses to detect its losses.
+after the caller got the outcome. This check needs the callers and the log to share a clock. It does
+not rely on the counters that the deployment uses to detect losses.
 """
 
 import math
@@ -17,16 +17,19 @@ from raytx.orchestrator.storage.place import Loss
 
 
 class Failover(NamedTuple):
-    """The Unix ms by which the standby had caught up, and by which the primary had exited."""
+    """The times of one failover, in Unix ms.
+
+    The standby had caught up by `safe_ms`, and the primary had exited by `stopped_ms`.
+    """
 
     safe_ms: int
     stopped_ms: int
 
 
 class OutcomeComparison(NamedTuple):
-    """The outcomes that callers lost in one failover, and the lost decisions that were reported.
+    """Compares the outcomes that callers lost in one failover with the reported losses.
 
-    `problem` says what is wrong with the report, or is empty.
+    `problem` says what is wrong with the deployment's report. It is empty if the report is right.
     """
 
     lost: int
@@ -42,8 +45,8 @@ def settle_losses(
 ) -> list[OutcomeComparison]:
     """Compare each failover (oldest first) with its report, and mark lost outcomes as unknown.
 
-    This changes `history`, so that the other checks judge only the surviving outcomes. `decided_ms`
-    has the time of each transaction's decision in the log.
+    This function modifies `history`, so that the other checks judge only the surviving outcomes.
+    `decided_ms` has the time of each transaction's decision in the log.
     """
     safe_ms, stopped_ms = [one.safe_ms for one in failovers], [one.stopped_ms for one in failovers]
     # Lost outcomes by failover index, where -1 stands for the time before the first failover.
@@ -73,7 +76,8 @@ def _compare(
     problem = ""
     if not all(one.is_counted for one in losses):
         problem = "the loss is reported without a count"
-    # A decision may be lost before it reaches the caller that is waiting for it.
+    # The report may exceed the callers' count, because a decision may be lost before its caller
+    # hears of it.
     elif not count <= reported <= count + waiting:
         problem = f"callers lost {count} outcomes, but {reported} decisions are reported"
     elif any(one.ended_ms < losses[0].kept_ms for one in lost):

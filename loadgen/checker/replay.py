@@ -1,8 +1,8 @@
 """Check that replaying a service's ledger through its handlers gives the service's state.
 
 If the replay differs and the service had rows before the run, only the run's own rows are replayed,
-on top of the earlier state. The app may have had different rules before, which is not an error, so
-the earlier difference is reported as not checked.
+on top of the earlier state. The difference in the earlier rows is reported as not checked rather
+than as an error, because the app may have had different rules back then.
 
 Rows record the milliseconds of their two transitions, but no sequence number. For the transitions
 within one millisecond, the check searches for an order that the handlers accept. It reports a
@@ -30,7 +30,10 @@ from raytx.orchestrator.values.codec import stored_reader
 
 
 class StateBefore(NamedTuple):
-    """One service before a run: encoded values by key, row states by (transaction, step)."""
+    """One service's state before a run: its encoded values, and the states of its rows.
+
+    The values are keyed by state key, and the rows by (transaction, step).
+    """
 
     state: Mapping[str, bytes]
     rows: Mapping[tuple[str, str], str]
@@ -59,7 +62,7 @@ OWN_TABLES = "its state is in tables of its own, which only its audit checks"
 
 
 class _Transition(NamedTuple):
-    """One step of a row: the first (prepare or perform) or the last (commit or rollback)."""
+    """One transition of a row: the first (prepare or perform) or the last (commit or rollback)."""
 
     ms: int
     last: bool
@@ -74,7 +77,7 @@ def check_replay(
     report: CheckReport,
     earlier: Mapping[str, StateBefore] = NO_STATES,
 ) -> None:
-    """Replay every ledger of at most `rows_max` rows that can be replayed; compare the states."""
+    """Replay each replayable ledger of at most `rows_max` rows, and compare the final states."""
     for name, ledger in ledgers.items():
         service = app.by_service[name]
         if service.is_serializable:
@@ -179,8 +182,8 @@ class _Replay:
 
     def run(self, group: list[_Transition]) -> list[_Transition]:
         """Apply one millisecond's transitions in a valid order; return any that cannot apply."""
-        # Commits and rollbacks come first, as in a batch, unless their prepare is in the same
-        # group, in which case they wait for it.
+        # As in a batch, commits and rollbacks come first. The exception is a commit or rollback
+        # whose prepare is in the same group, which has to wait for that prepare.
         waiting = sorted(group, key=lambda transition: not transition.last)
         while waiting:
             rest = [transition for transition in waiting if not self._apply(transition)]
@@ -244,7 +247,7 @@ def _compare(
 def _same(one: Any, other: Any) -> bool:
     """Return whether two values are equal, ignoring the order of strings in a list.
 
-    Entries of one millisecond have no known order.
+    The order is ignored because entries from the same millisecond have no known order.
     """
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)

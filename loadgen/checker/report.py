@@ -45,7 +45,7 @@ def verdict(what: str, *, ok: bool) -> str:
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """One violation of an invariant, `about` a transaction, key, SKU, account or file.
+    """One violation of an invariant. `about` names the transaction, key, SKU, account or file.
 
     `weight` ranks violations of the same invariant, for example by the number of wrong units.
     """

@@ -26,7 +26,8 @@ def check_serial(
 ) -> None:
     """Run the serial replay. Compensating services are replayed only as far as snapshots need.
 
-    Its refusals and its final state are not compared, because they may depend on holds.
+    The refusals and the final state of a compensating service are not compared, because they may
+    depend on holds.
     """
     serializable = [service.name for service in app.services if service.is_serializable]
     queried = {answer.service for one in history.snapshots for answer in one.answers}
@@ -56,7 +57,7 @@ def check_serial(
     first = _first_of_run(history, found)
     for kind, about, text in replayed.differences:
         if about in found.by_id and about < first:
-            # The app may have had different rules before this run, which is not an error.
+            # This is not a violation, because the app may have had different rules before this run.
             report.left_out.append(f"{SERIAL} of {about}, from before this run: {text}")
         else:
             report.add(Invariant.SERIAL, about, f"{kind}: {text}")

@@ -1,6 +1,7 @@
 """The checker's input: the services' databases, and the log's transactions in record order.
 
-The log is read as an independent oracle: from its records, without its index or its verification.
+The log serves as an independent oracle, so only its records are read. The log's own index and
+verification are not used.
 """
 
 import sys
@@ -43,7 +44,9 @@ class LedgerView(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Snapshots of all stores. The log is read last, so it knows every ledger row's transaction.
+    """Snapshots of all stores.
+
+    The log is read last, so that it contains the transaction of every ledger row.
 
     `settled_sequence` is the log's last record before the ledgers were opened. The ledgers may not
     show transactions that ended later.
@@ -84,7 +87,8 @@ OnDecided = Callable[[Begun, Decision], None]
 class FlowFacts(msgspec.Struct):
     """What a flow's records say about its steps and waits.
 
-    Each method applies a record and returns the reason why it is illegal, or "" if it is legal.
+    Each method applies one record. It returns the reason why the record is illegal, or "" if the
+    record is legal.
     """
 
     stages: int = 0
@@ -92,9 +96,10 @@ class FlowFacts(msgspec.Struct):
     steps: set[str] = set()
     # For a committed flow, the steps that commit and the steps that are performed afterwards.
     commits: set[str] = set()
-    # When a stage abandoned each step, by the shard's clock.
+    # The time at which each step was abandoned, by the shard's clock.
     abandoned_ms: dict[str, int] = {}
-    # The (event, item) pair that the flow is waiting for, and the pairs of its stored events.
+    # The (event, item) pair that the flow is waiting for, and the pairs of all events that were
+    # stored for the flow.
     wait: tuple[str, str] | None = None
     events: set[tuple[str, str]] = set()
 
@@ -121,7 +126,10 @@ class FlowFacts(msgspec.Struct):
 
 
 class Logged(msgspec.Struct, gc=False):
-    """One transaction as its records show it. Times are the log's Unix ms, or 0 if not reached."""
+    """One transaction, as the log's records describe it.
+
+    Times are the log's Unix ms. A time is 0 if the transaction has not reached that point.
+    """
 
     transaction: str
     key: str
@@ -134,7 +142,7 @@ class Logged(msgspec.Struct, gc=False):
     parked: bool = False
     # Steps that an operator has resolved, and that no ledger confirms yet.
     resolved: frozenset[str] = frozenset()
-    # Whether it ended while the stores were being opened.
+    # Whether the transaction ended while the stores were being opened.
     moving: bool = False
     flow: FlowFacts | None = None
 
@@ -147,7 +155,10 @@ class Logged(msgspec.Struct, gc=False):
         return self.decision is Decision.ABORT
 
     def abandoned_ms(self, step: str) -> int:
-        """Return the time from which a step may be rolled back without a decision, or else 0."""
+        """Return when a flow abandoned the step, or 0 if it did not.
+
+        From that time on, the step may be rolled back without a decision.
+        """
         return self.flow.abandoned_ms.get(step, 0) if self.flow else 0
 
     def commits(self, step: str) -> bool:
@@ -163,10 +174,11 @@ class Logged(msgspec.Struct, gc=False):
 
 
 class Transactions:
-    """The transactions of a log, which is `whole` if nothing was purged.
+    """The transactions of a log. `whole` is true if nothing was purged from the log.
 
     `by_id` lists the transactions in the order in which they began, and `by_key` has the first
-    transaction of each key. `open` includes those that ended while the stores were being opened.
+    transaction of each key. `open` includes the transactions that ended while the stores were being
+    opened.
     """
 
     def __init__(self) -> None:
@@ -293,7 +305,7 @@ class _Reading:
         self._on_decided(self._undecided.pop(known.transaction), record.decision)
 
     def _flow_record(self, known: Logged, record: Staged | Woken | Signalled) -> str:
-        """Apply a record of a flow; return why it is illegal, if it is."""
+        """Apply a flow's record; return the reason if the record is illegal."""
         if known.flow is None:
             return "its transaction is not a flow"
         if isinstance(record, Woken):
@@ -306,7 +318,7 @@ class _Reading:
     def _parked(
         self, known: Logged, record: records.Parked | records.Resolved, stored: StoredRecord
     ) -> None:
-        """Apply an operator's record, which may only confirm the decision."""
+        """Apply a Parked or Resolved record. A resolution must agree with the decision."""
         if isinstance(record, records.Parked):
             if not record.is_wait:
                 known.parked = bool(record.code)

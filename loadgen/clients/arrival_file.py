@@ -43,10 +43,10 @@ class Recorded(NamedTuple):
 
 
 class _UnfitError(Exception):
-    """The table has no arrivals when it is read with this separator, or from this sheet.
+    """The file yields no arrivals with this separator, or in this sheet.
 
-    The user sees the error of the most plausible reading: the table with a multi-column header, or
-    else the table with the most cells in its first row.
+    If every way to read the file fails, the user sees the error of the most plausible way. That is
+    the table with a multi-column header, or else the table with the most cells in its first row.
     """
 
     def __init__(self, message: str, header_width: int = 0) -> None:
@@ -57,9 +57,10 @@ class _UnfitError(Exception):
 class _Layout(NamedTuple):
     """A table with its header line, its number of columns, and the columns to read.
 
-    `time` holds the index of the time column, or the indexes of the date and time-of-day columns.
-    `time_name` is the header of the first of them, if any. `count_at` is -1 if each row is one
-    arrival.
+    Attributes:
+        time: the index of the time column, or the indexes of the date and time-of-day columns.
+        time_name: the header of the first column in `time`, if there is a header.
+        count_at: the index of the count column, or -1 if each row is one arrival.
     """
 
     table: Table
@@ -147,8 +148,8 @@ def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
         try:
             found.append(_find(table, form))
         except _UnfitError as error:
-            # With a different separator, `09:00:00,12` reads as one column that has a fraction of a
-            # second.
+            # Prefer the widest table, because with the wrong separator `09:00:00,12` looks like a
+            # single time with a fraction of a second.
             width = error.header_width or len(table.head[0].cells)
             unfit.append((error.header_width > 1, width, str(error)))
     if not found:
@@ -226,7 +227,7 @@ def _may_be_title(row: TableRow) -> bool:
 
 
 def _names(row: TableRow) -> tuple[int, int]:
-    """Return how many names a row has, and how many of them are known."""
+    """Return how many of a row's cells are names, and how many are known column names."""
     filled = [plain_name(cell) for cell in row.cells if cell.strip()]
     return len(filled), sum(name in COUNTS or name in TIMES for name in filled)
 
@@ -258,8 +259,8 @@ TIMES: Final = frozenset(
     {"time", "times", "timestamp", "ts", "t", "second", "seconds", "at", "date", "datetime"}
 )
 _INDEXES: Final = frozenset({"", "index", "unnamed0", "row", "rownames", "id", "no", "nr"})
-# A name that ends in one of these words marks an index, but only if another column is more likely
-# to be the time. R names an unnamed column X.
+# A column whose name ends in one of these words counts as an index, but only if another column is
+# more likely to hold the time. The list includes X, which is R's name for an unnamed column.
 _INDEX_ENDINGS: Final = frozenset({"id", "no", "nr", "x"})
 _LONG_UNITS: Final = frozenset({"min", "minute", "hour", "day"})
 _UNIT = re.compile(r"(?:^|[\W_])(ms|us|ns)\W*$", re.IGNORECASE)
@@ -292,7 +293,8 @@ class _Column:
             self._numbers.learn(self.cells, whole=False)
             return all(a <= b for a, b in pairwise(map(self._numbers.read, self.cells)))
         except AmbiguousError:
-            # Reading the column later raises an error that names the option to resolve this.
+            # Accept the column for now. Reading it later raises an error that names the option for
+            # the decimal mark.
             return True
         except (ValueError, OverflowError):
             return False
@@ -334,7 +336,11 @@ def _choose_columns(
 
 
 def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> list[_Column]:
-    """Return the first column, or a dated or named one if the first is an index or a count."""
+    """Choose the columns that hold the time.
+
+    The default is the first column. If the first column is an index or a count, a column that
+    contains dates or is named like a time is chosen instead.
+    """
     first = columns[0]
     dated = [one for one in columns if one.is_dated]
     refined = _with_time_of_day(dated)
@@ -350,8 +356,8 @@ def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> lis
         has_more = any(one.plain not in COUNTS for one in columns[1:])
         has_rival = bool(likely) or (has_more and first.plain in _INDEXES)
     else:
-        # A rising column with gaps may be a filtered index. If a count column follows it, treat it
-        # as the time.
+        # A rising first column with gaps may be either a filtered index or the time. Treat it as
+        # the time if a count column follows.
         is_before_count = first.rises and any(one.plain in _SURE_COUNTS for one in columns[1:2])
         has_rival = bool(likely) and (bool(dated) or not is_before_count)
     is_other = first.plain in COUNTS or (first.is_named_index and has_rival)
@@ -376,7 +382,8 @@ def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
     rows = list(zip(map(day_of, day.cells), other.cells, strict=True))
     if not is_clock(other.cells[0]):
         return [other] if all(whole.startswith(begin) for begin, whole in rows) else []
-    # The column may be a duration, unless its values increase within each day.
+    # The second column counts as a time of day only if its values increase within each day.
+    # Otherwise it may be a duration.
     rises = day.repeats and _are_in_order(map(" ".join, rows))
     return [day, other] if other.is_named_time or rises else []
 
@@ -429,7 +436,7 @@ def _may_be_meant(column: _Column, instead_of: _Column) -> bool:
 
 
 def _coarse_times(time: _Column, *, is_counted: bool) -> Iterator[str]:
-    """Name a time column that may have only a part of the time, such as the day or the hour."""
+    """Yield a note if the time column may be too coarse, such as only the day or the hour."""
     if time.repeats and (is_counted or time.has_days_only):
         yield (
             f"rows with the same time in {time.name!r} arrive at once: if other columns hold part "

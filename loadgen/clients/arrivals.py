@@ -1,4 +1,4 @@
-"""Arrival times of an open loop: at random with a mean rate, or as a file recorded them."""
+"""Arrival times of an open loop, either random with a mean rate or recorded in a file."""
 
 from __future__ import annotations
 
@@ -55,7 +55,11 @@ class Arrivals:
             at_ns += int(draw.expovariate(rate_per_s) * NS)
 
     def share(self, index: int, of: int) -> Arrivals:
-        """Return one process's share. Poisson processes sum to one with the combined rate."""
+        """Return one process's share of the arrivals.
+
+        The shares add up correctly, because a sum of Poisson processes is a Poisson process with
+        the combined rate.
+        """
         if of == 1:
             return self
         return Arrivals(self.rate_per_s / of, self.duration_s, self.seed + _SEED_STEP * (index + 1))
@@ -63,12 +67,16 @@ class Arrivals:
 
 @dataclass(frozen=True, slots=True)
 class ArrivalTrace:
-    """A recording of `span_ns`, played in `duration_s` with each arrival repeated `times` times.
+    """Recorded arrivals that span `span_ns` and are played back over `duration_s`.
 
-    The fractional part of `times` is the probability of one more repetition. `counts` holds the
-    number of arrivals in each row's interval, which are spread uniformly at random. If `single` is
-    set, each row is one arrival at exactly its time. This process takes every `of`-th arrival,
-    starting at `index`.
+    Attributes:
+        times: how often each arrival is played. The fractional part is the probability of one more
+            repetition.
+        counts: the number of arrivals in each row's interval. They are spread uniformly at random
+            over the interval.
+        single: whether each row is one arrival at exactly the row's time.
+        of: the number of processes that share the arrivals by taking turns.
+        index: the first arrival that this process takes.
     """
 
     starts_ns: array[int]
@@ -125,7 +133,8 @@ def read_arrivals(
 ) -> ArrivalTrace:
     """Read recorded arrivals, to be played at the given mean rate and duration or as recorded.
 
-    The table has a column of times, and perhaps one that counts the arrivals until the next row.
+    The table has a column of times. An optional second column counts the arrivals until the next
+    row.
 
     Raises:
         DefiniteError: E_INVALID_INPUT, naming the file and the row.

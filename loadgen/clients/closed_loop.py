@@ -1,7 +1,8 @@
 """A closed loop, which keeps a fixed number of transactions in flight.
 
-There is no task per transaction. Outcomes arrive on the client's own thread, which also submits the
-next transactions; the thread that called `run` only handles retries, progress and timeouts.
+There is no task per transaction. Outcomes arrive on the client's own thread, and that thread also
+submits the next transactions. The thread that called `run` only handles retries, progress and
+timeouts.
 """
 
 import heapq
@@ -33,7 +34,7 @@ class Driver(Loop):
         self._failure: BaseException | None = None
 
     def run(self) -> Tally:
-        """Run until the feed or the duration ends; an error of the feed ends the run."""
+        """Run until the feed is exhausted or raises an error, or the duration has passed."""
         self._begin(self.times)
         try:
             self._pump()
@@ -42,7 +43,7 @@ class Driver(Loop):
                 self._wake.clear()
                 self._handle_events()
         finally:
-            # No outcome may start another transaction from now on, even after an interrupt.
+            # Stop late outcomes from starting new transactions, even if the run was interrupted.
             self._over = True
         # Time spent waiting for transactions that hang is part of the measured time.
         end_ns = min(self._ended_ns, self._stop_ns) if self._feed_ended else self._stop_ns
@@ -61,8 +62,8 @@ class Driver(Loop):
     def _pump(self) -> None:
         """Submit until enough transactions are in flight.
 
-        Only one call submits at a time, because a client that answers immediately would otherwise
-        cause recursion.
+        Only one call of this method submits at a time, because a client that answers immediately
+        would otherwise cause recursion.
         """
         with self._lock:
             if self._pumping:
@@ -138,8 +139,8 @@ class Driver(Loop):
             backoff_s = min(RETRY_S_MIN * 2 ** min(retries, 10), RETRY_S_MAX)
             self.tally.repeats += 1
             heapq.heappush(self._due, (time.monotonic() + max(asked_s, backoff_s), number))
-            # The thread is already waiting for the earliest retry, so wake it only if this retry is
-            # due sooner.
+            # The retry thread is already waiting for the earliest retry, so wake the thread only if
+            # this retry is due sooner.
             if self._due[0][1] == number:
                 self._wake.set()
 

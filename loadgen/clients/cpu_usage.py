@@ -17,7 +17,7 @@ Statuses = Sequence[Mapping[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class CpuSample:
-    """CPU seconds by role at `at_ns`, and the machine's busy share since the last sample."""
+    """CPU seconds by role at `at_ns`, and how busy the machine was since the last sample."""
 
     at_ns: int
     cpu_s: Mapping[str, float]
@@ -65,9 +65,13 @@ class _Watched:
 
 
 class Meter:
-    """Measures CPU time until `stop`. Call `sample` often: a kill loses the unsampled time.
+    """Measures CPU time until `stop` is called.
 
-    `statuses` returns the status of every actor. It is also called on the meter's own thread.
+    Call `sample` often, because the CPU time since the last sample is lost when a process is
+    killed.
+
+    `statuses` is a function that returns the status of every actor. The meter also calls this
+    function on its own thread.
     """
 
     def __init__(self, statuses: Callable[[], Statuses]) -> None:
@@ -86,11 +90,11 @@ class Meter:
         self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), 0.0))
 
     def sample(self) -> None:
-        """Read the CPU times; while a process is gone, look for its successor.
+        """Read the CPU times, and look for the successor of any process that has exited.
 
-        Does not wait for the deployment, since the caller has orders to place: statuses are
-        requested in the background and used at a later call. The CPU time of a successor counts
-        from its start.
+        This method does not wait for the deployment, since the caller has orders to place. Statuses
+        are requested in the background and used in a later call. The CPU time of a successor counts
+        from the successor's start.
         """
         for watched in self._watched.values():
             if not watched.read():
@@ -103,7 +107,7 @@ class Meter:
         self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), busy))
 
     def end_clients(self) -> None:
-        """Stop measuring the clients, which only wait for the deployment after the last outcome."""
+        """Stop measuring the clients, because they are idle after the last outcome."""
         for watched in self._watched.values():
             if watched.role == CLIENT:
                 watched.read()
@@ -161,7 +165,7 @@ class Meter:
 
 
 def status_of(role: str, name: str, pid: int | None) -> dict[str, Any]:
-    """Return the status of a process that is not an actor, for a meter."""
+    """Return a status that lets a meter measure a process that is not an actor."""
     return {"role": role, "name": name, "pid": pid, "restarts": 0}
 
 

@@ -1,11 +1,11 @@
 """The history of a run: every request of a client and its outcome, one JSON line per event.
 
-`raytx.loadgen.checker` checks it later. Every submit, lookup or cancel is an operation of its own,
-a retry with the same key included. Its last event is one of
+`raytx.loadgen.checker` checks the history later. Every submit, lookup or cancel is a separate
+operation, even a retry with the same key. The last event of an operation is one of these:
 
 - ok: the transaction committed;
-- fail: the request had no effect. Either it aborted, and has an id, or it was refused before it
-  began, and has no id;
+- fail: the request had no effect. An aborted request has a transaction id, and a request that was
+  refused before it began has none;
 - unknown: the client got no outcome. An operation without a last event is unknown, too, so a driver
   may be killed at any time.
 
@@ -50,21 +50,24 @@ class ClientCall(StrEnum):
 
 
 class HistoryLine(msgspec.Struct, tag_field="type", omit_defaults=True, gc=False):
-    """One line; `mono_us` is the machine's monotonic clock in µs, `wall_ms` Unix time in ms."""
+    """One line of a history, with its time by the monotonic clock (µs) and as Unix time (ms)."""
 
     mono_us: int
     wall_ms: int
 
 
 class Opened(HistoryLine, tag="opened", kw_only=True, gc=False):
-    """The first line that a process writes. Earlier open operations in the file stay unknown."""
+    """The first line that a process writes.
+
+    Operations that an earlier process left open in the same file stay unknown.
+    """
 
     process: str
     schema: int = HISTORY_SCHEMA
 
 
 class Closed(HistoryLine, tag="closed", gc=False):
-    """The last line of a process that exited normally, which shows that no event is missing."""
+    """The last line of a process that exited normally. It shows that no event is missing."""
 
 
 class Invoke(HistoryLine, tag="invoke", kw_only=True, gc=False):
@@ -75,7 +78,8 @@ class Invoke(HistoryLine, tag="invoke", kw_only=True, gc=False):
     call: ClientCall = ClientCall.SUBMIT
     saga: str = ""
     asked: dict[str, int] = {}
-    # Like `Ok.results`, this is set only if the checker relies on what the callers observed.
+    # Like `Ok.results`, the input is recorded only if the checker relies on what the callers
+    # observed.
     input: Any = None
 
 
@@ -86,7 +90,10 @@ class Ok(HistoryLine, tag="ok", kw_only=True, gc=False):
 
 
 class Failed(HistoryLine, tag="fail", kw_only=True, gc=False):
-    """The request had no effect: it aborted if it has a transaction, and was refused otherwise."""
+    """The request had no effect.
+
+    If `transaction` is set, that transaction aborted. Otherwise the request was refused.
+    """
 
     number: int
     code: str
@@ -101,8 +108,11 @@ class Unknown(HistoryLine, tag="unknown", kw_only=True, gc=False):
 class Read(HistoryLine, tag="read", kw_only=True):
     """One snapshot of one service's database, taken while its owner was running.
 
-    `held` has the units (or minor units) of prepared rows by transaction and SKU (or account),
-    `books` the stock or balances, and `phases` each order's state, which is empty if it is absent.
+    Attributes:
+        held: the units (or minor units) that prepared rows hold, by transaction and by SKU (or
+            account).
+        books: the stock or the balances.
+        phases: the state of each order, or an empty string for an order that does not exist.
     """
 
     service: str
@@ -112,7 +122,7 @@ class Read(HistoryLine, tag="read", kw_only=True):
 
 
 class SnapshotRead(HistoryLine, tag="snapshot", kw_only=True):
-    """The answers of `client.snapshot`, which was called at `began_us`, and its position."""
+    """The answers and the log position of a `client.snapshot` call that began at `began_us`."""
 
     began_us: int
     sequence: int
@@ -131,7 +141,7 @@ Line = Opened | Closed | Invoke | Ok | Failed | Unknown | Read | SnapshotRead | 
 
 
 class RecordedOperation(msgspec.Struct, gc=False):
-    """One request and its outcome, which is UNKNOWN if the history has no last event for it.
+    """One request and its outcome. The outcome is UNKNOWN if the history has no final event.
 
     `transaction` is empty if the client received no id. Times are in Unix ms and in µs of the
     monotonic clock. The end time is 0 if the operation has no final event.
@@ -156,8 +166,8 @@ class RecordedOperation(msgspec.Struct, gc=False):
 class History(msgspec.Struct):
     """The clients' requests and reads, in the order of each file.
 
-    `killed` names the processes that did not close their file, so their last operations may be
-    missing.
+    `killed` names the processes that did not close their file. The last operations of these
+    processes may be missing.
     """
 
     operations: list[RecordedOperation] = msgspec.field(default_factory=list)
@@ -174,9 +184,9 @@ class History(msgspec.Struct):
 class HistoryWriter:
     """Appends the events of one process to a file; thread-safe.
 
-    Lines are buffered and written every 512 lines or half a second. An outcome that a killed
-    process had not written is read as unknown. The name `process` must be unique among the
-    histories that are read together.
+    Lines are buffered, and written after 512 lines or half a second. If the process is killed, the
+    outcomes that are still in the buffer are later read as unknown. The name `process` must be
+    unique among the histories that are read together.
     """
 
     def __init__(self, path: Path, process: str) -> None:
@@ -211,8 +221,8 @@ class HistoryWriter:
             Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values, input=data)
         )
         if data is not None:
-            # Flush now. If a kill lost this line, a retry would appear to have begun after its own
-            # commit.
+            # Flush now, because a kill could otherwise lose this line. The transaction would then
+            # appear to begin with its retry, after it had already committed.
             self.flush()
         return number
 
@@ -220,7 +230,7 @@ class HistoryWriter:
         self._add(Ok(*_now(), number=number, transaction=transaction, results=results))
 
     def fail(self, number: int, code: str, transaction: str = "") -> None:
-        """Record that the request aborted, or was refused if there is no transaction."""
+        """Record that the request aborted or, if `transaction` is empty, that it was refused."""
         self._add(Failed(*_now(), number=number, code=code, transaction=transaction))
 
     def unknown(self, number: int, code: str = "") -> None:
@@ -375,7 +385,7 @@ def _now() -> tuple[int, int]:
 class RecordedClient:
     """A driver's `Port` that records every request and its outcome in the history.
 
-    For the `observed` sagas it records the input and the results too.
+    For the sagas in `observed`, the input and the results are recorded too.
     """
 
     def __init__(
@@ -395,21 +405,21 @@ class RecordedClient:
         except RaytxError as error:
             self.history.raised(number, error)
             raise
-        # Register this before the driver's callback, so that the driver counts only recorded
+        # Register this callback before the driver's own, so that the driver counts only recorded
         # outcomes.
         handle.add_done_callback(partial(self.history.done, number, with_results=is_observed))
         return handle
 
 
 class Histories:
-    """The history files of a run: `main` for this process, and more for driver processes."""
+    """The history files of a run: `main` for this process, and one for each driver process."""
 
     def __init__(self, main: Path) -> None:
         self.main = main
         self.all = [main]
 
     def more(self, number: int) -> list[Path]:
-        """Create files for more processes; raise E_INVALID_INPUT if one exists."""
+        """Create history files for more processes; raise E_INVALID_INPUT if a file exists."""
         begin = len(self.all) - 1
         made = [self.main.with_name(f"{self.main.name}.{begin + index}") for index in range(number)]
         for path in made:
@@ -420,7 +430,7 @@ class Histories:
 
 @contextmanager
 def histories(kept: Path | None) -> Iterator[Histories]:
-    """Provide the history files of a run, which are temporary unless `kept` names a new file.
+    """Provide the history files of a run. They are temporary unless `kept` gives a path.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when the file exists or cannot be created.
@@ -436,7 +446,8 @@ def histories(kept: Path | None) -> Iterator[Histories]:
             yield files
         finally:
             for made in files.all:
-                # An empty file would make the next run with the same option fail.
+                # Remove empty files, because a later run refuses to overwrite an existing history
+                # file.
                 if made.exists() and not made.stat().st_size:
                     made.unlink()
 

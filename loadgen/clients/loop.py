@@ -42,7 +42,7 @@ class Loop:
     """Places the transactions of one feed through one client; times are `time.perf_counter_ns`.
 
     A transaction counts as unknown after `patience_s` without an outcome. Latencies are recorded
-    only for the sagas in `orders_are`. A loop that records outcomes on the client's thread must
+    only for the sagas in `orders_are`. A subclass that records outcomes on the client's thread must
     hold the lock while doing so. All other methods are called only from the thread that runs the
     loop.
     """
@@ -61,7 +61,8 @@ class Loop:
         self.begin_ns = self._warm_ns = self._stop_ns = self._ended_ns = self._ticks = 0
         self._flights: dict[int, Flight] = {}
         self._lock, self._wake = threading.Lock(), threading.Event()
-        # Latencies not yet added to the tally, grouped by second and by whether they are measured.
+        # Latencies that have not been added to the tally yet. The key is the second, and whether
+        # the order began after the warm-up.
         self._latencies_us = defaultdict[tuple[int, bool], "array[int]"](lambda: array("q"))
 
     def _begin(self, times: Times) -> None:
@@ -90,8 +91,8 @@ class Loop:
             warm = flight.began_ns >= self._warm_ns
             self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)
             if answer is Answer.UNKNOWN:
-                # Record the time waited as the latency. Omitting it would make every percentile too
-                # low.
+                # Record the time waited so far as the latency, because omitting this order would
+                # make every percentile too low.
                 tally.censored += warm
             else:
                 tally.ended_in_window += self._warm_ns <= ended_ns <= self._stop_ns

@@ -16,8 +16,8 @@ NS: Final = 1_000_000_000
 LATENCY_US_MAX: Final = 3_600_000_000
 LATENCY_DIGITS: Final = 3
 PERCENTILES: Final = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9}
-# Rounding to this many bits keeps each value in its bucket of a three-digit histogram, so no
-# precision is lost.
+# A latency that is rounded to this many bits stays in the same bucket of a three-digit histogram,
+# so the rounding loses no precision.
 _FINE_BITS: Final = 11
 # Per-second latencies are rounded to this many bits, which loses less than 1/128, or under 1 %.
 _COARSE_BITS: Final = 8
@@ -25,7 +25,7 @@ _COARSE_BITS: Final = 8
 
 @dataclass(slots=True)
 class RunCounts:
-    """The outcomes of one kind of transaction, with the codes of those that did not commit."""
+    """The outcome counts of one kind of transaction, including the codes of the failures."""
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
     aborted_by_code: Counter[str] = field(default_factory=Counter)
@@ -57,9 +57,11 @@ class RunCounts:
 class Second:
     """One second of a run; outcomes count in the second in which they arrived.
 
-    `latencies_us` counts orders by latency, rounded down by less than 1 %. `in_flight` is sampled
-    at the end of the second. In an open loop, `offered` counts the transactions that were due in
-    this second, and `became` holds their outcomes.
+    Attributes:
+        latencies_us: the number of orders by latency, rounded down by less than 1 %.
+        in_flight: the number of transactions in flight at the end of the second.
+        offered: in an open loop, the number of transactions that were due in this second.
+        became: the eventual outcomes of the offered transactions.
     """
 
     outcomes: Counter[Answer] = field(default_factory=Counter)
@@ -77,12 +79,17 @@ class Second:
 class Tally:
     """The counts of a run; `by_saga` and `seconds` include the warm-up.
 
-    `latencies` are in µs from the submit (or intended arrival) to the outcome, for orders that
-    began after the warm-up. The `censored` ones are lower bounds: the time waited for an outcome
-    that never came. `lateness_us` counts the measured submits of an open loop by their delay.
-    `wall_s` runs from the first submit to the last outcome, and `window_s` from the end of the
-    warm-up to the end of the duration or the last outcome; `ended_in_window` orders ended in it.
-    `repeats` counts submits that were retried after an unknown outcome or an overload.
+    Attributes:
+        latencies: the µs from the submit (or intended arrival) to the outcome, for orders that
+            began after the warm-up.
+        censored: how many latencies are only lower bounds, because the outcome never came and the
+            time waited was recorded instead.
+        lateness_us: the measured submits of an open loop, counted by their delay.
+        wall_s: the time from the first submit to the last outcome.
+        window_s: the time from the end of the warm-up to the end of the duration or to the last
+            outcome.
+        ended_in_window: the number of orders that ended during `window_s`.
+        repeats: the number of submits that were retried after an unknown outcome or an overload.
     """
 
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
@@ -110,7 +117,7 @@ class Tally:
         return self.ended_in_window / self.window_s if self.window_s > 0 else 0.0
 
     def record(self, latencies_us: array[int], second: int, *, warm: bool) -> None:
-        """Record latencies under their outcomes' second, and in the totals too if `warm`."""
+        """Record latencies in the given second and, if `warm` is true, in the totals."""
         shown = self.seconds[second].latencies_us
         for latency_us, times in Counter(
             [_rounded(value, _FINE_BITS) for value in latencies_us]
@@ -128,13 +135,16 @@ class Tally:
         return {name: at(percent) / 1_000 for name, percent in PERCENTILES.items()}
 
     def lateness_ms(self) -> dict[str, float]:
-        """Return how late an open loop submitted its orders; the result is empty otherwise."""
+        """Return how late an open loop submitted its orders. Empty for a closed loop."""
         late_us = self.lateness_us
         found = {"p99": _percentile_ms(late_us, 99), "max": _percentile_ms(late_us, 100)}
         return found if late_us else {}
 
     def for_progress(self) -> Tally:
-        """Copy the counts and the last two seconds, so the client's thread cannot change them."""
+        """Return a copy of the counts and the last two seconds.
+
+        The client's thread keeps changing the original.
+        """
         shown = Tally(self.orders_are, repeats=self.repeats)
         for saga, counts in self.by_saga.items():
             shown.by_saga[saga].take(counts)
@@ -164,7 +174,8 @@ class Tally:
         self.lateness_us.update(other.lateness_us)
 
     def __getstate__(self) -> dict[str, Any]:
-        # Driver processes send their tallies through a pipe, and a histogram cannot be pickled.
+        # Encode the histogram, because it cannot be pickled and driver processes send their tallies
+        # through a pipe.
         return vars(self) | {"latencies": self.latencies.encode()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -182,7 +193,7 @@ class Times:
     """The start of a run (`time.perf_counter_ns`, or None for now) and its measured period.
 
     Transactions of the warm-up are placed and audited, but not measured. `duration_s` includes the
-    warm-up; without it, the run lasts until the feed ends.
+    warm-up. If no duration is set, the run lasts until the feed ends.
     """
 
     warm_up_s: float = 0.0

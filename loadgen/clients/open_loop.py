@@ -1,8 +1,8 @@
 """An open loop, in which transactions arrive on schedule no matter how slow the outcomes are.
 
-A closed loop slows down with the system that it measures. Here latency counts from the intended
-arrival, so the time that a transaction waits in this program is included (no coordinated omission),
-and refused transactions are not retried.
+A closed loop slows down with the system that it measures. An open loop avoids this coordinated
+omission by counting latency from the intended arrival, which includes any time that a transaction
+waits in this program. Refused transactions are not retried.
 """
 
 import time
@@ -35,7 +35,8 @@ class OpenLoop(Loop):
         self._late_us = array("q")
         # Time from the intended arrival to each refusal.
         self.refused_us = array("q")
-        # The client's thread appends to this queue, and the thread that called `run` consumes it.
+        # The client's thread appends answers to this queue, and the thread that called `run`
+        # consumes them.
         self._answers: deque[tuple[int, int, Pending]] = deque()
 
     @property
@@ -58,7 +59,7 @@ class OpenLoop(Loop):
         return self._finish(self._stop_ns)
 
     def _phase(self, arrivals: Schedule, begin_ns: int) -> bool:
-        """Place the arrivals of one phase; return whether the feed may have more."""
+        """Place the arrivals of one phase; return whether the feed may have more transactions."""
         now_ns = time.perf_counter_ns()
         for offset_ns in arrivals.offsets():
             next_ns = begin_ns + offset_ns

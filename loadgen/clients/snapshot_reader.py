@@ -1,8 +1,8 @@
 """Record snapshots of the services' databases while the deployment runs.
 
-The reader records the stock and money that are currently held, and follows each held order until it
-is settled or gone. `raytx.loadgen.checker` later checks that every recorded state was allowed to be
-visible.
+The reader records the stock and money that are currently held, and follows each held order until
+the order is settled or gone. `raytx.loadgen.checker` later checks that a reader was allowed to see
+every recorded state.
 """
 
 import random
@@ -94,7 +94,10 @@ class View:
 
 
 class SnapshotWatcher:
-    """A context manager that reads every service on a thread, pausing `pause_s` or more."""
+    """A context manager that reads snapshots of every service on a background thread.
+
+    The thread pauses for at least `pause_s` between rounds.
+    """
 
     def __init__(
         self, data_dir: Path, app: App, history: HistoryWriter, *, pause_s: float = PAUSE_S
@@ -114,7 +117,8 @@ class SnapshotWatcher:
         self._stop.set()
         self._thread.join()
         if self._failure is not None and error is None:
-            # Without reads, the check would pass vacuously.
+            # Report the reader's failure, because the isolation check would pass vacuously without
+            # reads.
             raise self._failure
 
     def _run(self) -> None:
@@ -142,7 +146,7 @@ class SnapshotWatcher:
 
 
 def units_of(service: str, row: LedgerRow) -> Counter[str]:
-    """Return the units by SKU, or the minor units by account, that a row of the shop moves."""
+    """Return the units by SKU, or the minor units by account, that a shop's ledger row moves."""
     request, units = row.request, Counter[str]()
     if service == "payment":
         for line in request.get("lines", [request]):

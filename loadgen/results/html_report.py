@@ -1,6 +1,7 @@
-"""Write a result as one HTML page with plots, which needs no other file, script or network.
+"""Write a result as one self-contained HTML page with plots and no scripts.
 
-matplotlib draws the plots as SVG (the extra `report`). It is imported only when a page is written.
+The plots are drawn as SVG by matplotlib, which the extra `report` installs. The library is imported
+only when a page is written.
 """
 
 from __future__ import annotations
@@ -220,7 +221,7 @@ def _times(axes: Axes, result: LoadResult, label: str) -> list[int]:
 
 
 def _legend(axes: Axes) -> None:
-    """Put the legend above the plot, where it covers nothing."""
+    """Put the legend above the plot, so that it hides no data."""
     axes.legend(
         loc="lower left",
         bbox_to_anchor=(0.0, 1.0),

@@ -28,9 +28,9 @@ class _Version(BaseModel):
 class SecondResult(_Part):
     """One second of the run; outcomes count in the second in which they arrived.
 
-    `offered` is 0 in a closed loop. `cpu_share` and `busy` (the fraction of the machine's
-    processors in use) cover the whole second. If they are unknown, `cpu_share` is empty and `busy`
-    is null.
+    `offered` is 0 in a closed loop. `busy` is the fraction of the machine's processors that were in
+    use. Both `cpu_share` and `busy` cover the whole second. If the CPU usage is unknown,
+    `cpu_share` is empty and `busy` is null.
     """
 
     at_s: int
@@ -113,8 +113,8 @@ class LoadResult(_Part):
     capacity: CapacityResult | None
     seconds: list[SecondResult]
     marks: list[MarkResult]
-    # The p99 and maximum of the generator's own delay. It is None for a closed loop and in older
-    # results.
+    # The p99 and maximum of the generator's own delay. The field is None for a closed loop and in
+    # older results.
     lateness_ms: dict[str, float] | None = None
     # Number of orders in the histogram whose latency is a lower bound.
     latency_censored: int = 0

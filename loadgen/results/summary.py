@@ -28,15 +28,15 @@ from raytx.orchestrator.errors import ErrorCode
 CLIENT_INVARIANTS = (Invariant.KEPT, Invariant.DECIDED, Invariant.EXACTLY_ONCE)
 # The states that the log may show after the run for a transaction whose outcome was unknown.
 LATER = ("committed", "aborted", "open", "absent")
-# Arrivals within 2 ms are submitted together, which counts as on time. A p99 delay of five times
-# that means that the generator is not keeping up.
+# The generator counts as too slow if its p99 delay exceeds this limit. The limit is five times the
+# 2 ms within which arrivals are deliberately submitted together.
 LATE_MS_MAX = 10.0
 # Retries are normal for up to this fraction of the orders.
 RETRIED_SHARE_MAX = 0.05
 # The generator's own delay is negligible below this fraction of the p99 latency.
 LATE_SHARE_MAX = 0.1
-# CPU times are sampled twice a second. A gap longer than this cannot be attributed to individual
-# seconds.
+# CPU times are sampled twice a second. After a longer gap between samples, the CPU time cannot be
+# attributed to individual seconds.
 SAMPLE_GAP_NS_MAX: Final = NS
 # A final partial second must be at least this long, because the kernel counts CPU time in units of
 # 1/100 s.
@@ -46,13 +46,17 @@ _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNO
 
 @dataclass(slots=True)
 class Summary:
-    """A finished run, or the last run of a `capacity` search; `run` is the token in its keys.
+    """A finished run, or the last run of a capacity search.
 
-    `placed` has totals such as orders and units. `skipped_returns` counts returns whose order did
-    not commit. `unmatched_return_lines` counts lines that match no earlier sale (None without
-    returns). `rows` counts the trace's rows (None for generated orders). The first second began at
-    `begin_ns`, a `time.perf_counter_ns` value. `began_at` is the same moment as local ISO 8601 time
-    with its offset.
+    Attributes:
+        run: the token in the run's keys.
+        placed: totals such as orders and units.
+        skipped_returns: the number of returns whose order did not commit.
+        unmatched_return_lines: the number of return lines that match no earlier sale, or None if
+            the run has no returns.
+        rows: the counts of the trace's rows, or None for generated orders.
+        begin_ns: the start of the first second, as a `time.perf_counter_ns` value.
+        began_at: the same moment as local ISO 8601 time, with its UTC offset.
     """
 
     run: str
@@ -74,7 +78,7 @@ class Summary:
 
     @property
     def ok(self) -> bool:
-        """Return whether the audit, history and fault checks passed and anything was measured.
+        """Return whether the run measured something and passed the audit and all checks.
 
         The only acceptable reasons for refusing an order are overload and a service that was down.
         """
@@ -256,7 +260,7 @@ class Summary:
         reads = f", {counts['reads']:,} reads" if counts["reads"] else ""
         over = f"{counts['operations']:,} operations{reads}"
         head = f"[bold green]history ok[/bold green]: {len(Invariant)} invariants over {over}"
-        # Separate the checks that would be skipped even in a shorter run.
+        # Name only the skipped checks that a shorter run would skip too.
         never = [
             text for text in self.check.left_out if text.endswith(OWN_TABLES) or SERIAL in text
         ]
@@ -282,11 +286,11 @@ def _counts(counts: RunCounts) -> dict[str, Any]:
 
 
 def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]]:
-    """Return every second from the start to the last outcome, those without outcomes included.
+    """Return every second from the start to the last outcome, even seconds without outcomes.
 
     The CPU and busy shares cover the whole second, except that the last second is covered only up
-    to the last sample. If samples are more than a second apart, the shares are unknown: there are
-    no roles, and the busy share is None.
+    to the last sample. If samples are more than a second apart, the shares are unknown. The CPU
+    share then lists no roles, and the busy share is None.
     """
     timeline = _CpuTimeline(usage.samples)
     found = []

@@ -1,7 +1,7 @@
 """Parse numbers as a table writes them: 1,234.5 or 1.234,5.
 
-An ambiguous number is resolved from the table's other numbers. If they do not settle it, the error
-names the option to pass.
+The decimal mark of an ambiguous number is inferred from the table's other numbers. If the mark
+stays ambiguous, the error names the option to pass.
 """
 
 import re
@@ -42,10 +42,10 @@ class AmbiguousError(ValueError):
 
 
 class Numbers:
-    """Parses the numbers of one table, whose `decimal` mark is given or else inferred.
+    """Parses the numbers of one table. The decimal mark is inferred unless `decimal` is given.
 
-    With `point`, an ambiguous 1.234 is read with a decimal point, because a decimal comma is
-    unlikely in a comma-separated file.
+    `point` is set for a comma-separated file, where a decimal comma is unlikely. An ambiguous 1.234
+    is then read with a decimal point.
     """
 
     def __init__(self, decimal: str | None = None, *, point: bool = False) -> None:
@@ -54,7 +54,10 @@ class Numbers:
         self._marks_seen: Counter[str] = Counter()
 
     def learn(self, texts: Iterable[str], *, whole: bool = False) -> None:
-        """Note the decimal mark of a column's unambiguous numbers; if `whole`, 1,450 is 1450."""
+        """Note the decimal mark that a column's unambiguous numbers use.
+
+        Set `whole` for a column of integers, in which 1,450 can only mean 1450.
+        """
         self._marks_seen.update(
             marks[0] for text in texts if len(marks := _marks(_readings(text), whole=whole)) == 1
         )
@@ -113,7 +116,7 @@ def _readings(text: str) -> dict[str, Decimal]:
 
 
 def _marks(readings: dict[str, Decimal], *, whole: bool) -> str:
-    """Return the possible decimal marks, or nothing if both give the same number."""
+    """Return the possible decimal marks of a number, or "" if the mark makes no difference."""
     if len(set(readings.values())) == 1 and len(readings) == len(_PATTERNS):
         return ""
     return "".join(

@@ -1,6 +1,7 @@
 """Open a file as tables: the sheets of a workbook, or a text split by each possible separator.
 
-The file may be compressed. The reader of a trace or of arrivals chooses among the tables.
+The file may be compressed. The code that reads a trace or arrivals then chooses the most suitable
+table.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ if TYPE_CHECKING:
     from python_calamine import CalamineSheet
 
 OPEN_QUOTE: Final = "it has a quotation mark that is never closed"
-# Limit the lines per row. A line such as `1","2` closes one quote and opens another, so every such
-# row would otherwise be read to the end of the file.
+# The maximum number of lines in one row. A line such as `1","2` closes one quote and opens another,
+# so without this limit every such row would be read to the end of the file.
 _ROW_LINES_MAX = 1_000
 _DIGIT, _LETTER = re.compile(r"\d"), re.compile(r"[^\W\d_]")
 
 
 class TableRow(NamedTuple):
-    """A row's first line number, and either its cells or the reason it cannot be parsed."""
+    """A row's first line number, and either its cells or the reason why parsing failed."""
 
     line: int
     cells: list[str]
@@ -46,7 +47,10 @@ class TableRow(NamedTuple):
 
 
 def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator[TableRow]:
-    """Yield the rows of a text from line number `first`; an unclosed quote affects one line."""
+    """Yield the rows of a text, numbering its lines from `first`.
+
+    An unclosed quote spoils only the line that contains it.
+    """
     left, number = _Lines(lines), first
     for line in left:
         if '"' not in line:
@@ -80,7 +84,7 @@ class _Lines:
 
 
 def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[list[str], TableRow]:
-    """Return the row that begins with a line, and the lines that it consists of."""
+    """Parse the row that starts with the line `first`; return the lines used and the row."""
     taken: list[str] = []
 
     def take() -> Iterator[str]:
@@ -107,7 +111,10 @@ def _with_escaped_quotes(line: str, separator: str, number: int) -> TableRow | N
 
 
 def _is_row(line: str, cells: list[str], separator: str) -> bool:
-    """Return whether a line in a quoted cell looks like a row that an unclosed quote swallowed."""
+    """Return whether a line inside a quoted cell looks like a row of its own.
+
+    Such a line suggests that the quote was never closed.
+    """
     alone = line.split(separator)
     return len(cells) > 1 and len(alone) >= len(cells) and _pattern(alone[0]) == _pattern(cells[0])
 
@@ -142,9 +149,10 @@ class TableError(Exception):
 
 @contextmanager
 def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
-    """Yield the decompressed bytes, and whether they are a workbook.
+    """Yield the file's decompressed bytes, and whether the file is a workbook.
 
-    The first bytes determine the compression, not the file's name. The path may be a pipe.
+    The compression is detected from the first bytes rather than from the file's name. The path may
+    be a pipe.
 
     Raises:
         TableError: The file is an archive of several files, or cannot be opened here.
@@ -165,7 +173,10 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
 
 
 def as_text(file: io.BufferedReader, encoding: str | None) -> io.TextIOWrapper:
-    """Decode a file by its byte-order mark, else by `encoding`, else as UTF-8 or UTF-16.
+    """Decode a file as text.
+
+    A byte-order mark takes precedence over `encoding`. Without either, the file is read as UTF-8 or
+    UTF-16.
 
     Invalid bytes become lone surrogates, since only the cells that are used have to be valid.
     """
@@ -251,7 +262,8 @@ class TableFormat:
 class Table:
     """One way to read a file: a sheet, or a text with one `separator`.
 
-    `head` has the first non-empty rows. `rows` may be called only once, for one table of a file.
+    `head` has the first non-empty rows. `rows` consumes the file, so call it only once, and on only
+    one of the file's tables.
     """
 
     name: str
@@ -308,7 +320,7 @@ def is_empty(row: TableRow) -> bool:
 
 
 def has_width(cells: Sequence[str], width: int) -> bool:
-    """Return whether a row has as many cells as the header; more are allowed if they are empty."""
+    """Return whether a row has as many cells as the header, ignoring extra empty cells."""
     return len(cells) >= width and not any(cell.strip() for cell in cells[width:])
 
 
@@ -377,11 +389,12 @@ def _text(cell: Any) -> str:
     if isinstance(cell, float):
         if cell.is_integer():
             return str(int(cell))
-        # Add a fourth decimal so that 1.234 is not read as 1234. The mark could be ambiguous,
-        # because other cells in the column may be numbers saved as text.
+        # Add a fourth decimal, so that 1.234 cannot be misread as 1234. Other cells in the column
+        # may be numbers saved as text, which could make the decimal mark ambiguous.
         return repr(cell) if "e" in repr(cell) else f"{cell!r}0"
     if isinstance(cell, datetime):
-        # Spreadsheets store times as fractions of days, which are off by some microseconds.
+        # Round to milliseconds, because spreadsheets store times as fractions of days and are
+        # therefore off by some microseconds.
         off = timedelta(microseconds=(cell.microsecond + 500) % 1_000 - 500)
         return str(cell - off)
     return str(cell)

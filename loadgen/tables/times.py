@@ -1,7 +1,7 @@
 """Parse a column of times as a table writes them.
 
-The order of day and month is inferred from all rows. If it stays ambiguous, the error names the
-option to pass.
+The order of day and month is inferred from all rows. If the order stays ambiguous, the error names
+the option to pass.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC).toordinal()
 _SERIALS_NS = (25_569 * NS, 73_051 * NS)
 # Days that were rounded to six decimals are off by up to 0.0432 s.
 _SECOND_OFF_MAX = 0.05
-# Limit the length, because `_CLOCK` takes quadratic time and a cell may hold a whole row if the
-# separator is wrong.
+# The maximum length of a date. `_CLOCK` takes quadratic time, and a cell may hold a whole row if
+# the separator is wrong.
 _DATE_CHARS_MAX = 100
 _COMPACT = re.compile(r"((?:19|20)\d{6})(?:[T ]?(\d{4}(?:\d{2})?Z?|\d\d:\d\d.*))?", re.ASCII)
 _MIDNIGHT = re.compile(r"[T ](?:0?0:00(?::00(?:\.0+)?)?Z?|12:00(?::00)? ?AM)$", re.ASCII)
@@ -39,7 +39,7 @@ _CLOCK = re.compile(
 
 
 class DateOrder(StrEnum):
-    """The order of a date such as 03/04/05."""
+    """The order of day, month and year in a date such as 03/04/05."""
 
     YEAR_FIRST = "ymd"
     DAY_FIRST = "dmy"
@@ -93,8 +93,8 @@ _DATES: Final = {
 class Times:
     """A column of times in ascending order.
 
-    Without an `order`, the rows determine it. Without a `unit`, numbers are seconds, unless they
-    are too large or look like a spreadsheet's dates.
+    If `order` is not given, the date order is inferred from the rows. If `unit` is not given,
+    numbers are read as seconds, unless they are too large or look like a spreadsheet's dates.
     """
 
     def __init__(
@@ -190,7 +190,7 @@ def is_day(text: str) -> bool:
 
 
 def day_of(text: str) -> str:
-    """Return a date without the midnight time that databases append to it."""
+    """Return a date without the time 00:00:00 that databases append to dates."""
     return _MIDNIGHT.sub("", text.strip())
 
 
@@ -217,8 +217,9 @@ def _may_be_serials(found: array[int]) -> bool:
 def _are_serials(found: array[int]) -> bool:
     """Return whether numbers are probably a spreadsheet's dates, and not seconds since midnight.
 
-    The numbers are taken for dates if they have fractions and one of two things holds: read as
-    seconds, they span less than a second, or read as days, they all fall on whole seconds.
+    The numbers are taken for dates if they have fractions and meet one of two conditions. Either
+    they span less than a second when read as seconds, or they all fall on whole seconds when read
+    as days.
     """
     if not _may_be_serials(found) or not any(at_ns % NS for at_ns in found):
         return False
@@ -229,7 +230,7 @@ def _are_serials(found: array[int]) -> bool:
 
 
 def _date_ns(text: str, order: DateOrder) -> int:
-    """Return a date or a time of day in ns; without an offset it is UTC."""
+    """Return a date or a time of day in ns. A value without an offset is read as UTC."""
     if len(text) > _DATE_CHARS_MAX:
         raise ValueError(f"{text[:40]!r} is not a date")
     if order is DateOrder.YEAR_FIRST and ((compact := _COMPACT.fullmatch(text)) or "-" in text):

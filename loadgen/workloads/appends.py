@@ -12,13 +12,13 @@ from raytx.checkers.list_append import (
 )
 from raytx.loadgen.workloads.workload import Source, Work
 
-# The number of lists in use at a time. With a hundred transactions in flight, most transactions
-# then conflict.
+# The number of lists in use at a time. It is small enough that most transactions conflict when a
+# hundred are in flight.
 KEYS: Final = 64
 
 
 class Appends(Source):
-    """Transactions on this run's own lists. With `flow`, every second one is a flow."""
+    """Transactions on this run's own lists. With `flow`, every other transaction is a flow."""
 
     orders_are = frozenset({SAGA, FLOW})
 

@@ -1,4 +1,4 @@
-"""A user's own saga as a workload: its `example` inputs, after the app's `opening`."""
+"""A user's own saga as a workload: the app's `opening`, then the saga's `example` inputs."""
 
 import fcntl
 import os
@@ -19,9 +19,10 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 
 
 def take_samples(data: Path, number: int) -> int:
-    """Reserve `number` examples that no other run will place; return the number of the first.
+    """Reserve `number` examples for this run alone; return the index of the first example.
 
-    The log cannot tell which examples were placed, because it has no record of refused orders.
+    The reservation is kept in a counter file. The log cannot tell which examples were placed,
+    because it has no record of refused orders.
     """
     path = place_at(data).path / NEXT_SAMPLE
     try:
@@ -42,13 +43,15 @@ def take_samples(data: Path, number: int) -> int:
 
 
 def _last_record(data: Path) -> int:
-    """Return an upper bound on the examples placed by runs that did not update the counter file."""
+    """Return an upper bound on the examples that earlier runs placed without a counter file."""
     with closing(LogReader(place_at(data).read_log())) as reader:
         return reader.last_record
 
 
 class Samples(Source):
-    """A saga's examples from `first` on. Processes that share them each take every `step`-th.
+    """A saga's examples, starting at number `first` and advancing by `step`.
+
+    Several processes can share the examples by taking turns.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION when the saga has no valid example or the app's opening is
@@ -81,9 +84,11 @@ class Samples(Source):
 
 
 class AppOpeningFeed(Feed):
-    """The transactions of an app's `opening`, in sequence; `settle` raises unless each commits.
+    """Supplies the transactions of an app's `opening` in sequence.
 
-    Their keys are the same in every run, so they take effect once per data directory.
+    `settle` raises an error if one of the transactions does not commit.
+
+    The transactions have the same keys in every run, so they take effect once per data directory.
     """
 
     def __init__(self, opening: Sequence[tuple[Saga, BaseModel]]) -> None:

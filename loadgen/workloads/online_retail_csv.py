@@ -1,7 +1,7 @@
 """Read a shop's orders, a table with the columns of "Online Retail", into baskets.
 
-Credit notes are read too, and matched to the orders that they refund, since nothing in the data
-links the two. All other rows are counted by the reason for skipping them.
+Credit notes are read too. Nothing in the data links a credit note to the order that it refunds, so
+this module matches them. All other rows are skipped, and counted by reason.
 
 Columns and peculiarities: D. Chen, "Online Retail", UCI Machine Learning Repository, 2015,
 doi:10.24432/C5BW33 (CC BY 4.0).
@@ -56,8 +56,9 @@ BAD_ROWS_SHOWN = 5
 # In a file sorted by invoice, an order's lines are at most this many orders apart.
 ORDERS_AHEAD: Final = 100
 _OUT_OF_SEQUENCE_MAX = 0.02
-# In a file sorted by invoice, at least this fraction of orders starts with a different product than
-# the previous order. The same holds for every other per-line column.
+# In a file sorted by invoice, at least this fraction of the orders start with a different product
+# than the previous order does. The same minimum applies to every other column that varies within an
+# order.
 _CHANGES_MIN = 0.1
 _CACHE = 65_536
 
@@ -117,7 +118,7 @@ class Trace:
         return {"read": self.rows, "skipped": skipped, "bad": self.bad}
 
     def check_has_orders(self) -> None:
-        """Raise E_INVALID_INPUT if the trace has no orders, and say why its rows were skipped."""
+        """If the trace has no orders, raise E_INVALID_INPUT and say why its rows were skipped."""
         if self.baskets:
             return
         causes = "; ".join(
@@ -237,7 +238,7 @@ def _position(cells: Sequence[str], name: str, chosen: str | None) -> int:
 
 
 def _with_row_names(header: _Header) -> _Header:
-    """Shift the positions where R wrote row numbers without a name above them."""
+    """Shift the column positions if R wrote a first column of row numbers without a header."""
     rows = list(header.rows())
     if not rows or {len(row.cells) for row in rows} != {header.width + 1} or not counts_up(rows):
         return header
@@ -253,7 +254,8 @@ class _Sorter:
         self._width, self._at = header.width, header.at
         self._cells = _Cells(header, form)
         self._orders: dict[str, Basket] = {}
-        # Share equal lines: ten years of orders have four million lines, most of them duplicates.
+        # Reuse one object for equal lines, because ten years of orders have four million lines and
+        # most are duplicates.
         self._line = lru_cache(_CACHE)(Line)
         self._notes: dict[str, CreditNote] = {}
         self._sequence = _Sequence(header)
@@ -268,7 +270,10 @@ class _Sorter:
             self.trace.skipped[reason] += 1
 
     def has_whole(self, orders: int) -> bool:
-        """Return whether the first orders are complete: later ones follow in a sorted file."""
+        """Return whether all lines of the first `orders` orders have been read.
+
+        That is the case once enough later orders have been seen in a file sorted by invoice.
+        """
         return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 
     def _bad(self, problem: str) -> Skipped:
@@ -340,8 +345,8 @@ class _Sequence:
     def is_by_invoice(self) -> bool:
         """Return whether invoice numbers are monotonic while the other columns vary.
 
-        In a file sorted by another column, invoice numbers also rise for as long as that column
-        stays the same.
+        Monotonic numbers alone are not enough. In a file sorted by another column, invoice numbers
+        also rise for as long as that column stays the same.
         """
         out_of_sequence = min(self._fallen, self._orders - self._fallen)
         return (
@@ -351,7 +356,10 @@ class _Sequence:
 
 
 def _columns_of_lines(header: _Header) -> Iterator[int]:
-    """Yield the columns that may differ within an order: sorting by one would split the order."""
+    """Yield the columns that may differ within an order.
+
+    Sorting the file by such a column would scatter the lines of an order.
+    """
     invoice, *of_lines, customer, country = header.at
     yield from of_lines
     first = next((row.cells for row in header.rows() if not is_empty(row)), [])
@@ -375,7 +383,7 @@ def _skip_reason(
 
 
 class _Cells:
-    """Parses cells, and caches the values of those that occur often."""
+    """Parses cells, and caches the results for frequent cells."""
 
     def __init__(self, header: _Header, form: TableFormat) -> None:
         self._numbers = header.table.numbers(form)
@@ -475,8 +483,9 @@ _Goods = tuple[str, str, int]
 def match_returns(baskets: Baskets, notes: Sequence[CreditNote]) -> Returns:
     """Match every credit note line to the most recent suitable order line before it.
 
-    An order line is suitable if it has the same customer, SKU and price, and enough units that have
-    not been returned yet. Returns of goods sold before the trace begins stay unmatched.
+    An order line is suitable if it has the same customer, SKU and price as the credit note line,
+    and enough units that have not been returned yet. Returns of goods sold before the trace begins
+    stay unmatched.
     """
     wanted = {
         (note.customer, line.sku, line.unit_price_minor) for note in notes for line in note.lines

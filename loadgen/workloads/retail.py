@@ -19,7 +19,8 @@ from raytx.orchestrator.errors import invalid_input
 
 SKUS = 3_659
 CUSTOMERS = 4_334
-# This is about a year of orders. A longer run repeats them, which bounds its memory use.
+# The number of distinct orders, which is about a year's worth. A longer run repeats these orders to
+# bound its memory use.
 DISTINCT_MAX = 20_000
 
 
@@ -81,7 +82,7 @@ _LINE_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
 
 
 class LineRange(NamedTuple):
-    """Lines per order, uniformly from `least` to `most`, instead of the measured distribution."""
+    """Draws the lines per order uniformly from `least` to `most`, instead of as measured."""
 
     least: int
     most: int

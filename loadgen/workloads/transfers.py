@@ -16,7 +16,11 @@ TRANSFER, TRANSFER_BACK, OPEN_ACCOUNTS = "transfer", "transfer_back", "open_acco
 
 
 class Transfers(Source):
-    """Bank transfers. Each account opens with enough money, or `share` of its total payments."""
+    """Transfers between bank accounts.
+
+    Each account opens with enough money for all its payments or, if `share` is given, with that
+    fraction of the total.
+    """
 
     orders_are = frozenset({TRANSFER, TRANSFER_BACK})
 
@@ -62,7 +66,8 @@ class Transfers(Source):
             if distinct % 2 == 0:
                 paid[payer] += amount_minor * times * (position % 2 == bank)
             else:
-                # A sequence of odd length reverses direction at each repetition, so an account pays
-                # in at most half of the repetitions, rounded up.
+                # If the number of distinct transfers is odd, each transfer reverses its direction
+                # at every repetition. An account therefore pays in at most half of the repetitions,
+                # rounded up.
                 paid[payer] += amount_minor * ((times + 1) // 2)
         return paid

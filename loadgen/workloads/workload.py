@@ -51,9 +51,10 @@ class Work(NamedTuple):
 
 
 class Feed:
-    """Supplies a driver with transactions: any that are `ready`, then `numbers` in sequence.
+    """Supplies a driver with transactions, first from `ready` and then from `numbers`.
 
-    The driver calls it under its lock. `work` must return the same transaction again for a retry.
+    The driver holds its lock whenever it calls the feed. `work` must return the same transaction
+    again for a retry.
     """
 
     # The number of transactions that were not placed because their order did not commit.
@@ -64,12 +65,15 @@ class Feed:
         self.ready: deque[int] = deque()
 
     def take(self) -> Work | None:
-        """Return the next transaction or None. None is final only if nothing is in flight."""
+        """Return the next transaction, or None if there is none at the moment.
+
+        The feed is exhausted only if this returns None while no transaction is in flight.
+        """
         number = self.ready.popleft() if self.ready else next(self._numbers, None)
         return None if number is None else self.work(number)
 
     def settle(self, number: int, answer: Answer, code: str) -> None:
-        """Take note of an outcome, if other transactions depend on it."""
+        """Take note of an outcome, in case other transactions depend on it."""
 
 
 class Source(ABC):
@@ -104,9 +108,9 @@ def new_run() -> str:
 class ShopWorkload(Source):
     """The shop's transactions, by number: orders first, then the returns.
 
-    The baskets are repeated with new ids if `orders` exceeds their number. The token `run` makes
-    ids and keys unique in the data directory. The initial stock is `stock_share` of the demand if
-    that is given, and otherwise covers all orders.
+    The baskets are repeated with new ids if `orders` exceeds the number of baskets. The token `run`
+    makes ids and keys unique in the data directory. If `stock_share` is given, the initial stock is
+    that fraction of the demand. Otherwise the stock covers all orders.
     """
 
     orders_are = frozenset({PLACE_ORDER})
@@ -197,7 +201,9 @@ class ShopWorkload(Source):
 
 
 class OrderFeed(Feed):
-    """Supplies orders in sequence, and each return at its position once its order has committed.
+    """Supplies orders in sequence, interleaved with returns.
+
+    A return is supplied at its position in the trace, but not before its order has committed.
 
     Returns whose order did not commit are counted in `skipped`. `outcomes` has one byte, an
     `Answer`, for each order taken.
@@ -246,8 +252,9 @@ class OrderFeed(Feed):
 class SeedDataFeed(Feed):
     """The seed data of a run, one transaction per input.
 
-    Simulated failures may abort a transaction, which is then placed again with a new key. `settle`
-    raises `DefiniteError` if a transaction is rejected, has an unknown outcome or aborts too often.
+    Simulated failures may abort a transaction. The transaction is then placed again with a new key.
+    `settle` raises `DefiniteError` if a transaction is rejected, has an unknown outcome or aborts
+    too often.
     """
 
     def __init__(self, run: str, inputs: Sequence[dict[str, Any]], saga: str = OPEN_BOOKS) -> None:

@@ -24,7 +24,7 @@ class Anomaly(StrEnum):
     G_SINGLE = "G-single, read skew"
     G2 = "G2-item, write skew"
     REAL_TIME = "real-time order, stale read"
-    # These anomalies are reads that no order of a key's versions can explain.
+    # The following anomalies are reads that no ordering of a key's versions can explain.
     LOST_WRITE = "lost write"
     GARBAGE = "garbage read"
     DIVERGED = "incompatible orders"
@@ -52,7 +52,7 @@ class ObservedTransaction(msgspec.Struct):
 
 
 class Found(NamedTuple):
-    """An anomaly with its transactions: the cycle in order, or those involved in one bad read."""
+    """An anomaly and its transactions, which form a cycle or are involved in one bad read."""
 
     anomaly: Anomaly
     names: tuple[str, ...]
@@ -146,7 +146,7 @@ def _dependencies(
 
 
 def _worst_cycle(edges: Edges) -> list[str] | None:
-    """Return a cycle of the strongest kind present. Its first name is repeated at the end."""
+    """Return a cycle of the most serious kind. The list ends with its first node again."""
     cycle = _cycle(edges, _RW)
     if cycle is None:
         return None
@@ -167,7 +167,7 @@ def _cycle(edges: Edges, kind_max: int) -> list[str] | None:
 
 
 def _fewest_rw(cycle: list[str], edges: Edges) -> list[str]:
-    """Return a cycle with only one of this cycle's rw edges if possible, or else this cycle."""
+    """Try to find a cycle that uses only one rw edge of `cycle`; otherwise return `cycle`."""
     for first, then in pairwise(cycle):
         if edges[first][then].kind == _RW:
             path = _path(edges, then, first)

@@ -1,11 +1,11 @@
 """The list-append workload, and its check of strict serializability from the callers' side.
 
-Transactions read lists and append unique values to them, at two services. A read of a list
-reveals the order of all earlier appends, so the dependencies between the transactions can be
+Transactions read lists and append unique values to them, at two services. A read of a list reveals
+the order of all earlier appends. The dependencies between the transactions can therefore be
 inferred without looking at any log or ledger (Kingsbury and Alvaro, "Elle", VLDB 2020).
 
-`app` runs the workload on serializable services. `compensating_app` is the negative control: it
-runs the same operations without locks, and the check must fail on it.
+`app` runs the workload on serializable services. `compensating_app` is the negative control. It
+runs the same operations without locks, so the check must find anomalies there.
 """
 
 import math
@@ -54,7 +54,8 @@ class Operations(BaseModel):
     """A transaction, or the part of it that one step runs; the operations run in this order."""
 
     operations: list[ListOperation]
-    # A flow first waits this long for the event `go`, and runs whether or not it arrives.
+    # A flow first waits this long for the event `go`, and then runs whether or not the event has
+    # arrived.
     wait_ms: int = 0
 
 
@@ -125,12 +126,13 @@ class CompensatingLists(Service):
 def make_transaction(
     number: int, *, prefix: str = "", seed: int = 0, keys: int = KEYS
 ) -> dict[str, Any]:
-    """Return the input of a transaction; its values differ from those of every other number."""
+    """Return the input of transaction `number`, whose values no other transaction uses."""
     draw = random.Random(f"{seed}/append/{number}")
     operations = []
     for index in range(draw.randint(1, OPERATIONS_MAX)):
         appends = draw.random() < 0.5  # noqa: PLR2004 - half of them
-        # Reads also reach retired keys, and so observe their last appends.
+        # Let reads also pick keys that are no longer in use, so that the last appends to those keys
+        # are observed.
         offset = draw.randrange(0 if appends else -keys // 2, keys)
         service, key = key_at(number // TRANSACTIONS_PER_KEY + offset, prefix)
         operations.append(
@@ -188,8 +190,8 @@ async def _run_flow(tx: Tx, data: Operations) -> None:
 
 
 def _flow_example(number: int) -> dict[str, Any]:
-    # Use a different seed: the flow shares keys with the saga's examples, so its values must
-    # differ.
+    # Use a different seed, because the flow shares its keys with the saga's examples and must
+    # append different values.
     data = make_transaction(number, seed=1)
     for operation in data["operations"]:
         if operation["value"] is not None:
@@ -232,9 +234,9 @@ class Observed(NamedTuple):
         name: A name that is unique in the history.
         operations: The operations in order. Reads are included only if the caller received their
             results.
-        committed: Whether it committed, or None if the caller does not know.
-        began: A time before its first request was sent, on a clock that all callers share.
-        ended: A time after its first outcome arrived.
+        committed: Whether the transaction committed, or None if the caller does not know.
+        began: A time before the first request was sent, on a clock that all callers share.
+        ended: A time after the first outcome arrived.
     """
 
     name: str
@@ -317,7 +319,7 @@ class _Lists:
             last[writer.name, append.key] = version
 
     def lost_values(self) -> Iterator[Found]:
-        """Yield the committed values that nobody has read, although a later reader should have."""
+        """Yield the committed values that no read shows, although a later read should have."""
         last = {
             key: max((reader for reader, _ in reads), key=lambda reader: reader.began)
             for key, reads in self._reads.items()
@@ -343,7 +345,7 @@ class _Lists:
         return found
 
     def _place_unread(self) -> None:
-        """Order the unread values of a key last, if they all come from one transaction."""
+        """Put a key's unread values at the end of its order, if one transaction wrote them all."""
         unread: defaultdict[str, list[Append]] = defaultdict(list)
         for append, writer in self._writers.items():
             if append not in self._versions and self.has_committed(writer):

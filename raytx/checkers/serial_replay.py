@@ -1,7 +1,7 @@
-"""Check serializability by running the committed transactions one at a time, in the log's order.
+"""Check serializability by running the committed transactions one at a time, in log order.
 
-Each transaction is run from its input, with the app's own request builders or flow function and
-its services' handlers. The run must reproduce what really happened:
+Each transaction is run from its input, using the app's own request builders, flow functions and
+handlers. The run must reproduce what really happened:
 
 - every step's request and result, and a flow's return value;
 - every snapshot, at its position;
@@ -55,7 +55,10 @@ _NOT_REFUSALS: Final = frozenset({*ErrorCode, SIMULATED_DECLINE})
 
 
 class QueryAnswer(NamedTuple):
-    """One query of a snapshot, as plain data; a refusal has its `code` and no answer."""
+    """One query of a snapshot and its answer, as plain data.
+
+    A refused query has a `code` instead of an answer.
+    """
 
     service: str
     query: str
@@ -72,7 +75,11 @@ class TakenSnapshot(NamedTuple):
 
 
 class ReplayDifference(NamedTuple):
-    """`kind` is result, refusal, snapshot or state; `about` is a transaction, position or key."""
+    """A difference between the replay and the real run.
+
+    `kind` is "result", "refusal", "snapshot" or "state". `about` names the transaction, position or
+    key that differs.
+    """
 
     kind: str
     about: str
@@ -81,7 +88,7 @@ class ReplayDifference(NamedTuple):
 
 @dataclass(slots=True)
 class Replayed:
-    """The result of a replay; if it could not go on, `stopped` says why."""
+    """The result of a replay. If the replay could not finish, `stopped` gives the reason."""
 
     differences: list[ReplayDifference] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
@@ -98,12 +105,14 @@ def replay_serially(
     services: Collection[str] | None = None,
     refusing: Collection[str] | None = None,
 ) -> Replayed:
-    """Replay a log from empty states, stopping at the first wrong result since it taints the rest.
+    """Replay a log, starting from empty states.
+
+    The replay stops at the first wrong result, because all later states would be unreliable.
 
     Args:
         app: The app that defines the sagas and services.
-        records: Yields the whole log in order. It is called twice.
-        rows_of: Returns the rows of the given transactions from all ledgers.
+        records: A function that yields the whole log in order. It is called twice.
+        rows_of: A function that returns the rows of the given transactions from all ledgers.
         states: The final states to compare. Omit them if a commit may not have been applied yet.
         snapshots: The snapshots to check. Queries at services that are not replayed are skipped.
         services: The services to replay, by default the serializable ones. A compensating service
@@ -125,7 +134,7 @@ def replay_serially(
 
 
 class _StopError(Exception):
-    """The state after this point is unknown."""
+    """Stops a replay because the state is unknown from this point on."""
 
 
 @dataclass(slots=True)
@@ -133,11 +142,12 @@ class _Logged:
     begun: Begun
     flow_records: list[Staged | Woken | Signalled] = field(default_factory=list)
     decided: Decided | None = None
-    # The position of its Begun or last Woken record, after which its locking steps may have run.
+    # The position of the transaction's Begun or last Woken record. Its locking steps ran after this
+    # position.
     since: int = 0
     rows: Mapping[str, LedgerRow] = field(default_factory=dict)
-    # For a refusal that has not been reproduced yet, the last attempt. It stays valid until the
-    # values that it read change.
+    # The last attempt to reproduce a refusal, if none has succeeded yet. The attempt stays valid
+    # until the values that it read change.
     attempt: _Attempt | None = None
 
 
@@ -259,7 +269,7 @@ class _Replay:
                 waiting.attempt = None
 
     def _attempts(self, logged: _Logged) -> Iterator[_Attempt]:
-        """Run a transaction in each order of its parallel steps that can make a difference."""
+        """Run a transaction once for each relevant ordering of its parallel steps."""
         begun = logged.begun
         try:
             saga = self._app.saga(begun.saga, begun.version)
@@ -310,12 +320,15 @@ class _Replay:
 
 
 class _Attempt:
-    """One run of a transaction on top of the current states, which it does not change.
+    """One run of a transaction that reads the current states but does not change them.
 
-    If the attempt does not match the real outcome, `matches` is false and `problem` says why.
-    `lacks_rows` is set if it needed a result that is neither replayed nor in a ledger. `choices`
-    records the index taken and the number of options wherever several steps could run next, and
-    `has_conflict` says whether their order may matter.
+    Attributes:
+        matches: whether the attempt matches the real outcome.
+        problem: the reason for a mismatch.
+        lacks_rows: whether the attempt needed a result that is neither replayed nor in a ledger.
+        choices: the chosen index and the number of options, for each point at which several steps
+            could run next.
+        has_conflict: whether the order of those steps may matter.
     """
 
     def __init__(
@@ -360,7 +373,7 @@ class _Attempt:
         results: dict[str, Any] = {}
         waiting = list(saga.prepares)
         while ready := [step for step in waiting if results.keys() >= set(step.after)]:
-            # A step needs no choice if nothing else can run before it at its service.
+            # No choice is needed for a step if no other step can run before it at the same service.
             alone = [
                 step
                 for step in ready
@@ -409,7 +422,7 @@ class _Attempt:
             raise _EndError(f"a serial run aborts with {following.code}: {following.message}")
 
     def _drive(self, flow: Flow, data: Any) -> Next:
-        """Run a flow until it ends, or proposes a stage that differs from the logged one."""
+        """Run a flow until it ends, or until it proposes a stage that differs from the log."""
         begun, logged = self._logged.begun, self._flow_records
         stages: list[Staged] = []
         while True:
@@ -425,7 +438,7 @@ class _Attempt:
             is_new_wait = isinstance(following, Sleep) and len(run.stages) > len(stages)
             if not (is_new_wait and self._is_logged(run.stages[-1])):
                 return following
-            # The function may have modified its input.
+            # Have the input decoded again, because the flow's function may have modified it.
             stages, data = run.stages, None
 
     def _is_logged(self, stage: Staged | None) -> bool:
@@ -507,7 +520,7 @@ class _Attempt:
                 return StepAnswer(call.step, code=result.code, message=result.message)
             if isinstance(result, NotYet):
                 raise _EndError(f"in a serial run step {call.step} waits: {result.reason}")
-            # Encoding may read the state too.
+            # Encode in the handler's context, because encoding a result may read the state too.
             encoded, decoded = context.run(operation.encode_result, result)
             if operation.commit is not None:
                 context.run(operation.commit, state, request, decoded)

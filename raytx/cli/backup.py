@@ -116,8 +116,8 @@ def copy(
 ) -> None:
     """Copy a stopped deployment from a directory into PostgreSQL, or back.
 
-    Both are audited and compared row by row. Open transactions continue when the copy starts.
-    The tables of a SqlService are not copied.
+    The source and the copy are audited, and compared row by row. Open transactions continue when a
+    deployment starts on the copy. The tables of a SqlService are not copied.
 
     Example: raytx copy orders postgresql://shop@db/orders
     """

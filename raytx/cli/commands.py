@@ -51,8 +51,8 @@ def build_cli(default_app: str) -> typer.Typer:
     ) -> None:
         context.obj = default_app
         redact_user_lines()
-        # Apps are usually in the working directory, which is not on an installed script's import
-        # path.
+        # Add the working directory to the import path. Apps usually live there, but Python does not
+        # add it for an installed script.
         if str(Path.cwd()) not in sys.path:
             sys.path.append(str(Path.cwd()))
 

@@ -60,6 +60,6 @@ def _cluster_of(place: Place) -> str:
     try:
         record = place.running()
     except RaytxError:
-        # Another check reports this error.
+        # Ignore the error here, because another check reports it.
         return ""
     return record.address if record is not None and record.on_cluster else ""

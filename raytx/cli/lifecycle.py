@@ -108,9 +108,10 @@ def up(
 
 
 def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) -> Settings:
-    """Combine the `last` run's settings, `chosen` options (None = not given) and `--set` values.
+    """Combine the settings of the `last` run with the `chosen` options and `--set` values.
 
-    An assignment is `NAME=VALUE` with JSON or text. Errors are E_CONFIG and name the setting.
+    An option that was not given is None in `chosen`. A `--set` value has the form `NAME=VALUE`,
+    where the value is JSON or text. Errors are E_CONFIG and name the setting.
     """
     values = last | {name: value for name, value in chosen.items() if value is not None}
     for assignment in assignments:
@@ -138,8 +139,8 @@ def reload(
 ) -> None:
     """Restart the deployment with the app's current code.
 
-    Open transactions continue, and clients wait. Code that cannot be imported, or that would change
-    an open transaction, is refused; the old code then keeps running.
+    Open transactions continue, and clients wait. The new code is refused if it cannot be imported
+    or would change an open transaction. In that case the old code keeps running.
 
     Example: raytx reload --data orders
     """
@@ -181,9 +182,9 @@ def down(
     """Stop the deployment on a data directory, and keep its data.
 
     Open transactions continue at the next start. With --drain, the command exits 1 if any
-    transaction that is neither parked nor sleeping is still open after the timeout. A deployment
-    that programs started for themselves is not stopped, because it exits with the last of those
-    programs; the error names their pids.
+    transaction that is neither parked nor sleeping is still open after the timeout. The command
+    refuses to stop a deployment that programs started for themselves, and lists the pids of those
+    programs. Such a deployment exits with the last program that uses it.
 
     Example: raytx down --drain --timeout 60
     """

@@ -18,7 +18,7 @@ from raytx.loadgen.workloads.retail import parse_lines
 
 
 class PlainFlags(TyperGroup):
-    """A root command that hides the type of flags, since `<bool>` suggests they take a value."""
+    """A root command whose help omits `<bool>`, which would suggest that a flag takes a value."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         _hide_flag_types(self, ctx)

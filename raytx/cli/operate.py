@@ -1,4 +1,4 @@
-"""Operator actions `retry`, `cancel`, `resolve`, `pause` and `resume`, and `acts` to list them."""
+"""The commands `retry`, `cancel`, `resolve`, `pause` and `resume`, and their list, `acts`."""
 
 import getpass
 import os
@@ -145,7 +145,8 @@ def resolve(
 ) -> None:
     """Mark a parked step as done after you have committed it or rolled it back by hand.
 
-    Only a step of a decided transaction can be resolved; exit 1 if it is refused.
+    Only a step of a decided transaction can be resolved. The command exits 1 if the resolution is
+    refused.
 
     Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
     """
@@ -224,7 +225,7 @@ def default_operator() -> str:
 
 
 def exit_code(results: list[Any]) -> int:
-    """Return the exit code of the worst result: unknown, then refused, then done."""
+    """Return the exit code for the worst result, where unknown is worse than refused."""
     done = {str(one.done) for one in results}
     return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
 
@@ -255,7 +256,10 @@ def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection
 
 
 def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
-    """Ask for confirmation and return the confirmed ids, so that later matches are left alone."""
+    """Ask for confirmation, and return the ids of the confirmed transactions.
+
+    Acting on these ids leaves alone any transaction that starts to match the filter later.
+    """
     if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
         raise invalid_input(
             "not confirmed, so nothing was changed (--dry-run lists the transactions)"

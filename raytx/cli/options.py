@@ -90,7 +90,7 @@ TransactionId = Annotated[
 
 
 def option(metavar: str, about: str) -> Any:
-    """Declare an option whose value the help calls `metavar`."""
+    """Declare an option whose value is shown as `metavar` in the help."""
     return typer.Option(metavar=metavar, help=about)
 
 
@@ -137,7 +137,7 @@ class Filters:
         return [f"--{name.replace('_', '-')}" for name in names]
 
     def query(self, **more: Any) -> TransactionQuery:
-        """Build the query; prints a note if a time read as UTC may have been meant as local."""
+        """Build the query. Print a note if a time was read as UTC but may be meant as local."""
         if self.until is not None and self.older_than is not None:
             raise invalid_input(
                 "--until and --older-than both set the latest start time: use only one of them"
@@ -184,7 +184,7 @@ def as_command(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
-    """Return `--working-dir` (or ""), rejecting it if the deployment cannot use it."""
+    """Return `--working-dir` or "", and raise if the deployment cannot use the directory."""
     if working_dir and not on_cluster:
         raise invalid_input(
             "--working-dir: only a deployment with --address and a postgresql:// URL uses it; "
@@ -194,7 +194,7 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
 
 
 def app_path(place: Place, chosen: str | None, default: str) -> str:
-    """Return the app's import path: the chosen one, the last deployed, or the default."""
+    """Return the import path of the chosen app, or else of the last deployed or default app."""
     record = None if chosen or not place.path.is_dir() else place.record()
     return chosen or (record.app if record else default)
 

@@ -37,8 +37,8 @@ EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
 _COMMAND = re.compile(r"`(raytx (?!test\b)[a-z]+(?:(?! --data)[^`])*)`")
 # Output to a pipe is wrapped only at this width, which exceeds that of any terminal.
 PIPE_WIDTH = 200
-# Narrow tables show the start of an id: its time and partition, which few transactions share.
-# Every command accepts such a prefix.
+# Narrow tables show only this many characters of an id. They encode the time and partition, which
+# few transactions share. Every command accepts such a prefix.
 ID_CHARS = 14
 
 
@@ -158,7 +158,7 @@ def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
 
 @dataclass(frozen=True)
 class ReasonLines:
-    """A table whose last column, the reason, moves below its row if it does not fit beside it.
+    """A table that prints a row's reason below the row if the last column is too narrow.
 
     `styles` apply to the first cell of each row, and `right` is the index of a right-aligned
     column.

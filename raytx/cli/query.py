@@ -35,7 +35,7 @@ def query(
     """Run a query at a service and print the answer.
 
     Several queries are read as one snapshot, which shows each transaction completely or not at all.
-    Their answers are named SERVICE.NAME; the command exits 1 if any of them refuses.
+    The answers are named SERVICE.NAME. The command exits 1 if any query is refused.
 
     Example: raytx query payment balance '{"account": "13047"}'
     """

@@ -74,8 +74,8 @@ def show(
 ) -> None:
     """Show the timeline of one transaction, and the traceback if a service's code raised.
 
-    For a flow, it also shows the waits, the events received and the returned value. The deployment
-    need not be running, except to show who waits for which lock.
+    For a flow, the command also shows the waits, the events received and the returned value. The
+    deployment need not be running, but lock waits are shown only while it runs.
 
     Example: raytx show 01a20528b877ed0000000100000003e2
     """
@@ -242,8 +242,8 @@ class Waterfall:
         yield self._bars(min(max(room, BAR_MIN), BAR_MAX), plain=plain)
 
     def _bars(self, width: int, *, plain: bool) -> RenderableType:
-        # Every phase gets at least one column however short it was, so reserve room for the last
-        # phases.
+        # Reserve room for the last phases, because every phase gets at least one column, however
+        # short it was.
         scale = Scale(self._times, width - 4)
         end = format_duration(max(self._times) - self._view.began_ms)
         table = Table(box=None, pad_edge=False, header_style="bold")
@@ -262,7 +262,7 @@ class Waterfall:
         return Group(table, self._legend(compressed=scale.compressed, plain=plain))
 
     def _marks(self, scale: Scale, width: int) -> Text:
-        """Mark the decision and the end; if they are close, the first label moves to the left."""
+        """Mark the decision and the end. If the marks are close, the first label moves left."""
         decision = self._view.decision
         decided, ended = (
             scale.column(at_ms) if at_ms else None

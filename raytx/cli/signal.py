@@ -41,8 +41,9 @@ def signal(
 ) -> None:
     """Send an event to a flow, such as an approval.
 
-    The first event of a name and item wins, and sending the same one again succeeds. The command
-    returns once the event is durable; `raytx watch ID` shows what the flow does with it.
+    Only the first event with a given name and item counts, but sending the same event again
+    succeeds. The command returns once the event is durable. Use `raytx watch ID` to see how the
+    flow reacts.
 
     Example: raytx signal order-17 approval '{"approved": true}'
     """
@@ -71,6 +72,6 @@ def signal(
 
 
 def _find(place: Place, text: str) -> StoredTransaction | None:
-    """Return the transaction for an id or key, or None if the key may yet be submitted."""
+    """Return the transaction with an id or key, or None if the log has no match yet."""
     with open_log(place) as log:
         return log.stored(log.identify(text, "ID")) if log.named(text) else None

@@ -104,7 +104,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
 
 
 def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
-    """Drop a status's lock waits, whose keys are not redacted yet."""
+    """Remove the lock waits from a status, because their keys are not redacted yet."""
     return {name: value for name, value in actor.items() if name != "lock_waits"}
 
 

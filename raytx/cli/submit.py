@@ -56,10 +56,10 @@ from raytx.orchestrator.values.json_documents import (
 )
 from raytx.orchestrator.values.redaction import redact
 
-# This is a quarter of one shard's capacity. Only this many transactions of a long file are held in
-# memory.
+# The limit is a quarter of one shard's capacity. It also bounds how many transactions of a long
+# file are held in memory.
 IN_FLIGHT_MAX = 1_024
-# How long a submit waits for capacity while other clients keep the deployment full.
+# How long a submit waits for capacity while other clients keep the deployment at its limit.
 WAIT_MS = 24 * 3_600_000
 _PROGRESS_EVERY = 100
 _DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
@@ -109,8 +109,8 @@ def submit(
 ) -> None:
     """Submit the transactions of a file and print their outcomes; exit 1 if any aborted.
 
-    An object is either {saga, input, key?, deadline_ms?} or the input alone. The whole file is
-    checked first: if anything in it is wrong, nothing is submitted.
+    Each object in the file is either {saga, input, key?, deadline_ms?} or the input alone. The
+    whole file is checked first, and nothing is submitted if the file has an error.
 
     A flow that waits for an event or a distant timer is reported as sleeping (exit 3), and goes
     on without this command.
@@ -207,7 +207,7 @@ def _progress(
     except IndefiniteError as error:
         if error.code != ErrorCode.PENDING or handle.last_wait is None:
             raise
-    # The last poll may be seconds old.
+    # Ask again, because the last poll may be seconds old.
     return handle.waiting().answer(_RECHECK_S) or handle.outcome(0)
 
 
@@ -267,7 +267,7 @@ def _check(
 
 @contextmanager
 def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
-    """Return a function that checks whether a key is in the log, which it opens on first use."""
+    """Return a function that checks whether a key is in the log. The log is opened lazily."""
     with ExitStack() as stack:
         log = cache(lambda: stack.enter_context(open_log(place_at(client.deployment.data_dir))))
         yield lambda key: log().by_key(key) is not None
@@ -275,7 +275,7 @@ def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
 
 @contextmanager
 def _open_twice(file: Path) -> Iterator[IO[bytes]]:
-    """Open a file so that it can be read twice; a pipe is copied, and an archive decompressed."""
+    """Open a file so that it can be read twice, by copying a pipe or unpacking an archive."""
     with ExitStack() as stack:
         try:
             source = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
@@ -327,8 +327,9 @@ def read_submissions(
 ) -> Iterator[Submission]:
     """Yield the checked transactions of a file; errors name the line.
 
-    An object is either `{saga, input, key?, deadline_ms?}` or the input alone, which is for `saga`
-    or else the app's first saga. A key that looks like another one is refused unless it `is_known`.
+    Each object is either `{saga, input, key?, deadline_ms?}` or the input alone. A bare input is
+    meant for `saga`, or for the app's first saga if `saga` is not given. A key that could be
+    mistaken for another key is refused, unless `is_known` returns true for it.
     """
     default = saga or app.sagas[0].name
     for line, value in read_documents(stream):
@@ -362,7 +363,8 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
             f"{saga.name}: {spelling.hint(error, found.input) or describe(error)}"
         ) from None
     except TypeError as error:
-        # One of the app's validators raised this. `Saga.encode_input` treats it the same way.
+        # One of the app's validators raised this error. Report it as invalid input, as
+        # `Saga.encode_input` does.
         raise invalid_input(f"{saga.name}: TypeError: {error}") from None
     return found
 
@@ -378,7 +380,7 @@ def _check_input(saga: Saga, data: dict[str, Any]) -> None:
 
 
 def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
-    """Reject saga, key or deadline inside a bare input, whose model might silently ignore them."""
+    """Reject a bare input that has a saga, key or deadline, which its model might ignore."""
     if model.model_config.get("extra") == "allow":
         return
     meant = dict(spelling.near_misses(model, value, MEMBERS))
@@ -431,7 +433,10 @@ def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 class Outcomes:
-    """Counts and prints outcomes in bounded memory; `keep_all` spools them for `--json`."""
+    """Counts and prints outcomes in bounded memory.
+
+    With `keep_all`, every outcome is also spooled for `--json`.
+    """
 
     def __init__(self, *, keep_all: bool) -> None:
         self._stack = ExitStack()

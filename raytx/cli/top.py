@@ -129,7 +129,7 @@ def top(
 
 
 class StatusReader:
-    """Reads a deployment's statuses repeatedly, following it across restarts."""
+    """Reads a deployment's statuses repeatedly, even across restarts of the deployment."""
 
     def __init__(self, data: Path, timeout_s: float) -> None:
         self.place, self._timeout_s = place_at(data), timeout_s

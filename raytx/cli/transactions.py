@@ -51,7 +51,8 @@ def list_transactions(
 
     The key column has the business key or, if there is none, the idempotency key.
 
-    A flow that waits for an event or a timer is shown as sleeping. Its --state is preparing.
+    A flow that waits for an event or a timer is shown as sleeping. To select such a flow with
+    --state, use the state preparing.
 
     Example: raytx list --state aborted --service payment --since 15m
     """
@@ -144,9 +145,9 @@ def watch(
 ) -> None:
     """Follow transactions live. The deployment need not be running.
 
-    With an ID, the command exits when the transaction ends: 0 if it committed, 1 if it aborted, and
-    3 if it is still undecided. Without an ID, it follows every transaction that matches the filters
-    until Ctrl-C. With --json, each line is one object.
+    With an ID, the command exits when the transaction ends. The exit code is 0 if the transaction
+    committed, 1 if it aborted, and 3 if it is still undecided. Without an ID, the command follows
+    every transaction that matches the filters until Ctrl-C. With --json, each line is one object.
 
     Example: raytx watch --saga place_order --state aborted
     """

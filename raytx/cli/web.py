@@ -190,8 +190,8 @@ def _run_console(place: Place, app: str, access: Access, server: WebServer) -> N
     from raytx.console.site import build_site  # noqa: PLC0415
 
     queries, connection = Queries(place, app), ConsoleConnection(place)
-    # Import the app before the connection does, so that the pages know which run of the deployment
-    # it came from.
+    # Import the app before the connection can import it, so that the pages know which run of the
+    # deployment the imported code belongs to.
     queries.deployed()
     site = build_site(queries, connection, access)
     connection.start()
@@ -225,8 +225,8 @@ def serve(
 ) -> None:
     """Accept transactions over HTTP; the page /docs describes the API.
 
-    The server uses the deployment that is running on the data directory. If there is none, it
-    starts one and keeps it running while it serves.
+    The server uses the deployment that is running on the data directory. If no deployment is
+    running, the server starts one and keeps it running until the server exits.
 
     Example: raytx serve --data orders --port 8400
     """
@@ -275,7 +275,7 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
 
 
 def _token(file: Path | None, host: str) -> str | None:
-    """Return the token that requests need. Only a loopback address may be served without one."""
+    """Return the token that requests need. The token is optional only on a loopback address."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
     if token is None and not is_loopback(host):
         raise config_error(
@@ -389,7 +389,9 @@ def run_server(
 
 
 def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
-    """Return how many connections to serve and to accept; the excess is answered with 503.
+    """Return how many connections to serve, and how many to accept.
+
+    A connection that is accepted but not served gets a 503.
 
     The open-file limit is first raised as far as permitted.
     """
@@ -411,7 +413,10 @@ def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
 
 
 def _bounded_protocol(sockets_max: int) -> Any:
-    """Limit accepted connections. Uvicorn's own limit answers 503 but still accepts them all."""
+    """Limit the number of accepted connections.
+
+    Uvicorn's own limit answers excess connections with 503, but still accepts all of them.
+    """
     from uvicorn.protocols.http.auto import AutoHTTPProtocol  # noqa: PLC0415 - an extra
 
     class BoundedProtocol(AutoHTTPProtocol):  # type: ignore[misc, valid-type]

@@ -64,7 +64,10 @@ class ConsoleAction(NamedTuple):
 
 
 class ActionReport(NamedTuple):
-    """The value or error of an action; a `definite` error means that nothing was changed."""
+    """The value or the error that an action returned.
+
+    A `definite` error means that nothing was changed.
+    """
 
     action: ConsoleAction
     who: str
@@ -97,7 +100,7 @@ class ActionPages:
         return self._confirmation(request, _action_of(query, ids), more=more)
 
     def act(self, request: Request) -> Response:
-        """Run an action and redirect to its result, so that a reload does not repeat it."""
+        """Run an action and redirect to its result, so that a reload does not repeat the action."""
         form: QueryParams = request.state.form
         action = _action_of(form, form.getlist("id"))
         reason = " ".join(form.get("reason", "").split())

@@ -1,4 +1,4 @@
-"""The console's connection to the deployment: a thread that samples it, and operator actions."""
+"""The console's connection to the deployment, used to sample statuses and send actions."""
 
 import threading
 import time
@@ -20,7 +20,7 @@ from raytx.orchestrator.user_code import describe_failure
 SAMPLE_S = 1.0
 # How long a sample waits for the slowest actor.
 STATUS_S_MAX = 3.0
-# The delay after a failed attempt to attach, which may have imported the app.
+# The delay after a failed attempt to attach. It is long because each attempt may import the app.
 RETRY_S = 5.0
 # A sample older than this is considered stale.
 SAMPLE_AGE_MS_MAX = 10_000
@@ -35,7 +35,7 @@ class ConnectionState(StrEnum):
 
 
 class ConnectionStatus(NamedTuple):
-    """The state, when it began (Unix ms), and the reason if the console is not attached."""
+    """The connection's state, its start time (Unix ms), and the reason for any disconnection."""
 
     state: ConnectionState
     since_ms: int
@@ -43,7 +43,10 @@ class ConnectionStatus(NamedTuple):
 
 
 class ConsoleConnection:
-    """Follows a deployment across stops and reloads; thread-safe, and only actions block."""
+    """Stays connected to a deployment across its stops and reloads.
+
+    All methods are thread-safe. Only the methods that send an action can block.
+    """
 
     def __init__(self, place: Place) -> None:
         self.status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), "")
@@ -109,8 +112,8 @@ class ConsoleConnection:
                 delay_s = RETRY_S
 
     def _sample(self) -> None:
-        # `serves` does not block on an unavailable database, so the actors can still be asked to
-        # report the outage.
+        # Use `serves`, because it does not block while the database is unavailable. The actors can
+        # then still be asked for their statuses, which report the outage.
         if self._deployment is None or not self._deployment.serves():
             self._attach()
         if self._deployment is not None:

@@ -67,7 +67,7 @@ class Field(NamedTuple):
     has_default: bool
 
     def read(self, text: str) -> dict[str, Any]:
-        """Return the field's entry in the body, or nothing if it was left untouched or empty."""
+        """Return this field's entry for the event body; empty for an untouched or blank input."""
         if self.has_default and text == self.default:
             return {}
         if not text.strip() and self.is_nullable:
@@ -75,15 +75,15 @@ class Field(NamedTuple):
         if not text.strip() and not self.may_be_empty:
             return {}
         if self.kind in ("choice", "number"):
-            # Pass text that is not JSON to the model unchanged, so that the model's error says what
-            # it expects.
+            # If the text is not JSON, pass it to the model unchanged, so that the model's error
+            # names the expected type.
             with suppress(DefiniteError):
                 return {self.name: read_document(text.encode())}
         return {self.name: text}
 
 
 def event_page(site: Site, request: Request) -> Response:
-    """Show the form, or send the event and redirect, so that a reload does not repeat it."""
+    """Show the form, or send the event and redirect so that a reload does not resend it."""
     stored = site.queries.stored(request.path_params["transaction"])
     event, records = _event_of(site, stored, request.path_params["event"]), stored.flow
     assert records is not None
@@ -141,10 +141,10 @@ def _event_of(site: Site, stored: StoredTransaction, name: str) -> Event[Any]:
 
 
 def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int | None:
-    """Return the wait that the form answers, or None if the event is sent ahead of its wait.
+    """Return the stage of the wait that the form answers, or None for an early event.
 
-    The form names a stage instead of an item. The item may be redacted on the page, and an old form
-    must not answer a later wait that the operator has not seen.
+    The form names a stage instead of an item for two reasons. The item may be redacted on the page,
+    and an old form must not answer a later wait that the operator has not seen.
     """
     waits = {
         str(one.number): one.number
@@ -230,7 +230,7 @@ def _choices(option: Schema) -> dict[str, str]:
 
 
 def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool) -> Field | None:
-    """Build the input for a field, or return None if one input cannot express all its types."""
+    """Build the HTML input for a field; return None if no single input fits the field's types."""
     typed = [one for one in options if one.get("type") != "null"]
     choices = {value: label for one in typed for value, label in _choices(one).items()}
     is_flat = all(one.get("type") in _SCALARS or _choices(one) for one in typed)
@@ -256,7 +256,7 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
         about=part.get("description", ""),
         kind=kind,
         choices=choices,
-        # A browser removes line breaks from an input.
+        # Replace line breaks with spaces, because a browser would remove them from an input.
         default="" if default is None or kind == "secret" else re.sub("[\r\n]+", " ", shown),
         placeholder=_EXAMPLES.get(form, ""),
         is_nullable=is_nullable and (is_required or kind != "secret"),
@@ -275,8 +275,8 @@ def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
         return [_skeleton(items, schema, levels - 1)] if items else []
     if option.get("type") == "object" or part is schema:
         properties = option.get("properties", {}) if levels else {}
-        # Omit optional fields so that they keep their defaults, but include constants, which may
-        # select a model.
+        # Omit optional fields so that they keep their defaults. Include constants, because a
+        # constant may determine which model applies.
         return {
             name: _skeleton(one, schema, levels - 1)
             for name, one in properties.items()

@@ -52,8 +52,8 @@ _PAGES = {
     "unfinished": "/transactions?state=open&sleeping=no",
     "paused": "/acts",
 }
-# These rules still apply while the deployment is down. The others do not, since a lack of progress
-# is then normal.
+# These rules still apply while the deployment is down. The other rules do not, because a stopped
+# deployment is not expected to make progress.
 _RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
 _NUMBERS = re.compile(r"\d+")
 WAITERS_MAX = 50
@@ -85,7 +85,7 @@ class Site:
     def render(
         self, request: Request, template: str, status_code: int = 200, **context: Any
     ) -> Response:
-        """Render a page, or only its live part if the page's script is asking."""
+        """Render a page, or only its live part if the request comes from the page's script."""
         now_ms, zone_name = self.now_ms(), self.zone_name(request)
         zone = zone_of(zone_name)
         values = {
@@ -158,7 +158,7 @@ def transactions(site: Site, request: Request) -> Response:
         "transactions.html",
         filters=filters,
         # Keep the time zone in the URL, so that the entered times mean the same to anyone who opens
-        # it.
+        # the link.
         filter_zone=(filters.zone or "UTC") if has_times else site.zone_name(request),
         found=found[: filters.limit],
         more=len(found) > filters.limit,
@@ -270,7 +270,10 @@ def _overview_metrics(window: MetricsWindow) -> dict[str, tuple[str, str]]:
 def saga_metrics(
     recent: MetricsWindow, since_start: MetricsWindow, sagas: Iterable[str]
 ) -> dict[str, tuple[dict[str, str], str]]:
-    """Return each saga's cells and its most frequent abort code; `sagas` are always listed."""
+    """Return the table cells and the most frequent abort code of each saga.
+
+    The sagas in `sagas` are listed even if they have no transactions.
+    """
     names = sorted({*sagas, *since_start.totals("transactions", "saga")})
     rows, recents = {}, recent.shards.by("saga", names)
     for name, whole in since_start.by("saga", names).items():
@@ -326,8 +329,8 @@ def _log_metrics(own: MetricsWindow) -> dict[str, str]:
 class Alert(NamedTuple):
     """A problem on the overview.
 
-    `name` identifies it across refreshes. `since_ms` is its start if `exact`, and otherwise the
-    time when this console first saw it.
+    `name` identifies the alert across refreshes. If `exact` is true, `since_ms` is the time when
+    the problem began. Otherwise it is the time when this console first saw the problem.
     """
 
     name: str
@@ -392,7 +395,7 @@ def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Aler
 
 
 def _began_ms(rule: str, what: str, observed: Observed) -> int:
-    """Return the time at which a problem began, or 0 if that is not stored."""
+    """Return the time at which a problem began, or 0 if that time is not stored."""
     if rule == "breakers":
         report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
         return int(report.get("since_ms") or 0)

@@ -34,7 +34,8 @@ ACTION_STATES = {
     "cancel": ("preparing",),
     "resolve": ("committing", "aborting"),
 }
-# The actions that apply to several transactions, with the filter that selects all their states.
+# The actions that can apply to many transactions at once. Each has the state filter that selects
+# all eligible transactions.
 BULK_ACTIONS = {"retry": "open", "cancel": "preparing"}
 
 
@@ -67,7 +68,7 @@ class Queries:
         return record is not None and record.run != self._app_run
 
     def deployed(self) -> Deployed:
-        """Return the app's names; the sagas are missing if the app cannot be imported."""
+        """Return the names that the app defines. The sagas are missing if the import fails."""
         try:
             app = self.app
         except DefiniteError:
@@ -147,7 +148,7 @@ def _redacted(one: TransactionSummary) -> TransactionSummary:
 
 
 class Filters(NamedTuple):
-    """The filters as typed; an empty one matches everything."""
+    """The filters as the user typed them. An empty filter matches everything."""
 
     state: str = ""
     saga: str = ""

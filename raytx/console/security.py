@@ -48,10 +48,12 @@ class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a f
 
 
 class AccessToken:
-    """The login secret, kept in a file (mode 0600) that is written when missing or on renewal.
+    """The login secret, which is kept in a file with mode 0600.
 
-    A token that `is_new` must be shown to the user. Raises E_DATA_DIR if the file is unusable or
-    readable by other users.
+    A new token is written if the file is missing or a renewal is requested.
+
+    If `is_new` is true, the caller must show the token to the user. Raises E_DATA_DIR if the file
+    is unusable or readable by other users.
     """
 
     def __init__(self, path: Path, *, renew: bool = False) -> None:
@@ -81,11 +83,12 @@ class Access:
     """The console's access rules.
 
     Args:
-        token: required at login; None disables the login.
+        token: the token that is required at login. None disables the login.
         any_address: accept every IP address as a host name, not only loopback addresses.
         over_tls: send the session cookie over TLS only.
-        cookie: browsers share cookies between the ports of a host, so each console needs its own.
-        secret: signs the cookies. A restart replaces it, which ends all sessions.
+        cookie: the name of the session cookie. Each console needs its own name, because browsers
+            share cookies between the ports of a host.
+        secret: the key that signs the cookies. A restart replaces the key, which ends all sessions.
     """
 
     token: AccessToken | None = None
@@ -105,8 +108,9 @@ class Access:
 class Guard:
     """An ASGI application that checks the host, session, login and forms of each request.
 
-    It sets `request.state.user` (the login name, or ""), `form_token` for the page's forms, `form`
-    (the validated fields of a POST) and `guard` (itself).
+    The guard sets four attributes of `request.state`. `user` is the login name, or "". `form_token`
+    is the token for the page's forms. `form` holds the validated fields of a POST. `guard` is the
+    guard itself.
     """
 
     def __init__(
@@ -146,7 +150,7 @@ class Guard:
         if "id" in request.session:
             self._ended_s[request.session["id"]] = now_s
         request.session.clear()
-        # The id doubles as the session's CSRF token, since no other site can read it.
+        # The id doubles as the session's CSRF token, since no other site can read the id.
         request.session.update(id=secrets.token_urlsafe(_TOKEN_BYTES), user=user)
 
     async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -161,7 +165,7 @@ class Guard:
         await (response or self._pages)(scope, receive, _with_headers(request, send))
 
     async def _check(self, request: Request) -> Response | None:
-        """Return the response to a request that must not reach the pages, or None."""
+        """Return a response if the request must not reach the pages, and None otherwise."""
         host = request.headers.get("host", "")
         if not self._access.is_host(host):
             raise RequestRefused(
@@ -174,8 +178,9 @@ class Guard:
             return None
         if "id" not in request.session or request.session["id"] in self._ended_s:
             if request.method == "GET" and request.headers.get("sec-fetch-site") == "cross-site":
-                # Browsers omit a SameSite=Strict cookie when following a link from another site, so
-                # a session may still exist. They send the cookie when the page reloads itself.
+                # The browser may still have a session, because it omits a SameSite=Strict cookie
+                # when following a link from another site. Have the page reload itself, so that the
+                # browser sends the cookie.
                 return HTMLResponse(_RELOAD_PAGE)
             self.start_session(request, "")
         request.state.user = request.session["user"]

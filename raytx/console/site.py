@@ -58,7 +58,7 @@ def _error_page(site: Site, request: Request, error: Exception) -> Response:
     values = {"status": status, "problem": problem, "remedy": remedy}
     values["code"] = error.code if isinstance(error, RaytxError) else ""
     if status == WRONG_HOST:
-        # A page of another site may be able to read the response.
+        # Show no data on the error page, because another site may be able to read this response.
         values["may_read"] = False
     response = site.render(request, "problem.html", status, **values)
     if isinstance(error, HTTPException):

@@ -25,7 +25,7 @@ HEALTH_CHECKS = {
     "health_check_timeout_ms": 2_000,
     "health_check_failure_threshold": 3,
 }
-# The recommended interval at which every node checks that the head still knows it.
+# The recommended interval at which every node checks that it is still registered with the head.
 SELF_CHECK, SELF_CHECK_MS = "raylet_liveness_self_check_interval_ms", 2_000
 RAY_DEFAULTS = {
     SELF_CHECK: 60_000,
@@ -64,7 +64,7 @@ def examine_cluster(place: Place, address: str) -> Iterator[Diagnosis]:
 
 
 def health_checks(settings: Mapping[str, Any]) -> Diagnosis:
-    """Check how long Ray takes to declare a silent node dead; orders wait that long."""
+    """Check how long Ray takes to declare a silent node dead, since orders wait that long."""
     period_ms, timeout_ms, failures = (int(settings[name]) for name in HEALTH_CHECKS)
     longest_s = failures * (period_ms + timeout_ms) / 1_000
     found = f"Ray notices a lost node after {failures * period_ms / 1_000:g} to {longest_s:g} s"
@@ -86,7 +86,10 @@ def fault_tolerance(settings: Mapping[str, Any]) -> Diagnosis:
 
 
 def self_check(settings: Mapping[str, Any]) -> Diagnosis:
-    """Check how long nodes take to notice a replaced head, judging by the head's own setting."""
+    """Check how long nodes take to notice that the head was replaced.
+
+    The check assumes that all nodes use the same setting as the head.
+    """
     longest_s = int(settings[SELF_CHECK]) / 1_000
     found = f"a node notices a new head within {longest_s:g} s"
     if longest_s <= NOTICE_S_WARN or settings["gcs_storage"] != "memory":

@@ -15,7 +15,7 @@ LAG_S_MAX, LAG_BYTES_MAX = 1.0, 16 << 20
 # Once a snapshot has been open for this many commits, updating a hot row takes ten times as long.
 SNAPSHOT_AGE_MAX = 20_000
 DEAD_ROWS_MAX = 100_000
-# This is enough for the log, a few services, their successors and some readers.
+# This many connections are enough for the log, a few services, their successors and some readers.
 FREE_CONNECTIONS_MIN = 20
 
 
@@ -25,7 +25,7 @@ def examine_database(data: Path | str) -> list[Diagnosis]:
     if url is None:
         return []
     try:
-        # This raises a helpful error if the driver is missing.
+        # Call this only for its helpful error if the PostgreSQL driver is missing.
         place_at(data)
         from raytx.orchestrator.storage.postgres.server_facts import read_facts  # noqa: PLC0415 - psycopg is an extra
 

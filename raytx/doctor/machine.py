@@ -37,12 +37,14 @@ PYTHON_MIN = (3, 11)
 RAY_MIN, RAY_BELOW = (2, 52), (2, 62)
 # This version has json_each built in, and supports partial indexes and WITHOUT ROWID tables.
 SQLITE_MIN = (3, 38, 0)
-# This covers the 24 MiB reserve of each database, the write-ahead logs and the log files.
+# The minimum free space. It covers the 24 MiB reserve of each database, the write-ahead logs and
+# the log files.
 FREE_BYTES_BAD = 256 << 20
 FREE_BYTES_WARN = 2 << 30
 FSYNC_MS_WARN = 20.0
 FSYNC_MS_BAD = 1_000.0
-# No disk completes a sync in 10 µs, so a faster sync was confirmed before the data was stored.
+# No disk completes a sync in 10 µs. If a sync is faster, the disk must have confirmed it before
+# storing the data.
 FSYNC_MS_UNREAL = 0.01
 OPEN_FILES_BAD = 256
 OPEN_FILES_WARN = 1_024
@@ -60,7 +62,7 @@ CLOCK_WATCH_S = 0.2
 
 
 def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Diagnosis]:
-    """Run every check; one that cannot run counts as bad.
+    """Run every check. A check that cannot run counts as failed.
 
     `with_ray` starts a Ray head, which takes seconds. `with_files` includes the checks for SQLite.
     """
@@ -131,7 +133,7 @@ def room(machine: Machine) -> Diagnosis:
 
 
 def fsync(machine: Machine) -> Diagnosis:
-    """Check that fsync works and how long it takes, since every transaction waits for it."""
+    """Check that fsync works, and time it, because every transaction waits for a sync."""
     report = partial(Diagnosis, "fsync")
     try:
         taken = machine.fsync_ms()
@@ -253,7 +255,7 @@ def sockets(machine: Machine) -> Diagnosis:
 
 
 def authentication(machine: Machine) -> Diagnosis:
-    """Check for a token: without one, anyone who reaches a cluster can run code on it."""
+    """Check that Ray requires a token. Otherwise anyone who can connect can run code."""
     address, mode = machine.variable("RAY_ADDRESS"), machine.variable("RAY_AUTH_MODE")
     if mode == "token" or not address:
         found = "by token" if mode else "a private head always asks for a token"
@@ -330,7 +332,7 @@ class Machine:
             return ""
 
     def imports(self, module: str) -> str:
-        """Return the reason why a module cannot be imported, or "" if it can."""
+        """Return the reason why a module cannot be imported, or "" if the import works."""
         try:
             importlib.import_module(module)
         except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer
@@ -395,7 +397,7 @@ class Machine:
         return [str(path) for path in paths if path.lstat().st_uid != os.geteuid()]
 
     def clock(self) -> tuple[float, float]:
-        """Return how far the wall clock ran ahead of the monotonic one, and the ms that passed."""
+        """Return how many ms the wall clock gained on the monotonic clock, and the ms elapsed."""
         wall_ns, mono_ns = time.time_ns(), time.monotonic_ns()
         time.sleep(self._watch_s)
         wall, mono = time.time_ns() - wall_ns, time.monotonic_ns() - mono_ns
@@ -405,7 +407,7 @@ class Machine:
         return time.time_ns() // 1_000_000
 
     def newest_ms(self) -> int | None:
-        """Return when a file of the data directory last changed, Unix ms; None without files."""
+        """Return the Unix ms of the last change to the data directory; None if it has no files."""
         return max((int(path.stat().st_mtime * 1_000) for path in self._files()), default=None)
 
     def open_files(self) -> int:
@@ -419,7 +421,7 @@ class Machine:
         return len(os.sched_getaffinity(0))
 
     def listens(self, port: int) -> str:
-        """Return why a loopback port cannot be bound, or "" if it can. Port 0 means any port."""
+        """Return why a loopback port cannot be bound, or "" on success. Port 0 means any port."""
         with socket.socket() as one:
             try:
                 one.bind(("127.0.0.1", port))
@@ -429,7 +431,7 @@ class Machine:
         return ""
 
     def resolves(self) -> str:
-        """Return why this host's name does not resolve, or "" if it does."""
+        """Return why this host's name does not resolve, or "" on success."""
         try:
             socket.getaddrinfo(socket.gethostname(), None)
         except OSError as error:

@@ -24,7 +24,10 @@ _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 
 class HttpAccess:
-    """Checks a request before anything else is read; see `create_app` for the arguments."""
+    """Checks that a request is allowed before its body is read.
+
+    See `create_app` for the arguments.
+    """
 
     def __init__(
         self, token: str | None, allowed_hosts: Iterable[str], allowed_origins: Iterable[str] = ()
@@ -65,7 +68,8 @@ class HttpAccess:
     def _check_origin(self, request: Request) -> None:
         """Refuse requests that a web site sends through a browser on this machine."""
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
-        # With DNS rebinding, another site's host name resolves to this server.
+        # Check the Host header, because DNS rebinding can make another site's host name resolve to
+        # this server.
         if not self._any_host and not self._is_own(host):
             problem = "this server has no token and does not accept that host name"
             remedy = "use the server's IP address, or allow the host name if it is correct"

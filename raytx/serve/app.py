@@ -71,8 +71,8 @@ POLL_S: Final = 0.02
 RECHECK_S: Final = 0.25
 # How long a request waits for the deployment, on top of the wait that the caller asked for.
 ANSWER_S_MAX: Final = 10.0
-# Requests mostly wait for their outcomes: with Ray Serve's default of 5, five slow transactions
-# would block a replica.
+# Ray Serve's default of 5 is too low, because requests spend most of their time waiting for
+# outcomes. Five slow transactions would block a replica.
 ONGOING_REQUESTS_MAX = 1_000
 # The sender that is recorded for events that arrive through this API.
 SENDER: Final = "HTTP API"
@@ -92,19 +92,20 @@ def create_app(
     """Create a deployment's HTTP API as an ASGI application that you can run or mount.
 
     Args:
-        client: a client of the deployment, which the caller must close.
+        client: a client of the deployment. The caller is responsible for closing the client.
         token: the bearer token that every request must have, at least 32 characters long. Without a
             token, the API answers only requests addressed to a loopback address or to one of
-            `allowed_hosts`. That keeps out web sites, but you need a token if other machines can
-            reach the server.
+            `allowed_hosts`. This host check keeps out web sites, but you need a token if other
+            machines can reach the server.
         allowed_hosts: other host names that need no token; "*" allows any name.
         webhooks: the URL that receives the outcomes of each saga, by saga name; "*" stands for all
             other sagas. Webhooks are sent during the application's lifespan.
-        webhook_secret: the webhooks' signing key: `whsec_` and at least 24 random bytes in base64.
+        webhook_secret: the key that signs the webhooks. It consists of `whsec_` followed by at
+            least 24 random bytes in base64.
         allowed_origins: web sites whose pages may call the API (CORS), such as
             "https://shop.example"; "*" allows any site and requires a token.
         path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
-            strip it or keep it.
+            either strip the prefix or keep it.
 
     Raises:
         DefiniteError: E_CONFIG if the token, a URL, the secret, an origin or the prefix is invalid.
@@ -127,9 +128,9 @@ def ray_serve_app(
 ) -> Any:
     """Wrap the HTTP API as a Ray Serve application, for `serve.run` or `serve run`.
 
-    Every replica connects to the deployment by itself. With a data directory, it must run on a
-    machine that has the directory. One replica sends the webhooks. The arguments that are not
-    described here are those of `create_app`.
+    Every replica connects to the deployment by itself. If `data` is a directory, every replica must
+    run on a machine that has the directory. One replica sends the webhooks. For the arguments that
+    are not described here, see `create_app`.
 
     Args:
         data: the data directory, or a PostgreSQL URL.
@@ -138,7 +139,7 @@ def ray_serve_app(
             `max_ongoing_requests` is 1,000 unless it is given here.
 
     Raises:
-        DefiniteError: E_CONFIG: Ray Serve is not installed.
+        DefiniteError: E_CONFIG if Ray Serve is not installed.
     """
     try:
         from ray import serve  # noqa: PLC0415 - an extra of Ray
@@ -146,8 +147,8 @@ def ray_serve_app(
         raise config_error(
             f"Ray Serve is not installed ({error}): pip install 'ray[serve]'"
         ) from None
-    # Pass a URL on unchanged: a replica may run on another machine, which lacks the URL's local
-    # directory.
+    # Pass a URL on unchanged, because a replica may run on another machine, where the local
+    # directory for that URL does not exist.
     location = str(data if is_url(data) else named_directory(data))
     hosts, origins = list(allowed_hosts), list(allowed_origins)
 
@@ -162,7 +163,7 @@ def ray_serve_app(
         )
 
     class Raytx:
-        """Replaced by the application that `build` makes in each replica."""
+        """A placeholder, which each replica replaces with the application from `build`."""
 
     options = {"max_ongoing_requests": ONGOING_REQUESTS_MAX, **(deployment or {})}
     return serve.deployment(**options)(serve.ingress(build)(Raytx)).bind()
@@ -175,7 +176,8 @@ class _Wait(NamedTuple):
     # The saga's name, or empty if the request does not name one.
     saga: str = ""
     until_applied: bool = False
-    # Whether to answer as soon as a flow sleeps, unless its timer is due within the wait.
+    # Whether to answer as soon as a flow falls asleep. A flow whose timer is due before the
+    # request's wait ends is still awaited.
     until_asleep: bool = False
 
 
@@ -354,10 +356,11 @@ class HttpApi:
         return _data_response(json_forms.json_snapshot(app, queries, found))
 
     async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
-        """Wait for the outcome; after the wait, return OPEN as soon as the transaction is durable.
+        """Wait for the outcome. If the wait times out, return OPEN once the transaction is durable.
 
-        With `gives_up`, the client then stops resending the request. Definite errors come only from
-        the handle. If the deployment or its log does not answer, the error is E_UNREACHABLE.
+        If `gives_up` is true, the client stops resending the request when this method returns.
+        Definite errors come only from the handle. If the deployment or its log does not answer, the
+        error is E_UNREACHABLE.
         """
         until_s = time.monotonic() + wait.seconds
         try:
@@ -371,7 +374,7 @@ class HttpApi:
                     with suppress(TimeoutError):
                         asleep = await self._within(handle.waiting(), RECHECK_S)
                         return await self._document(asleep or await handle, handle.key, wait.saga)
-                # The handle may still get the outcome.
+                # Ignore a failure to read the log, because the handle may still get the outcome.
                 with suppress(IndefiniteError):
                     stored = await self._read_log(wait.find)
                     if stored is not None and stored.decided is None:
@@ -384,7 +387,10 @@ class HttpApi:
         )
 
     async def _progress(self, handle: Handle, wait: _Wait, until_s: float) -> Outcome | Waiting:
-        """Return the outcome, or the flow's wait if it ends the request. May raise TimeoutError."""
+        """Return the outcome, or the flow's wait if the request should not outlast the wait.
+
+        Raises TimeoutError if neither is available in time.
+        """
 
         def left_s() -> float:
             return max(until_s - time.monotonic(), POLL_S)
@@ -400,7 +406,8 @@ class HttpApi:
         return outcome
 
     def _give_up(self, handle: Handle) -> None:
-        # Asking a sleeper's handle whether it is done would start a poll.
+        # Check `last_wait` first, because calling `done` on the handle of a sleeping flow would
+        # start a poll.
         if handle.last_wait is not None or not handle.done():
             self._client.abandon(handle)
 
@@ -426,7 +433,10 @@ class HttpApi:
                 self._waits.discard(wait)
 
     async def _read_log(self, find: Find) -> StoredTransaction | None:
-        """Read the log. A failure says nothing about the transaction, so it is never definite."""
+        """Read the log.
+
+        A failed read says nothing about the transaction, so its error is never definite.
+        """
 
         def read() -> StoredTransaction | None:
             with open_log(self._client.deployment.place) as log:
@@ -463,7 +473,8 @@ def _input_of(saga: Saga, body: bytes) -> Any:
     except ValidationError as error:
         raise _misfit(f"{saga.name}: {describe(error)}", error) from None
     except TypeError as error:
-        # One of the app's validators raised this. `Saga.encode_input` treats it the same way.
+        # One of the app's validators raised this error. Report it as invalid input, as
+        # `Saga.encode_input` does.
         raise _misfit(f"{saga.name}: TypeError: {error}") from None
 
 
@@ -491,7 +502,8 @@ def _finder(saga: Saga, key: str, data: Any) -> Find:
         stored = log.by_key(key)
         if stored is None:
             return None
-        # If the key belongs to a different input, this request is about to be refused.
+        # Ignore a transaction that has the same key but a different input, because this request is
+        # then about to be refused.
         fingerprint = input_fingerprint(saga.name, saga.encode_input(data))
         is_same = fingerprint == stored.begun.fingerprint
         return stored if is_same else None

@@ -30,7 +30,8 @@ OPEN: Final = "OPEN"
 COMMITTED: Final = "COMMITTED"
 # This matches source locations as `describe_failure` and `location_of` format them.
 _SOURCE_LINE: Final = re.compile(r", line \d+, ")
-# A slash in the messages of these errors comes from the caller's request, not from a server path.
+# The messages of these errors quote the caller's request, so a slash in them does not reveal a
+# server path.
 _QUOTE_REQUEST: Final = frozenset(
     {
         ErrorCode.INVALID_INPUT,
@@ -191,7 +192,7 @@ class RequestError(DefiniteError):
 
 
 def misfit(error: DefiniteError) -> DefiniteError:
-    """Return an error that names the body member rejected by an event's or query's model."""
+    """Return an error that names the body field that an event's or query's model rejected."""
     if error.code != ErrorCode.INVALID_INPUT:
         return error
     found = _IN_MODEL.match(error.message)
@@ -202,14 +203,14 @@ def misfit(error: DefiniteError) -> DefiniteError:
 async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
     """Turn a client error into the HTTP API's response, for your own Starlette or FastAPI app.
 
-    Register it with `exception_handlers={RaytxError: error_response}`. The response is a problem
-    document (RFC 9457) with the error's code and a matching status: 404 for an unknown
+    Register this function with `exception_handlers={RaytxError: error_response}`. The response is a
+    problem document (RFC 9457) with the error's code and a matching status: 404 for an unknown
     transaction, 409 for a reused key or a conflicting event, 410 for a late event, and 429 or 503
-    with `Retry-After` if the request should be retried. It reveals no path of the server.
+    with `Retry-After` if the request should be retried. The response reveals no path on the server.
     """
     if error.code == ErrorCode.KEY_CONFLICT:
-        # Name the field "key", because your own app may not take the key from the HTTP API's
-        # header.
+        # Call the field "key" rather than naming the header, because the user's own app may get the
+        # key from somewhere else.
         error = RequestError(HTTPStatus.CONFLICT, error.message, "key", error.code)
     return answer_to(error)
 

@@ -93,7 +93,7 @@ class ApiPages:
 def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
     """Build the OpenAPI document for the given sagas and the app's events and queries.
 
-    Its paths are relative to the server's base path.
+    The document's paths are relative to the server's base path.
     """
     events, queries = _events(app.sagas if app else sagas.values()), _queries(app)
     models, schemas = _model_schemas(
@@ -296,7 +296,7 @@ def _parameter(name: str, place: str, description: str, **schema: Any) -> Json:
 
 
 def _responses(document: str, statuses: Mapping[str, str]) -> Json:
-    """Describe each status. A 2xx returns this document, and any other status a problem."""
+    """Describe each status. A 2xx returns the given document, and other statuses a problem."""
     success = {"application/json": {"schema": _reference(document)}}
     failure = {"application/problem+json": {"schema": _reference("Problem")}}
     return {
@@ -347,7 +347,10 @@ class _PortableSchema(GenerateJsonSchema):
 
 
 def _is_valid(default: Any, schema: Any) -> bool:
-    """Whether a caller could send a field's default; pydantic does not validate defaults."""
+    """Return whether a field's default would be valid input.
+
+    This needs a check because pydantic does not validate defaults.
+    """
     try:
         text = json.dumps(default, allow_nan=False)
         fresh_context().run(SchemaValidator(schema).validate_json, text, strict=True)

@@ -19,13 +19,14 @@ from raytx.orchestrator.values.codec import field_name
 from raytx.orchestrator.values.json_documents import compression_of, read_document
 from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 
-# JSON takes more space than the encoded input.
+# The limit is twice that of an input, because JSON takes more space than the stored encoding.
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX
 # A longer body is read in a thread, so that other requests are served meanwhile.
 INLINE_BYTES_MAX: Final = 64 * 1024
 BODY_S_MAX: Final = 30
 WAIT_S_MAX: Final = 60
-# The default wait for submits and cancels. Most take milliseconds, so they return with the outcome.
+# The default wait for submits and cancels. Most of these requests take milliseconds, so they return
+# with the outcome.
 WAIT_S: Final = 10
 _PREFERRED_WAIT: Final = re.compile(r'(?:^|[\s,;])wait\s*=\s*"?(\d{1,15})', re.IGNORECASE)
 _RESPOND_ASYNC: Final = re.compile(r"(?:^|[\s,;])respond-async\b", re.IGNORECASE)
@@ -51,17 +52,17 @@ def key_of(request: Request) -> str:
 
 
 def identity_of(request: Request, allowed: Collection[str] = _CANCEL_PARAMETERS) -> dict[str, Any]:
-    """Return the transaction's id from the path, or else its key, as arguments for the client."""
+    """Return client arguments that identify the transaction by its id or else by its key."""
     if "transaction" in request.path_params:
         return {"transaction": request.path_params["transaction"]}
     return {"key": _key_in_url(request, allowed)}
 
 
 def _key_in_url(request: Request, allowed: Collection[str]) -> str:
-    """Return the `key` parameter, which is the header's value in percent-encoded form.
+    """Return the URL's `key` parameter, which is the percent-encoded idempotency key.
 
-    A spelling that different clients use for different keys is rejected, because a POST must not
-    guess.
+    An encoding that clients interpret differently is rejected, because a POST must not act on a
+    guessed key.
     """
     pairs = _parameters(request)
     given = [value for name, _, value in pairs if name == b"key"]
@@ -108,7 +109,10 @@ def wants_applied(request: Request) -> bool:
 
 
 def item_of(request: Request) -> str:
-    """Return the `item` parameter. Misspelt parameters are rejected, since events are final."""
+    """Return the `item` parameter.
+
+    Misspelt parameters are rejected, because an event cannot be taken back once it is sent.
+    """
     if unknown := request.query_params.keys() - set(EVENT_PARAMETERS):
         raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
     given = [value for name, _, value in _parameters(request) if unquote_to_bytes(name) == b"item"]
@@ -130,7 +134,7 @@ def _parameters(request: Request) -> list[tuple[bytes, bytes, bytes]]:
 
 
 def _ambiguity(value: bytes) -> str:
-    """Explain why this spelling is ambiguous between clients, or return "" if it is not."""
+    """Explain why clients disagree on what this encoded key means; "" if it is unambiguous."""
     if b"+" in value:
         return "a + is ambiguous in a URL: write %2B for a plus, and %20 for a space"
     return "it is not percent-encoded: write a % as %25" if _BARE_PERCENT.search(value) else ""

@@ -1,7 +1,7 @@
 """Sends the outcome of every transaction to the URLs that the operator has configured.
 
-Outcomes are read from the transaction log, so none is lost when this process exits. The file
-`webhooks.json` records how far the log was read, and which outcomes still await a 2xx.
+Outcomes are read from the transaction log, so no outcome is lost when this process exits. The file
+`webhooks.json` records how far the log was read, and which outcomes still await a 2xx response.
 
 Every limit applies per saga, so a hung receiver or an unavailable service delays no other saga. A
 saga with too many undelivered outcomes falls behind in the log and catches up later.
@@ -54,7 +54,7 @@ from raytx.serve.documents import Event, as_document, encode
 STATE_SCHEMA: Final = 1
 # This key selects the URL for all sagas that have none of their own.
 ALL_SAGAS: Final = "*"
-# Once this many outcomes of a saga are waiting for a 2xx, no more of its outcomes are read.
+# Once this many outcomes of a saga are waiting for a 2xx response, reading pauses for that saga.
 WAITING_MAX: Final = 1_000
 # The maximum number of concurrent requests for one saga.
 SENDING_MAX: Final = 32
@@ -74,9 +74,11 @@ _LOGGER = logging.getLogger("raytx")
 class WebhookState(msgspec.Struct, frozen=True):
     """The content of `webhooks.json`.
 
-    `log` is the log's uuid, and `history` and `sequence` are the `ReadPosition` of the last record
-    read. `waiting` lists the transactions whose outcome was read but not accepted. `behind` has the
-    last record read for each saga that has fallen behind `sequence`.
+    Attributes:
+        log: the log's uuid.
+        history: together with `sequence`, the `ReadPosition` of the last record read.
+        waiting: the transactions whose outcome was read but has not been accepted by its receiver.
+        behind: the last record read for each saga that has fallen behind `sequence`.
     """
 
     schema: int
@@ -93,10 +95,10 @@ class _Delivery(NamedTuple):
 
 
 class Webhooks:
-    """Sends outcomes inside an `async with` block. Only one process per machine sends them.
+    """Sends outcomes while its `async with` block runs. Only one process per machine sends.
 
-    `urls` are by saga name, with "*" for all others. An unusable URL, secret or proxy raises
-    E_CONFIG.
+    `urls` maps saga names to URLs, and the key "*" covers all other sagas. An unusable URL, secret
+    or proxy raises E_CONFIG.
     """
 
     def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
@@ -131,7 +133,7 @@ class Webhooks:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop; outcomes that were not accepted are sent after the next start."""
+        """Stop sending. Undelivered outcomes are sent after the next start."""
         self._running.cancel()
         with suppress(asyncio.CancelledError):
             await self._running
@@ -161,8 +163,8 @@ class Webhooks:
                 if not self._log:
                     await asyncio.to_thread(self._load)
                 waiting = Counter(delivery.saga for delivery in self._waiting.values())
-                # Do not await anything after this read: every outcome that counts as read must
-                # already be queued.
+                # Do not await anything between this read and the queueing of its outcomes, because
+                # every outcome that counts as read must already be queued.
                 self._position, self._behind, found = await asyncio.to_thread(self._read, waiting)
                 self._left_over = []
                 for one in found:
@@ -181,7 +183,7 @@ class Webhooks:
         return WebhookState(STATE_SCHEMA, self._log, sequence, waiting, history, self._behind)
 
     def _load(self) -> None:
-        """Read the stored position; without one, start at the end of the log."""
+        """Read the stored position. If no position is stored, start at the end of the log."""
         stored = msgspec.convert(self._place.read_note(WEBHOOKS), WebhookState | None)
         with open_log(self._place) as log:
             self._position = log.end
@@ -198,7 +200,8 @@ class Webhooks:
     ) -> tuple[ReadPosition, dict[str, int], list[TransactionSummary]]:
         """Read new decisions for the sagas that are below their limit of undelivered outcomes.
 
-        Returns the new position, the sagas that are behind it, and the transactions.
+        Returns the new position, the sagas that have fallen behind that position, and the decided
+        transactions.
         """
         with open_log(self._place) as log:
             history, head = log.resume(self._position)
@@ -290,14 +293,15 @@ class _Receiver:
     def __init__(self, url: str, signer: Signer) -> None:
         self.connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
-        # The end of the pause on the event loop's clock. It is infinite after a 410.
+        # The time, on the event loop's clock, until which requests to this URL are paused. After a
+        # 410 response, the pause never ends.
         self._paused_until_s = -math.inf
 
     async def post(self, saga: str, identity: str, body: bytes) -> str:
-        """Send once; return the problem, or "" if the receiver accepted it."""
+        """Send a webhook once; return the problem, or "" if the receiver accepted the webhook."""
         now_s = asyncio.get_running_loop().time
         async with self._turns[saga]:
-            # Another answer may extend the pause.
+            # Loop, because the response to another request may extend the pause meanwhile.
             while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(pause_s)
             headers = self._signer.headers(identity, int(time.time()), body)
@@ -323,7 +327,7 @@ class _Receiver:
 def _catch_up(
     log: LogReader, saga: str, after: int, head: int, room: int
 ) -> tuple[list[TransactionSummary], int]:
-    """Read a saga's decisions between two sequences; also returns the last sequence read."""
+    """Return a saga's decisions between two log positions, and the last position read."""
     found: list[TransactionSummary] = []
     for count, record in enumerate(log.records_after(after)):
         if record.sequence > head:
@@ -342,8 +346,8 @@ def _decided(log: LogReader, stored: StoredRecord) -> TransactionSummary | None:
 def _id_of(outcome: Outcome) -> str:
     """The `webhook-id`, by which receivers drop duplicates.
 
-    A failover that loses a decision can give a transaction a second outcome, which must not be
-    dropped as a duplicate.
+    If a failover loses a decision, the transaction may get a second outcome. The receiver must not
+    drop that outcome as a duplicate.
     """
     if outcome.committed:
         return outcome.transaction

@@ -41,14 +41,14 @@ class ServiceBench:
     handler runs to completion on the event loop to which the service's asyncio clients are bound,
     so do not call the bench from a running event loop.
 
-    Each operation of a transaction is prepared or performed once: the bench has none of the
-    ledger's rules for retried and late messages. To prepare an operation again, or to commit or
-    roll back one that is not prepared, is a mistake in the test and raises `KeyError`.
+    Each operation of a transaction is prepared or performed once, because the bench has none of the
+    ledger's rules for retried and late messages. The bench raises `KeyError` if a test prepares an
+    operation twice, or commits or rolls back an operation that is not prepared.
 
-    For a `SerializableService`, `prepare` runs `transact_x`, takes its locks and buffers its
-    writes. If another transaction holds one of the locks, it returns a `NotYet` that names the key
-    and the holder, and you may prepare it again later. `commit` and `rollback` end all operations
-    of the transaction, as in a deployment. A refusal leaves no row.
+    For a `SerializableService`, `prepare` runs `transact_x`, takes the handler's locks and buffers
+    its writes. If another transaction holds one of the locks, `prepare` returns a `NotYet` that
+    names the key and the holder, and you may prepare the operation again later. `commit` and
+    `rollback` end all operations of the transaction, as in a deployment. A refusal leaves no row.
 
     Args:
         service: the service to test.
@@ -87,7 +87,7 @@ class ServiceBench:
         return self._run(transaction, operation, request, "PREPARED")
 
     def perform(self, transaction: str, operation: str, request: Any) -> Any:
-        """Perform an operation; arguments, result and errors are those of `prepare`."""
+        """Perform an operation. The arguments, result and errors are the same as for `prepare`."""
         return self._run(transaction, operation, request, "DONE")
 
     def commit(self, transaction: str, operation: str) -> Refused | None:
@@ -104,7 +104,7 @@ class ServiceBench:
         self._finish(transaction, operation, "ROLLED_BACK")
 
     def done(self, transaction: str, operation: str, request: Any) -> Any:
-        """Prepare an operation and commit it unless it is refused; return the prepare's result."""
+        """Prepare an operation, commit it unless it is refused, and return the prepare's result."""
         result = self.prepare(transaction, operation, request)
         if not isinstance(result, Refused | NotYet):
             self.commit(transaction, operation)
@@ -131,7 +131,7 @@ class ServiceBench:
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over state and ledger."""
         rows = [self.rows[key] for key in sorted(self.rows)]
-        # A locking step enters the ledger when it ends.
+        # A locking step is written to the ledger only when its transaction commits or rolls back.
         ended = [row for row in rows if not self._locks.rows_of(row.transaction)]
         return self.service.audit(self.state, iter(ended), **options)
 
@@ -251,7 +251,8 @@ class ServiceBench:
 class PlainState(OperationState):
     """A service's state as its handlers see it.
 
-    Each read returns a fresh copy, so modifying a value has no effect until you assign it back.
+    Each read returns a fresh copy, so modifying a value has no effect until you assign the value
+    back to its key.
     """
 
     def __init__(self) -> None:
@@ -375,7 +376,10 @@ class SqlServiceBench(ServiceBench):
 
     @contextmanager
     def _savepoint(self) -> Iterator[None]:
-        """Keep the test's own writes, and undo the block's writes unless it keeps them."""
+        """Undo the writes of a `with` block, unless the block keeps them explicitly.
+
+        Writes that the test made before the block are kept.
+        """
         try:
             self._transaction.reread_constraints()
             self._transaction.keep()

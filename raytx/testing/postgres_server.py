@@ -29,16 +29,16 @@ class PostgresServer:
     """A new server that listens on a Unix socket only; a `with` block runs and removes it.
 
     Args:
-        scratch: parent of its temporary directory; "" for the system's.
+        scratch: the parent of the server's temporary directory, or "" for the system default.
         empty: if true, the server has no data and does not start until `copy` or `follow`.
         settings: server settings that differ from the defaults.
 
     Attributes:
-        directory: contains its socket, its log and its data.
+        directory: the directory that contains the server's socket, log and data.
         url: the URL of its database.
 
     Raises:
-        DefiniteError: E_CONFIG, PostgreSQL is not installed, or one of its programs failed.
+        DefiniteError: E_CONFIG if PostgreSQL is not installed, or one of its programs failed.
     """
 
     def __init__(self, scratch: str = "", *, empty: bool = False, **settings: str) -> None:
@@ -132,7 +132,7 @@ class PostgresServer:
         self._run("pg_ctl", "-t", START_S_MAX, "-w", "promote")
 
     def sql(self, statement: str) -> Any:
-        """Run a statement as the superuser; returns its first value, if it has one."""
+        """Run a statement as the superuser, and return the first value of its result, if any."""
         from raytx.orchestrator.storage.postgres.connection import PostgresConnection  # noqa: PLC0415 - psycopg is an extra
 
         url = DatabaseUrl(self.url, self.url, "public")

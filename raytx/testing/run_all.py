@@ -58,9 +58,10 @@ class CheckPlan:
     app: str = ""
     seeds: int = 2_000
     first_seed: int = 0
-    # The time limit for all sagas together. With 0, each saga runs its number of `seeds`.
+    # The time limit for all sagas together. If the limit is 0, each saga runs `seeds` schedules
+    # instead.
     minutes: float = 0.0
-    # None means all pairs.
+    # The number of crash pairs to try, or None for all pairs.
     pairs: int | None = 200
     parts: tuple[str, ...] = ("contract", "sweep", "simulator")
     workers: int = 1
@@ -73,7 +74,7 @@ class CheckPlan:
 
 @dataclass(slots=True)
 class Results:
-    """The results of a plan; sweeps and schedules are listed by saga, times by part."""
+    """The results of a plan. Sweeps and schedules are keyed by saga, and times by test phase."""
 
     contracts: list[ContractReport] = field(default_factory=list)
     sweeps: dict[str, SweepReport] = field(default_factory=dict)
@@ -147,7 +148,7 @@ def _with_headings(tracebacks: Tracebacks) -> list[str]:
 
 @contextmanager
 def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
-    """Collect the app's exceptions in this process, and add them to an error that ends the run."""
+    """Collect the app's exceptions in this process, and attach them to any error that is raised."""
     with tracebacks_collected() as tracebacks:
         try:
             yield tracebacks
@@ -166,13 +167,14 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     _check_database_options(plan, app)
     for flow in flows_of(app):
         for event in flow.events if flow.name in names else ():
-            # Without sample bodies, every wait would merely time out.
+            # Fail early if an event has no sample bodies, because every wait for it would merely
+            # time out.
             bodies_of(event)
     if "contract" in plan.parts:
         with results.timed("contract"):
             results.contracts = _check_contracts(plan, app, names)
-    # If a handler raises, the sweep would retry it until the deadline in every case, which takes
-    # minutes.
+    # Skip the sweep if a handler raises. Every case would retry the handler until the deadline,
+    # which takes minutes.
     raises = bool(results.tracebacks) and not results.ok
     has_wrong_flow = any(report.is_flow and not report.ok for report in results.contracts)
     if "sweep" in plan.parts and not raises and not has_wrong_flow:
@@ -260,7 +262,10 @@ def _chunks(
 
 
 def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: int) -> Iterator[T]:
-    """Run `starmap` in worker processes. `Executor.map` would consume all jobs at once."""
+    """Like `starmap`, but in worker processes.
+
+    `Executor.map` is not used, because it would consume all jobs at once.
+    """
     if workers == 1:
         yield from starmap(function, jobs)
         return
@@ -420,7 +425,11 @@ def _violations(plan: CheckPlan, done: Results) -> list[str]:
 
 
 def _failure(run: Run | TrialResult) -> str:
-    """Describe a violation below its trace, or above a short trace if the app's code failed."""
+    """Describe a violation together with its trace.
+
+    The description normally follows the trace. If the app's code failed, the description comes
+    first and the trace is shortened.
+    """
     assert run.violation is not None
     letter, text = run.violation
     broken = f"guarantee {letter} ({Guarantee(letter).meaning}) was broken: {text}"

@@ -1,8 +1,8 @@
 """A temporary database with the app's tables, in which `raytx test` runs a `SqlService`.
 
-A scratch schema would not do, because a handler may qualify a table name and reach the real table.
-Each test case runs in one transaction that is rolled back afterwards. Within it, savepoints stand
-in for the service's transactions.
+A scratch schema would not be enough, because a handler could still reach a real table through a
+qualified name. Each test case runs in one database transaction that is rolled back afterwards.
+Within that transaction, savepoints stand in for the service's own transactions.
 """
 
 # ruff: noqa: S608 - statements contain only names that the server has quoted
@@ -73,8 +73,8 @@ SELECT c.oid, CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || reln
     ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid
         WHERE indrelid = c.oid AND indisprimary AND attnum = ANY(indkey) ORDER BY attnum)
 {_OF_THE_APP} AND relkind IN ('r', 'p')"""
-# Finds the columns that the database fills in and the foreign keys to them, each with the column
-# that generates the value.
+# Finds the columns whose values the database generates, and the foreign keys that refer to such
+# columns. Each result also names the column that generates the value.
 _GENERATED_COLUMNS: Final = r"""
 WITH RECURSIVE generated (relation, number, source, name) AS (
     SELECT attrelid, attnum, attrelid, attname
@@ -100,9 +100,10 @@ class _Table(NamedTuple):
 
 @contextmanager
 def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatabase]:
-    """Create a database on the URL's server, run the schema file in it, and drop it afterwards.
+    """Create a temporary database on the URL's server, and run the schema file in it.
 
-    The database that the URL names is only used to create and drop the other one.
+    The temporary database is dropped afterwards. The database that the URL names is used only to
+    issue the CREATE and the DROP.
 
     Raises:
         DefiniteError: E_CONFIG if the file is invalid or the role may not create a database;
@@ -132,9 +133,11 @@ class ScratchDatabase(PostgresConnection):
     """The only connection to a scratch database.
 
     Attributes:
-        url: its schema, for raytx's tables, has the name of the database.
-        handler: names the latest handler call, for the error if it ends the transaction.
-        case: counts the calls of `restore`.
+        url: the URL of the scratch database. The schema for raytx's tables has the same name as the
+            database.
+        handler: the name of the latest handler call. The error uses this name if the handler ends
+            the transaction.
+        case: the number of calls of `restore` so far.
     """
 
     def __init__(self, url: DatabaseUrl) -> None:
@@ -144,7 +147,7 @@ class ScratchDatabase(PostgresConnection):
         allow(self.driver)
 
     def script(self, statements: str) -> None:
-        """Run statements, with a savepoint in place of the transaction of an `AppTransaction`."""
+        """Run statements, using a savepoint where an `AppTransaction` would use a transaction."""
         if begin := _BEGIN.match(statements):
             mode = "SET TRANSACTION READ ONLY" if begin[1] == READ_ONLY else ""
             statements = f"{_SAVEPOINT}; {mode}{statements[begin.end() :]}"
@@ -157,7 +160,7 @@ class ScratchDatabase(PostgresConnection):
         super().script(statements)
 
     def close(self) -> None:
-        """Close the connection, as `AppTransaction` does after a handler has misused it."""
+        """Close the connection, as `AppTransaction` does after a misuse by a handler."""
         status = self.driver.info.transaction_status
         if self._in_batch and status in (TransactionStatus.IDLE, TransactionStatus.ACTIVE):
             self._misused = True
@@ -173,7 +176,7 @@ class ScratchDatabase(PostgresConnection):
             ) from None
 
     def read_catalog(self, schema: Path) -> None:
-        """Find the app's tables and sequences, before raytx creates its own."""
+        """Find the app's tables and sequences. Call this before raytx creates its own tables."""
         self._tables = {oid: _Table(*rest) for oid, *rest in self._query(_TABLES)}
         if not self._tables:
             raise _schema_error(
@@ -262,7 +265,7 @@ class ScratchDatabase(PostgresConnection):
             yield oid, json.loads(text, parse_int=_number, parse_float=_number)
 
     def _query(self, query: str) -> list[Any]:
-        """Run a query verbatim; `rows` would take a question mark in a name for a parameter."""
+        """Run a query verbatim, because `rows` would mistake a "?" in a name for a parameter."""
         return self.driver.execute(query.encode(), prepare=False).fetchall()
 
 
@@ -295,7 +298,7 @@ class _LedgerInMemory(MemoryServiceTables):
 
 
 def drop_scratch(server: DatabaseUrl, statement: str) -> None:
-    """Run a DROP on a new connection: an interrupt may have left the others in any state."""
+    """Run a DROP on a new connection, because an interrupt may have broken the old ones."""
     try:
         with closing(PostgresConnection(server, "test")) as connection:
             connection.script(statement)
@@ -315,7 +318,7 @@ def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
                 f"--postgres: {server.text}: the role may not create a scratch database: "
                 "give it CREATEDB, or name another server"
             )
-        # A run that was killed could not drop its database.
+        # Drop the databases that killed runs have left behind.
         for (abandoned,) in connection.rows(_ABANDONED):
             with suppress(psycopg.errors.ObjectInUse):
                 connection.script(f"DROP DATABASE IF EXISTS {abandoned}")

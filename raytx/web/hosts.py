@@ -9,11 +9,11 @@ WRONG_HOST = 421
 
 
 def is_own_host(header: str, names: frozenset[str], *, any_address: bool) -> bool:
-    """Whether a Host header has one of the server's names or addresses.
+    """Return whether a Host header contains one of the server's names or addresses.
 
     A request that a web site sends by DNS rebinding carries the site's own host name, and is
-    refused. Starlette's TrustedHostMiddleware only compares against a list of names, so it cannot
-    accept every IP address, as a server behind a forwarded port must.
+    refused. Starlette's TrustedHostMiddleware is not used, because it only compares against a list
+    of names. A server behind a forwarded port has to accept every IP address.
 
     Args:
         any_address: accept every IP address, and not only loopback addresses.

@@ -11,7 +11,8 @@ HEADERS = {
         "object-src 'none'"
     ),
     "x-content-type-options": "nosniff",
-    # With "no-referrer", browsers would send "Origin: null" for the console's own forms.
+    # Do not use "no-referrer", because browsers would then send "Origin: null" for the console's
+    # own forms.
     "referrer-policy": "same-origin",
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",

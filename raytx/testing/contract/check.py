@@ -1,11 +1,13 @@
 """The contract check: runs a service on sample requests and looks for violations of the protocol.
 
-A service may be exempted for state keys that are mere counters (`ignore_keys`), and for attributes
-that hold no state (`ignore_attributes`). The check cannot detect that the order of a set of strings
-differs between processes, and it cannot see effects outside the process.
+Two options exempt parts of a service from the check: `ignore_keys` for state keys that are mere
+counters, and `ignore_attributes` for attributes that hold no state. The check cannot detect that
+the order of a set of strings differs between processes, and it cannot see effects outside the
+process.
 
-A serializable service has no rollback handlers, and raytx orders its concurrent steps. Its handlers
-only have to answer, be deterministic and keep nothing outside the state. `flows.py` checks flows.
+A serializable service has no rollback handlers, and raytx orders its concurrent steps. The handlers
+of such a service only have to answer, be deterministic and keep nothing outside the state.
+`flows.py` checks flows.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ if TYPE_CHECKING:
 CASES = 100
 
 EXAMPLES = 16
-# Transactions that run before the check's own are numbered from here.
+# The transactions that set up the state for a check are numbered from here.
 OPENING = 0x1000
 
 
@@ -73,11 +75,11 @@ def check_app(
     database: ScratchDatabase | None = None,
     flows: Collection[str] | None = None,
 ) -> list[ContractReport]:
-    """Check an app's flows, and its services on the requests that the examples send them.
+    """Check an app's flows and services, using the requests that its examples produce.
 
-    Each check begins with the state after the app's opening transactions. A flow runs with each
-    compensating step refused, and with each sample body and the timeout of each event, so that the
-    requests of its fallbacks are checked too.
+    Each check begins with the state after the app's opening transactions. A flow is run several
+    times, so that the requests of its fallbacks are checked too. In these runs each compensating
+    step is refused in turn, and each wait gets every sample body and also times out.
 
     Args:
         app: the app to check; its sagas need an `example`.
@@ -137,10 +139,10 @@ def check_service(
 
     Args:
         service: the service to check.
-        requests: sample requests by operation, as plain data or models. Give at least one that is
-            accepted for each operation and, if possible, some that are refused or deferred. List
-            those of a query under `query_x`; by default, a query gets the values that the other
-            requests have in fields of the same names.
+        requests: sample requests by operation, as plain data or models. For each operation, give at
+            least one request that is accepted and, if possible, some that are refused or deferred.
+            List the requests of a query under `query_x`. By default, a query's fields are filled
+            from the fields of the same name in the other requests.
         opening: pairs of an operation and a request, which are committed before each check.
         seed: the seed of the random cases.
         cases: the number of random cases.
@@ -195,7 +197,7 @@ def _case_numbers(cases: int, case: int | None) -> Sequence[int]:
 
 @dataclass(slots=True)
 class _Recorded:
-    """A service that the examples run against, with the requests that they sent to it."""
+    """A service that the examples run against, and the requests that the service received."""
 
     harness: ContractHarness
     # Whether a flow may use the service. The only way to learn which operations a flow calls is to
@@ -234,7 +236,8 @@ def _check(
     cases = () if harness.locks else cases
     for case in cases if samples else ():
         run_random_case(harness, conflicting, case)
-    # Some requests make sense only after the earlier steps of their transaction.
+    # Include the findings from running the examples, because some requests make sense only after
+    # the earlier steps of their transaction.
     if recorded is not None and (recorded.in_flow or harness.locks):
         verdicts.checks += recorded.harness.verdicts.checks
         for key, finding in recorded.harness.verdicts.found.items():
@@ -249,7 +252,10 @@ def _check(
 def _check_coverage(
     verdicts: Verdicts, replies: Mapping[str, Sequence[Reply]], recorded: _Recorded
 ) -> Iterator[str]:
-    """Yield a note for each operation that a correct flow may leave unchecked."""
+    """Check that each operation accepted a sample request.
+
+    A gap is reported as a note instead of a finding if a correct flow could have caused it.
+    """
     for operation, found in replies.items():
         is_covered = operation in recorded.accepted or "yes" in map(_answer_name, found)
         codes = ", ".join(sorted({reply.code for reply in found if reply.code}))
@@ -288,7 +294,7 @@ def _sent(saga: Saga, given: BaseModel) -> BaseModel:
 
 
 class _Held(NamedTuple):
-    """A step that was sent, with its service's state before the step."""
+    """A step that was sent, and the state that its service had before the step."""
 
     step: Step | FlowStep
     sample: Sample
@@ -328,7 +334,7 @@ class _CleanRun:
         return {name: list(one.journal.entries) for name, one in self._harnesses.items()}
 
     def run_examples(self, count: int) -> dict[Flow, FlowCheck]:
-        """Run the first examples of every saga and flow that has any."""
+        """Run the first few examples of every saga and flow that has examples."""
         checks = {}
         for saga in (saga for saga in self._app.sagas if saga.example):
             inputs = (_sent(saga, saga.sample(number)) for number in range(count))
@@ -356,7 +362,8 @@ class _CleanRun:
         expect_answer(self._harnesses[step.service], sample, reply)
         if reply.status is Status.YES:
             return StepAnswer(step.name, reply.result)
-        # A step that is deferred or fails would be retried until its timeout.
+        # Treat a deferred or failed step as timed out, because a deployment would retry the step
+        # until its timeout.
         code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
         return StepAnswer(step.name, b"", code, reply.message)
 
@@ -384,7 +391,7 @@ class _CleanRun:
             self._sample_after_abort(flow, flow.decode_input(payload), reason)
 
     def _transact(self, saga: Saga, given: BaseModel) -> str:
-        """Run one transaction to its end; return why it aborted, or ""."""
+        """Run one transaction to its end; return the reason for an abort, or "" for a commit."""
         self.begin()
         self._sample_after_abort(saga, given, AbortReason(ErrorCode.CANCELLED, "by the test"))
         results: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""The contract check of a flow: explores the paths through its function, and replays each.
+"""The contract check of a flow, which explores and replays the paths through its function.
 
 A path is a sequence of choices: each compensating step is sent or refused, and each wait gets one
 of its event's sample bodies or times out. The production `FlowRun` drives the function.
@@ -39,7 +39,7 @@ from raytx.testing.contract.side_effects import NondeterminismCheck, collector_p
 PATHS_MAX = 32
 # Limit the waits, because a flow may loop until it gets an event that no sample body matches.
 WAITS_MAX = 32
-# Try several seeds, because half of all seeds leave a set of two strings in the same order.
+# Try several hash seeds, because a set of two strings keeps the same order under half of all seeds.
 HASH_SEEDS = (1, 2, 3)
 OTHER_PROCESS_S_MAX = 120
 _CODE = re.compile(r"[A-Z][A-Z0-9_]{1,63}")
@@ -63,13 +63,13 @@ class Services(Protocol):
         """Return the id of a new transaction."""
 
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
-        """Send a step. It is `unconditional` if no refusal or wait preceded it."""
+        """Send a step. `unconditional` means that no refusal or wait preceded the step."""
 
     def abandon(self, steps: Collection[str]) -> None:
         """Roll back these steps before the transaction ends."""
 
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
-        """Finish the transaction as the flow decided or, without `keep`, roll it back."""
+        """End the transaction as the flow decided. If `keep` is false, always roll it back."""
 
 
 class Path(msgspec.Struct):
@@ -79,20 +79,23 @@ class Path(msgspec.Struct):
     # The service, operation and request of each step, by step name.
     asked: dict[str, tuple[str, str, bytes]] = {}
     answers: dict[str, StepAnswer] = {}
-    # The records of its stages, events and wakes, in order.
+    # The records of the flow's stages, events and wakes, in order.
     records: list[Staged | Signalled | Woken] = []
     ending: str = ""
     story: list[str] = []
 
 
 class _Choices:
-    """Makes the given choices, then always takes the first option and records the alternatives."""
+    """Follows a given list of choices, and takes the first option once the list runs out.
+
+    The options that were not taken are recorded as alternatives.
+    """
 
     def __init__(self, given: tuple[int, ...]) -> None:
         self._given = given
         self._made: list[int] = []
-        # For each alternative, a key that identifies what it would try, and the choices that lead
-        # to it.
+        # Each alternative consists of a key that identifies the untried option, and the choices
+        # that lead to that option.
         self.alternatives: list[tuple[Hashable, tuple[int, ...]]] = []
 
     def choose(self, about: Hashable, options: Sequence[Any]) -> Any:
@@ -106,7 +109,7 @@ class _Choices:
 
 
 class FlowCheck:
-    """Checks one flow, and sends its requests to the services on the way."""
+    """Checks one flow, and sends the flow's requests to the services as it runs."""
 
     def __init__(self, flow: Flow, services: Services, seed: int) -> None:
         self._flow, self._services, self._verdicts = flow, services, Verdicts(seed)
@@ -114,11 +117,14 @@ class FlowCheck:
         self._paths: list[Path] = []
 
     def transact(self, payload: bytes) -> Next:
-        """Run one transaction without refusals; its waits get their first sample body."""
+        """Run one transaction without refusals, answering each wait with its first sample body."""
         return self._run(payload, _Choices(()), keep=True)
 
     def explore(self, payload: bytes) -> None:
-        """Run one input's paths, starting with untried choices, and then commit the first path."""
+        """Explore the paths of one input, and then commit the default path.
+
+        Paths that make an untried choice are explored first.
+        """
         waiting: deque[tuple[int, ...]] = deque([()])
         tried: set[Hashable] = set()
         for _ in range(PATHS_MAX):
@@ -132,7 +138,7 @@ class FlowCheck:
         self.transact(payload)
 
     def report(self, app: App) -> ContractReport:
-        """Replay the paths in other processes too, unless the flow is already known to be wrong."""
+        """Return the report. If the flow passed so far, first replay it in other processes."""
         verdicts = self._verdicts
         notes = () if verdicts.found else (*self._unreached_events(), *self._replay_elsewhere(app))
         name, paths = self._flow.name, len(self._paths)
@@ -216,7 +222,7 @@ class FlowCheck:
                 yield f"no example waits for the event {name}: add one that does"
 
     def _replay_elsewhere(self, app: App) -> Iterator[str]:
-        """Replay the paths in other processes, or yield a note if they cannot load the flow."""
+        """Replay the paths in other processes; yield a note if the flow cannot be loaded there."""
         where = _import_path_of(app, self._flow)
         request = msgspec.msgpack.encode((where, self._flow.name, self._flow.version, self._paths))
         with ThreadPoolExecutor() as pool:
@@ -236,7 +242,10 @@ class FlowCheck:
 
 
 def refusal_codes(step: FlowStep) -> list[str]:
-    """Return codes to refuse a step with, including any that its caller may compare `.code` to."""
+    """Return the codes with which to refuse a step.
+
+    They include any constant that the calling function may compare a refusal's `.code` with.
+    """
     code = step.site.code
     constants = code.co_consts if "code" in code.co_names else ()
     collections = (item for item in constants if isinstance(item, tuple | frozenset))
@@ -246,7 +255,10 @@ def refusal_codes(step: FlowStep) -> list[str]:
 
 
 def _replay(flow: Flow, path: Path, count: int) -> str:
-    """Replay a prefix of a flow's records up to the next record; return any difference, or ""."""
+    """Replay a flow's first `count` records, and compare its next move with the recorded run.
+
+    Returns the difference, or "" if there is none.
+    """
     run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]))
     following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
     try:
@@ -276,7 +288,7 @@ def _replay(flow: Flow, path: Path, count: int) -> str:
 
 
 def replay_for_parent() -> None:
-    """Replay the paths on stdin, and print their problems as the last line."""
+    """Replay the paths that are read from stdin, and print any problems as the last line."""
     decode = msgspec.msgpack.Decoder(tuple[str, str, int, list[Path]]).decode
     where, name, version, paths = decode(sys.stdin.buffer.read())
     flow = load_app(where).saga(name, version)
@@ -351,7 +363,7 @@ def _used(call: str) -> str:
 
 
 def await_advice(message: str) -> str:
-    """Return advice for a flow that has used a coroutine instead of its result."""
+    """Return advice for a flow that used a coroutine without awaiting it."""
     if "coroutine" in message.partition(" (")[0] and "tx.gather" not in message:
         return ": write await before tx.step, tx.gather, tx.wait or your own call"
     return ""
@@ -373,7 +385,7 @@ def _fault(last: Next, path: Path) -> str:
 
 
 def _never_awaited(warned: Sequence[warnings.WarningMessage]) -> str:
-    """Report the app's own unawaited coroutines, which Python detects but `Tx` cannot."""
+    """Report the app's unawaited coroutines, which Python can detect but `Tx` cannot."""
     for one in warned:
         if str(one.message).endswith("was never awaited"):
             return f"{one.message} ({one.filename}, line {one.lineno}): write await before the call"

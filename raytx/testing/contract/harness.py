@@ -59,12 +59,12 @@ class Sample(NamedTuple):
 
 
 class StepMessage(NamedTuple):
-    """A message about one step of a transaction, which is identified by a small number."""
+    """A message about one step. The step's transaction is identified by a small number."""
 
     kind: Kind
     number: int
     sample: Sample
-    # This is set only if a transaction has several steps with the same operation.
+    # The step's name. It is set only if a transaction has several steps with the same operation.
     step: str = ""
 
     def __str__(self) -> str:
@@ -84,7 +84,10 @@ class Setup(NamedTuple):
 
 
 class _HandlerChecks:
-    """Checks what a service's handlers use and change outside the state, in all its forks."""
+    """Checks that handlers neither use nor change anything outside the state.
+
+    One instance covers all forks of a service's harness.
+    """
 
     def __init__(self, service: Participant, setup: Setup) -> None:
         self.verdicts = Verdicts(setup.seed)
@@ -133,8 +136,8 @@ class _HandlerChecks:
 class ContractHarness:
     """One service on its own journal.
 
-    The `database` of a `SqlService` holds one state at a time. Only the newest fork can therefore
-    receive messages; older ones keep their last `state`.
+    The `database` of a `SqlService` holds one state at a time, so only the newest fork can receive
+    messages. Older forks keep their last `state`.
     """
 
     def __init__(
@@ -152,12 +155,13 @@ class ContractHarness:
         # Handler calls that did not raise.
         self.calls: list[HandlerCall] = []
         self._attempts = 0
-        # Forks reuse the same idempotency keys, so a fake provider has to tell them apart.
+        # Give each fork its own provider books, because forks reuse the same idempotency keys.
         self._books = ProviderBooks()
         self._ignored = tuple(setup.ignore_keys)
         self._database = setup.database if service.has_own_tables else None
         self._case = self._database.case if self._database else 0
-        # The contents of the database, and whether a handler has run since they were read.
+        # The cached contents of the database, and whether a handler has run since the contents were
+        # read.
         self._cells: Mapping[str, bytes] = {}
         self._is_stale = False
         self._participant = self._open()
@@ -177,7 +181,10 @@ class ContractHarness:
         self._participant = self._open()
 
     def send(self, kind: Kind, number: int, sample: Sample, step: str = "") -> Reply:
-        """Send one message; check that a refusal or failure changed nothing; return the reply."""
+        """Send one message and return its reply.
+
+        This also checks that a refusal or failure changed nothing.
+        """
         before = self.state()
         (reply,) = self.send_all([StepMessage(kind, number, sample, step)])
         if reply.status in _NOTHING_DONE:
@@ -196,7 +203,7 @@ class ContractHarness:
         return replies
 
     def post(self, messages: Sequence[StepMessage]) -> list[Reply]:
-        """Send several messages as one batch; asynchronous parts do not answer yet."""
+        """Send several messages as one batch, but leave their external calls unanswered."""
         together = f" (one batch of {len(messages)})" if len(messages) > 1 else ""
         self.sent.extend(f"{message}{together}" for message in messages)
         self._participant.arrive(
@@ -205,7 +212,7 @@ class ContractHarness:
         return self._turn()
 
     def answer(self, keys: Iterable[tuple[str, str]]) -> list[Reply]:
-        """Let asynchronous parts answer, even if their transaction has been rolled back."""
+        """Let the pending external calls answer, even if their transaction was rolled back."""
         for key in keys:
             with self._books.opened_for(*key):
                 self._participant.answer(key)
@@ -215,7 +222,7 @@ class ContractHarness:
 
     @property
     def waits(self) -> list[tuple[str, str]]:
-        """The (transaction, step) pairs whose asynchronous part has not answered yet."""
+        """The (transaction, step) pairs whose external call has not answered yet."""
         return list(self._participant.asked)
 
     def query(self, name: str, request: bytes) -> bytes | DefiniteError:

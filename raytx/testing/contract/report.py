@@ -43,7 +43,7 @@ class Finding:
 
     Attributes:
         rule: the broken rule.
-        operation: the operation or flow that breaks it.
+        operation: the operation or flow that breaks the rule.
         told: a description of the problem.
         request: the sample request, as plain data.
         difference: the state keys that differ, each with its expected and actual value.
@@ -117,8 +117,8 @@ class Verdicts:
     seed: int
     checks: Counter[Rule] = field(default_factory=Counter)
     found: dict[tuple[Rule, str], Finding] = field(default_factory=dict)
-    # For each operation, the keys that depend on the order of commits although no sample query
-    # reveals it.
+    # For each operation, the keys whose values depend on the order of commits without affecting the
+    # answer of any sample query.
     unordered: dict[str, list[str]] = field(default_factory=dict)
     # The random case that is running.
     case: int | None = None
@@ -179,7 +179,7 @@ def _canonical(value: bytes | None) -> Any:
 
 
 def _typed(value: Any) -> Any:
-    """Return something comparable that includes types, but not the order of a map or a set."""
+    """Return a comparable form of a value that includes types but ignores map and set order."""
     kind = type(value).__name__
     if isinstance(value, dict):
         return kind, sorted((repr(_typed(key)), _typed(item)) for key, item in value.items())

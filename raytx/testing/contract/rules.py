@@ -1,7 +1,7 @@
 """The rules of the contract.
 
-Each rule is checked by the shortest exchange that can break it. Random cases then run several
-transactions at once, with duplicate messages, batches and restarts.
+Each rule is checked with the shortest sequence of messages that can break the rule. Random cases
+then run several transactions at once, with duplicate messages, batches and restarts.
 """
 
 from __future__ import annotations
@@ -48,14 +48,15 @@ RESTART_SHARE = 0.15
 _Ran = tuple[str, int]
 _ENDS: Final = (Kind.COMMIT, Kind.ROLLBACK, Kind.ROLLBACK, None)
 
-# The maximum number of pairs of different requests, and of equal requests, for any two operations.
+# For any two operations, at most this many pairs of different requests are tested, and as many
+# pairs of equal requests.
 PAIRS_MAX = 6
-# Share of a random case's transactions that conflict with its first one.
+# The fraction of a random case's transactions that conflict with the case's first transaction.
 CONFLICTING_SHARE = 0.6
 
 
 def check_sample(harness: ContractHarness, sample: Sample) -> Reply:
-    """Check the rules for one transaction, and return its answer in the initial state."""
+    """Check the rules for a single transaction; return the sample's reply in the initial state."""
     reply = harness.fork().send(sample.first, _A, sample)
     expect_answer(harness, sample, reply)
     if not harness.locks:
@@ -90,7 +91,7 @@ def expect_restored(harness: ContractHarness, sample: Sample, before: dict[str, 
 
 
 def restores(harness: ContractHarness, sample: Sample) -> None:
-    """Prepare and roll back, at once and with a restart in between."""
+    """Prepare and roll back a sample, once directly and once with a restart in between."""
     for restart in (False, True):
         fork = harness.fork()
         before = fork.state()
@@ -157,7 +158,8 @@ def commutes(
     """Apply a commit before and after another transaction's commit or perform.
 
     A snapshot applies the commits that are still in flight, possibly in a different order than the
-    service will. If the order is visible, two snapshots of the same transactions differ.
+    service will. If a query can observe that order, two snapshots of the same transactions may
+    differ.
     """
     ends = [(COMMIT, _A, sample), (COMMIT if other.prepares else PERFORM, _B, other)]
     first, second = harness.fork(), harness.fork()
@@ -188,7 +190,7 @@ def _queries_about(harness: ContractHarness, name: str, samples: list[Sample]) -
 
 
 def idempotent(harness: ContractHarness, sample: Sample) -> None:
-    """Repeat each message: at once, in one batch, and after a restart."""
+    """Repeat each message immediately, within one batch, and after a restart."""
     for ends in sample.lifecycles:
         fork = harness.fork()
         for kind in ends:
@@ -262,7 +264,10 @@ def _expect_no_change(
 
 
 def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = None) -> None:
-    """Send the same messages to two processes, in the initial state or after an earlier commit."""
+    """Send the same messages to two processes, and compare the results.
+
+    The messages start from the initial state, or from the state after an earlier commit.
+    """
     for kinds in sample.lifecycles if earlier is None else [(PREPARE, COMMIT)]:
         one, first = _after(harness, earlier), []
         if one is None:
@@ -286,7 +291,7 @@ def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = N
 
 
 def _after(harness: ContractHarness, earlier: Sample | None) -> ContractHarness | None:
-    """Return a fork in which the earlier request, if any, has committed; None if it is refused."""
+    """Return a fork in which any earlier request has committed; None if that request is refused."""
     fork = harness.fork()
     if earlier is not None:
         if fork.send(PREPARE, _B, earlier).status is not Status.YES:
@@ -296,7 +301,7 @@ def _after(harness: ContractHarness, earlier: Sample | None) -> ContractHarness 
 
 
 def late_answer(harness: ContractHarness, sample: Sample) -> None:
-    """Roll back while the asynchronous part runs, then let it answer."""
+    """Roll a step back while its external call is running, then let the call answer."""
     fork = harness.fork()
     before = fork.state()
     replies = fork.post([StepMessage(PREPARE, _A, sample)])
@@ -326,7 +331,10 @@ def _describe(reply: Reply) -> str:
 
 
 def sample_queries(model: type[BaseModel], samples: Sequence[Sample]) -> list[bytes]:
-    """Build encoded query requests from sample fields with matching names, if all are present."""
+    """Build encoded requests for a query from the samples' fields of the same names.
+
+    A request can be built only if the samples have all of the query's fields.
+    """
     found: dict[str, list[Any]] = {name: [] for name in model.model_fields}
     for sample in samples:
         for name, value in _fields(decode_plain(sample.request)):
@@ -388,7 +396,7 @@ def _fields(value: Any) -> Iterator[tuple[str, Any]]:
 
 @dataclass(slots=True)
 class _Plan:
-    """One transaction of a random case; without an `end`, it stays open."""
+    """One transaction of a random case. If `end` is None, the transaction stays open."""
 
     number: int
     sample: Sample
@@ -397,7 +405,7 @@ class _Plan:
     vote: Status | None = None
 
     def last(self) -> StepMessage | None:
-        """Return the transaction's final message, unless it is a commit without a yes vote."""
+        """Return the final message, or None if there is no end or a commit lacks its yes vote."""
         if self.end is None or (self.end is COMMIT and self.vote is not Status.YES):
             return None
         return StepMessage(self.end, self.number, self.sample)
@@ -447,7 +455,7 @@ def _send_batch(
 def _check_repeats(
     fork: ContractHarness, harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan]
 ) -> None:
-    """Check that handlers ran once, and that sending each message once gives the same state."""
+    """Check that duplicates ran no handler twice and made no difference to the state."""
     sample = next(iter(plans.values())).sample
     finished = [key for key in ran if key[0] != "prepare"]
     twice = sorted({key for key in finished if finished.count(key) > 1})
@@ -466,7 +474,7 @@ def _check_rollbacks(
 ) -> None:
     """Check that rolled-back transactions left no trace; report the smallest set that did.
 
-    The check is skipped if they changed the vote of another transaction.
+    The check is skipped if the rolled-back transactions changed the vote of another transaction.
     """
     gone = {number for part, number in ran if part == "rollback"}
     if not gone or any(harness.broke(Rule.RESTORES, plans[number].sample) for number in gone):
@@ -490,13 +498,14 @@ def _check_rollbacks(
 def _compare(
     harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan], gone: Collection[int]
 ) -> tuple[ContractHarness, list[str]]:
-    """Compare the state after all transactions with that after only the ones not rolled back."""
+    """Compare the states that result with and without the rolled-back transactions."""
     every, rest = harness.fork(), harness.fork()
     votes = _replay(every, ran, plans)
     others = _replay(rest, [key for key in ran if key[1] not in gone], plans)
     for number, vote in others.items():
         if number not in votes or not _same(vote, votes[number]):
-            # The other transactions' holds changed this vote, so there is nothing to compare.
+            # The holds of the rolled-back transactions changed this vote, so the states are not
+            # comparable.
             return every, []
     return every, differences(rest.state(), every.state())
 
@@ -513,14 +522,14 @@ def _replay(
 
 
 class ConflictingRequests:
-    """Finds sample requests that write the same keys, so that they are tested together."""
+    """Finds sample requests that write the same keys, so that conflicts get tested."""
 
     def __init__(self, harness: ContractHarness, samples: Sequence[Sample]) -> None:
         self._samples = list(samples)
         self._keys = {sample: _written(harness.fork(), sample) for sample in samples}
 
     def pairs(self) -> list[tuple[Sample, Sample]]:
-        """Return request pairs for every two preparing operations, preferring conflicting ones."""
+        """Return request pairs for each pair of preparing operations, preferring conflicts."""
         operations = sorted({sample.operation for sample in self._samples if sample.prepares})
         return [
             pair for one, other in product(operations, repeat=2) for pair in self._pairs(one, other)

@@ -45,7 +45,8 @@ _CLOCKS = frozenset(
 _DATES = frozenset({"now", "utcnow", "today"})
 _RANDOM = frozenset({"random", "getrandbits"})
 _OF_A_PROCESS = frozenset({"id", "hash"})
-# The timestamps of log lines and the timeouts of the database driver do not affect any result.
+# These modules may read the clock, because log timestamps and the database driver's timeouts do not
+# affect any result.
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
 # This module reads the clock to time the handlers of a `SqlService`.
 _SQL_RUNTIME = "raytx.actors.runtime.sql_runner"
@@ -87,7 +88,7 @@ def _shape(value: Any, met: dict[int, Any]) -> Any:  # noqa: PLR0911
     """Return a comparable representation of a value's entire contents.
 
     Code and opaque objects are compared by name only. `met` holds the values that were already
-    seen, which breaks cycles and prevents their ids from being reused.
+    seen. This breaks reference cycles, and keeps the values alive so that their ids are not reused.
     """
     kind = type(value)
     if kind in _PLAIN:
@@ -146,7 +147,7 @@ def collector_paused() -> Iterator[None]:
 class NondeterminismCheck:
     """Runs code and records its first nondeterministic call, with file and line.
 
-    With `sleeps`, it also records `time.sleep`.
+    If `sleeps` is true, calls of `time.sleep` are recorded too.
     """
 
     def __init__(self, *, sleeps: bool = False) -> None:
@@ -155,7 +156,8 @@ class NondeterminismCheck:
 
     def run(self, code: Callable[[], Any]) -> Any:
         before = sys.getprofile()
-        # A callback of the garbage collector may read the clock, which is not the handler's doing.
+        # Pause the garbage collector, because its callbacks may read the clock and the handler
+        # would be blamed.
         with collector_paused():
             sys.setprofile(self._note)
             try:
@@ -190,7 +192,7 @@ def _app_frame(innermost: FrameType) -> FrameType:
         and frame.f_globals.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names
     ]
     own = [frame for frame in outside if not frame.f_code.co_filename.startswith(_LIBRARIES)]
-    # If the app is an installed package, it is the outermost package that raytx called.
+    # If the app is an installed package, use the outermost frame that raytx called.
     return (own or outside[-1:] or [innermost])[0]
 
 

@@ -2,13 +2,13 @@
 
 - A write goes to the page cache. A sync of the file makes its writes durable.
 - A loss of power keeps durable data and any subset of the unsynced writes. A sector of 512 bytes is
-  written whole, but a write of several sectors may be cut between them; the last one that arrives
-  may be cut at any byte.
+  written whole, but a write of several sectors may be cut between sectors. The last write that
+  reaches the disk may be cut at any byte.
 - A created, renamed or removed name is durable after a sync of its directory; before that, a loss
   of power may undo any subset of these changes.
-- The death of a process keeps the page cache.
-- A failed sync marks the pages clean, so a later sync succeeds but a loss of power still loses
-  them.
+- The page cache survives the death of a process.
+- A failed sync marks the pages clean. A later sync therefore succeeds, but a loss of power still
+  loses those pages.
 
 All random choices follow from the seed, and no time passes.
 """
@@ -37,7 +37,7 @@ _Name = tuple[str, "Inode | None"]
 
 
 class Resource(Protocol):
-    """Something that a process has open, and that the device closes when it kills the process."""
+    """Something that a process has open. The device closes it when the process is killed."""
 
     path: str
     # Whether the resource belongs to a process other than the database's owner.
@@ -47,17 +47,17 @@ class Resource(Protocol):
 
 
 class Device:
-    """One disk with its page cache, and the processes that use it: one for each database.
+    """One disk, its page cache, and one simulated process for each database on the disk.
 
     Attributes:
-        on_point: called with path and operation before each change; it may call `power_loss` or
-            `process_kill`, which raises `Crashed` in the running code.
-        capacity: bytes; may be changed at any time.
-        used: bytes.
-        error_when_full: an errno: ENOSPC, or EDQUOT where the capacity is a quota.
+        on_point: a callback that gets the path and the operation before each change. The callback
+            may call `power_loss` or `process_kill`, which raises `Crashed` in the running code.
+        capacity: the size of the disk in bytes. It may be changed at any time.
+        used: the number of bytes in use.
+        error_when_full: the errno of a full disk. Use ENOSPC, or EDQUOT to simulate a quota.
         crashes: how often each kind of crash has happened, by name.
-        shared_memory: a real directory for the memory that SQLite's connections share; `reader`
-            needs it.
+        shared_memory: a real directory for the memory that SQLite's connections share. `reader`
+            needs this directory.
     """
 
     def __init__(self, seed: int | str = 0, *, capacity: int | None = None) -> None:
@@ -103,7 +103,7 @@ class Device:
         self.used = sum(inode.size for inode in self._names.values())
 
     def process_kill(self, database: Path) -> None:
-        """Kill the process that owns a database; its writes stay in the page cache."""
+        """Kill the process that owns a database. The process's writes stay in the page cache."""
         self.crashes["process_kill"] += 1
         self._kill(lambda path: _belongs(path, str(database)), other_process=False)
 
@@ -127,9 +127,9 @@ class Device:
         Args:
             operation: the kind of operation that fails.
             error: the errno with which it fails.
-            path: only files whose path ends with this are affected.
+            path: only files whose path ends with this suffix are affected.
             after: how many operations succeed first.
-            times: how many then fail.
+            times: how many operations fail after that.
             applied: whether the disk performs the operations despite the error; None chooses at
                 random. After a failed sync, a later sync does not write the remaining pages either.
         """
@@ -225,7 +225,7 @@ class Device:
             self._unsynced_names = kept
 
     def lock(self, path: str) -> FileHandle:
-        """Take a lock, killing the process that held it, as the production lock does."""
+        """Take a lock. Like the production lock, this kills the previous holder."""
         if any(handle.path == path for handle in self.resources):
             self.process_kill(Path(path.removesuffix(".lock")))
         handle = FileHandle(path, Inode())
@@ -262,10 +262,12 @@ class Device:
 
     @contextlib.contextmanager
     def _name_operation(self, operation: Operation, path: str) -> Iterator[None]:
-        """Inject a crash before a directory change, or fail the change with or without applying it.
+        """Inject a crash or a failure into a directory change.
 
-        The affected process is the file's owner. A directory has no known owner, so any killed
-        process counts.
+        A crash happens before the change. A failed change may or may not be applied.
+
+        The affected process is the file's owner. A directory has no known owner, so the kill of any
+        process counts as a crash of its owner.
         """
         self._last_killed = None
         if self.on_point is not None:
@@ -340,7 +342,7 @@ def _belongs(path: str, database: str) -> bool:
 
 
 class Change(NamedTuple):
-    """An unsynced write; without data, the file was truncated or extended to `offset` bytes."""
+    """An unsynced write, or, if there is no data, a resize of the file to `offset` bytes."""
 
     offset: int
     data: bytes | None
@@ -353,7 +355,7 @@ class Inode:
 
     def __init__(self, content: bytes = b"") -> None:
         self.cached: bytes | bytearray = content
-        # Shared with forks of the disk until it is changed.
+        # The durable contents are shared with forks of the disk until they change.
         self.durable: bytes | bytearray = content
         self.unsynced: list[Change] = []
         self.reserved = 0

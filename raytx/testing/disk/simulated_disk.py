@@ -11,14 +11,14 @@ __all__ = ["Crashed", "SimulatedDisk", "SimulatedFiles"]
 
 
 class SimulatedDisk(Device):
-    """A `Device` with the port through which databases use it.
+    """A `Device`, together with the `Files` interface through which databases use the device.
 
     Args:
-        seed: all random choices follow from it.
-        capacity: bytes; None = never full.
+        seed: the seed of all random choices.
+        capacity: the size of the disk in bytes, or None for a disk that never fills up.
 
     Attributes:
-        files: the port for the production databases.
+        files: the `Files` implementation to pass to the production databases.
     """
 
     def __init__(self, seed: int | str = 0, *, capacity: int | None = None) -> None:
@@ -26,6 +26,6 @@ class SimulatedDisk(Device):
         self.files: Files = SimulatedFiles(self)
 
     def reader(self, database: Path) -> Connection:
-        """Connect as another process that outlives the owner and shares memory with it."""
+        """Connect as a separate process, which shares memory with the owner and outlives it."""
         assert self.shared_memory is not None
         return open_connection(self, str(database), other_process=True)

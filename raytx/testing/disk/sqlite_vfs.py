@@ -1,12 +1,12 @@
 """SQLite on a simulated disk: the `Files` port of the databases, and a VFS for APSW.
 
 APSW brings its own SQLite, whose code for pages, locks and the write-ahead log runs unchanged. Two
-things differ from production: a query fetches all rows at once, and the index of the write-ahead
-log is on the heap (`locking_mode = EXCLUSIVE`) unless the disk has `shared_memory`, so a reader
-gets a copy of the page cache.
+things differ from production. First, a query fetches all rows at once. Second, unless the disk has
+`shared_memory`, the index of the write-ahead log is on the heap (`locking_mode = EXCLUSIVE`), so a
+reader gets a copy of the page cache.
 
-The salts of the write-ahead log come from SQLite's own generator. Its bytes therefore differ
-between runs, but the results do not.
+The salts of the write-ahead log come from SQLite's own random generator. The bytes of the
+write-ahead log therefore differ between runs, but the results do not.
 """
 
 # ruff: noqa: ARG002, N802 - the port and SQLite prescribe names and arguments
@@ -43,12 +43,12 @@ _ERRORS: Final = {
     apsw.SQLITE_CANTOPEN: (apsw.CantOpenError, "unable to open database file"),
     apsw.SQLITE_FULL: (apsw.FullError, "database or disk is full"),
 }
-# This marks the name of a file that is opened by a process other than the database's owner.
+# This marker in a file's name means that a process other than the database's owner opened the file.
 _OTHER_PROCESS: Final = "-other"
 _SHARED_FLAGS: Final = (
     apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
 )
-# SQLite syncs the directory with the first sync of these files.
+# When one of these files is synced for the first time, SQLite also syncs its directory.
 _NEW_NAMES: Final = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL
 
 
@@ -60,7 +60,7 @@ class SimulatedFiles:
         self.wal_pages = WAL_PAGES
 
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> Connection:
-        """See `Files`; a reader gets what the page cache holds at this moment."""
+        """See `Files`. A reader sees the current contents of the page cache."""
         if mode == "rw":
             return open_connection(self._disk, str(path))
         return open_connection(self._disk.copy_of((str(path), f"{path}-wal")), str(path))
@@ -160,7 +160,7 @@ class SimulatedConnection:
         if disk.shared_memory is None:
             self.execute("PRAGMA locking_mode = EXCLUSIVE")
         self.execute("PRAGMA wal_autocheckpoint = 0")
-        # Configure it like every other read-only connection.
+        # Configure a reader's connection like every other read-only connection.
         if other_process:
             self.keep_log()
 
@@ -183,7 +183,7 @@ class SimulatedConnection:
     def close(self) -> None:
         """Close the connection; a dead process writes nothing more."""
         alive, self._busy = self._alive, True
-        # Keep the connection registered with the disk for now, because closing it writes data and
+        # Unregister the connection from the disk only afterwards, because closing writes data and
         # may crash the process.
         self._close()
         self._busy = False
@@ -256,7 +256,8 @@ class _File:
         return bytes(self._contents()[offset : offset + amount])
 
     def xWrite(self, data: bytes, offset: int) -> None:
-        # This is faster than `_io`, which matters because a schedule has hundreds of writes.
+        # Handle errors inline instead of using `_io`, which is too slow for the hundreds of writes
+        # in a schedule.
         try:
             self._disk.write(self._handle, bytes(data), offset)
         except (Crashed, OSError) as error:
@@ -310,7 +311,7 @@ class _File:
 class _SharedFile(_File, apsw.VFSFile):
     """A database file whose connections share memory.
 
-    SQLite's own file object below it provides the locks and the memory.
+    The locks and the shared memory come from an underlying file object of SQLite's own VFS.
     """
 
     def __init__(self, disk: Device, handle: FileHandle) -> None:

@@ -1,7 +1,7 @@
 """Checks for a phase without faults: no message is sent twice, and no timeout is needed.
 
-Retries and timeouts repair the damage of many bugs, so that every transaction still ends correctly.
-Without faults there is nothing to repair, and their use is itself the symptom.
+Retries and timeouts hide many bugs, because every transaction still ends correctly. Without faults
+there is nothing to recover from, so any retry or timeout is itself a sign of a bug.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ from raytx.orchestrator.wire.records import (
 
 # The longest silence allowed. It exceeds any batching delay.
 SILENCE_MS_MAX = 100
-# A call may need one extra poll for each result that was not ready in time for it.
+# Each result that is not ready when its call is answered may cost one extra poll.
 POLLS_PER_MESSAGE_MAX = 2
-# This allows for several retries of a wound after any process restarts.
+# A cycle of lock waits counts as a deadlock after this time, which is long enough to retry a wound
+# several times after a process restarts.
 DEADLOCK_MS_MAX = 4_000
 COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
@@ -49,8 +50,8 @@ APPEND = msgspec.msgpack.Decoder(AppendRequest)
 APPENDED = msgspec.msgpack.Decoder(AppendReply)
 INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
-# The abort codes that a lock conflict would cause. Timeouts are omitted, because the silence before
-# one is already reported.
+# The abort codes that a lock conflict would cause. Timeouts are omitted, because the silence that
+# precedes a timeout is already reported.
 _CONFLICTS = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.FINGERPRINT)
 
 Step = tuple[str, str]
@@ -59,9 +60,9 @@ Step = tuple[str, str]
 class CalmPhase:
     """Observes every message, starting from a moment when a healthy cluster is idle.
 
-    `report` gets the description of each needless message or wait. With `locks`, inquiries are
-    allowed, since wounds are inquiries. The checks end when the phase is `disturbed`, for example
-    by a handler that fails.
+    `report` is called with the description of each needless message or wait. If `locks` is true,
+    inquiries are allowed, because wounds are sent as inquiries. The checks stop once the phase is
+    `disturbed`, for example by a handler that fails.
     """
 
     def __init__(
@@ -71,14 +72,14 @@ class CalmPhase:
         self._now_ms, self._report, self._locks = now_ms, report, locks
         self._sent: Counter[Hashable] = Counter()
         self._keys: set[str] = set()
-        # The number of requests that reuse a key. For these, a shard sends the commit again to read
-        # the results.
+        # The number of requests that reuse a key. Each may make a shard send a commit again in
+        # order to read the results.
         self._rereads = 0
         # Callers without an answer, and decided transactions that have not ended.
         self._callers = 0
         self._open: set[str] = set()
-        # The steps that are now waiting for their service or its provider, and all steps that ever
-        # did.
+        # The steps that are waiting for their service or its provider now, and all steps that have
+        # ever waited.
         self._waiting: set[Step] = set()
         self._slow: set[Step] = set()
         self._locked_out: set[Step] = set()
@@ -116,7 +117,7 @@ class CalmPhase:
         self._sent.subtract(map(repr, records))
 
     def sent(self, method: str, body: Any) -> None:
-        """Check a message, which is identified by its name in traces."""
+        """Check a message. `method` is the message's name in traces."""
         if method == "poll":
             self._polls += 1
             if self._polls > POLLS_PER_MESSAGE_MAX * self._messages + 1 and not self._slow:
@@ -151,7 +152,7 @@ class CalmPhase:
             elif isinstance(record, Ended):
                 self._open.discard(record.transaction)
             elif isinstance(record, Staged) and record.wait is not None:
-                # The transaction's callers poll from now on.
+                # The flow is falling asleep, so its callers are allowed to poll from now on.
                 self._waiting.add((record.transaction, ""))
                 self._slow.add((record.transaction, ""))
 
@@ -177,8 +178,8 @@ class CalmPhase:
             if status in _FAILURES or (status is Status.NO and reply.kind is not Kind.PREPARE):
                 self.disturbed = True
             elif reply.lock is not None:
-                # A lock wait does not justify a timeout, because it ends when the holder finishes
-                # or is wounded.
+                # A lock wait does not justify a timeout, because the wait ends when the holder
+                # finishes or is wounded.
                 self._locked_out.add(step)
             elif status in (Status.NOT_YET, Status.WORKING):
                 self._waiting.add(step)
@@ -204,7 +205,10 @@ class CalmPhase:
 
 
 class Deadlocks:
-    """Finds cycles of lock waits that outlast the faults, which a deadline would hide."""
+    """Finds cycles of lock waits that outlast the faults.
+
+    Without this check, a deadline would end such a deadlock and hide it.
+    """
 
     def __init__(self) -> None:
         # When each lock wait was first and last reported, keyed by waiter, execution and holder.

@@ -57,7 +57,7 @@ class SimulatedClient(SimulatedProcess):
         return self.cluster.shards * self.cluster.options.open_max
 
     def follow(self) -> None:
-        """Follow the deployment to its new run, as after a reload."""
+        """Reconnect to the deployment's new run, as a client does after a reload."""
         self.loop.run(self.connection.move, self.cluster.shards, self._waiting_max)
 
     def drain(self, lease_ms: int) -> None:
@@ -153,7 +153,7 @@ class SimulatedClient(SimulatedProcess):
         cluster.snapshots.append(TimedSnapshot(began, len(cluster.trace), taken))
 
     async def _follow(self, handle: Handle) -> None:
-        """Use the handle's other methods, whose answers must be true when they arrive."""
+        """Call the handle's `accepted`, `waiting` and `applied`, and check their answers."""
         cluster = self.cluster
         with suppress(RaytxError):
             transaction = await handle.accepted()
@@ -211,8 +211,8 @@ class SimulatedClient(SimulatedProcess):
         except IndefiniteError as error:
             if error.code == ErrorCode.UNKNOWN:
                 self._check_unknown(known)
-                # The transaction was purged between two polls, so a retry with the same key would
-                # begin a new one.
+                # Do not retry. The transaction was purged between two polls, so a retry with the
+                # same key would begin a new transaction.
                 self.waiting -= 1
             else:
                 self.loop.call_later(RETRY_S, self._ask, make)

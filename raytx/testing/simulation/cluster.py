@@ -21,7 +21,7 @@ from raytx.testing.simulation.world import ViolationError
 
 BOOT_MS = 20
 LEAD_UP_EVENTS = 30
-# These errors abort a flow, unless it has already waited.
+# These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
 
@@ -48,7 +48,7 @@ class SimulatedCluster(Network):
         return [f"shard-{index}" for index in range(self.shards)]
 
     def plan(self, after_ms: int, action: Callable[[], None]) -> None:
-        """Schedule an action of a caller, whose process may have to be started first."""
+        """Schedule a caller's action, starting the client process first if necessary."""
         self.planned += 1
 
         def act() -> None:
@@ -72,13 +72,13 @@ class SimulatedCluster(Network):
             fault()
 
     def skip_to(self, wall_ms: int) -> None:
-        """Skip ahead by advancing only the wall clock, which controls how long flows sleep."""
+        """Skip ahead by advancing only the wall clock, since flows sleep by that clock."""
         if wall_ms > self.wall_ms:
             self.note("clock", f"skips {wall_ms - self.wall_ms} ms")
             self.jumped_ms += wall_ms - self.wall_ms
 
     def has_requests_under_way(self) -> bool:
-        """Whether the clock has to wait for a caller; in a random schedule it never does."""
+        """Whether a caller's request prevents a skip of the clock; never in a random schedule."""
         return False
 
     def served_log(self) -> LogContents | None:
@@ -93,7 +93,7 @@ class SimulatedCluster(Network):
         return list(dict.fromkeys([*self.mistakes, *parked]))
 
     def explained(self, failure: str) -> str:
-        """Prefix a failure with the app's own errors, which usually caused it."""
+        """Prefix the text of a failure with the app's own errors, which are the usual cause."""
         return "\n".join([*self.app_errors(), failure])
 
     def verdict(self, error: ViolationError) -> tuple[str, str]:
@@ -106,11 +106,11 @@ class SimulatedCluster(Network):
         return error.guarantee, "\n".join([error.text, *self.app_errors()])
 
     def lead_up(self, guarantee: str = "") -> list[tuple[int, str, str]]:
-        """Return the few events that led to the app's errors or to a failure; [] without errors."""
+        """Return the last few events before a failure, or [] if the app's code had no errors."""
         if not self.app_errors():
             return []
-        # A transaction that never ends adds only retries and polls after its error, so cut the
-        # trace there.
+        # Cut the trace at the last error, because a transaction that never ends adds only retries
+        # and polls after that point.
         end = max(self.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
         return self.trace[:end][-LEAD_UP_EVENTS:]
 
@@ -132,7 +132,7 @@ class SimulatedCluster(Network):
                 process.stop()
 
     def dismantle(self) -> None:
-        """Break the reference cycles between the parts, which are slow to garbage-collect."""
+        """Break the reference cycles between the parts, because collecting cycles is slow."""
         self.stop()
         for process in self._all_processes:
             if process.actor is not None:

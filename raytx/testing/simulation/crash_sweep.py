@@ -1,11 +1,11 @@
-"""The crash sweep: a crash at every point, at pairs of points, and a fault of every message.
+"""The crash sweep, which injects every single crash, pairs of crashes and message faults.
 
 Nothing is random. The fault-free run is deterministic, so its crash points and messages can be
 numbered, and each trial injects a fault at one or two of them. The guarantees must hold whatever
 the transaction's outcome is.
 
-A flow can take different paths. The sweep finds them by changing one thing at a time in an earlier
-run: the example, a refused step, or an event's body or timing.
+A flow can take different paths. The sweep finds these paths by repeating an earlier run with one
+thing changed: the example, a refused step, or an event's body or timing.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from raytx.testing.simulation.world import ViolationError
 KEY = "swept"
 EXAMPLES = 16
 CASES_MAX = 48
-# A flow may loop until it gets an event that no sample body matches, so it is cancelled after this
-# many waits.
+# A flow is cancelled after this many waits, because it may be looping until it gets an event that
+# no sample body matches.
 WAITS_MAX = 32
 # Long enough to send a prepare, and then to log a cancel.
 CANCEL_MS = 100
@@ -53,7 +53,7 @@ ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
 
 
 class EventArrival(NamedTuple):
-    """How the event of a flow's wait arrives; waits are counted from 0."""
+    """Describes when and how the event for one wait arrives. Waits are counted from 0."""
 
     wait: int
     event: str
@@ -68,10 +68,10 @@ class EventArrival(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """The input of a run, and the behaviour of services and senders, apart from faults."""
+    """The input of a run, and how its services and event senders behave, excluding faults."""
 
     example: int = 0
-    # Steps that their services refuse.
+    # The steps that are refused by their services.
     refused: tuple[str, ...] = ()
     # The events that deviate from the default, which is to arrive on time with the first sample
     # body.
@@ -92,7 +92,7 @@ class Case:
 
 
 class Reached(NamedTuple):
-    """A step that a flow has asked for, or a wait if there is no service."""
+    """A step or a wait that a flow has reached. A wait has no service."""
 
     # The name of the step or event, or "" for a timer.
     name: str
@@ -111,11 +111,11 @@ class Trial:
     Attributes:
         refusing: a service that refuses to prepare, or "" for none.
         crashes: points at which the running process crashes, counted from 1.
-        power: whether a crash loses what was not synced.
+        power: whether a crash also loses unsynced data.
         messages: the number (from 1) of each faulty message, with its fault.
         case: input, refused steps and events.
-        restart: a role, or "*" for all, that crashes when the log has stored a flow's n-th stage
-            or wake, counted from 1.
+        restart: a role (or "*" for all roles) and a number n. The role crashes when the log has
+            stored the flow's n-th stage or wake, counted from 1.
     """
 
     refusing: str = ""
@@ -141,8 +141,8 @@ class Trial:
         return ", ".join(faults) or "no faults"
 
     def faults(self) -> list[Fault]:
-        # List the latest crash first, because a point at which one crash fires is not counted for
-        # the crashes listed after it.
+        # List the latest crash first. When a crash fires, the crashes listed after it do not count
+        # that point, so their numbers would shift.
         crashes = [Crash("", "", point, "", self.power) for point in reversed(self.crashes)]
         return [*crashes, *(MessageFault(fault, "", "", nth) for nth, fault in self.messages)]
 
@@ -152,11 +152,11 @@ class TrialResult:
     """The result of one trial.
 
     Attributes:
-        trial: its faults.
+        trial: the faults that were injected.
         points: names of all points that were passed, in order.
         messages: the number of messages sent.
         outcome: status and code that the caller got.
-        trace: (simulated ms, what, who), in order.
+        trace: the events in order, each as (simulated ms, description, process).
         violation: the broken guarantee and a description, or None if all guarantees held.
         marks: rows of the failure catalogue that occurred.
         reached: the steps and waits of a flow, in order.
@@ -194,9 +194,10 @@ class SweepReport:
 
 
 class Sweep:
-    """Sweeps one case of a saga, in which the service `refusing`, if any, refuses to prepare.
+    """Sweeps one case of a saga. If `refusing` names a service, that service refuses to prepare.
 
-    Points and messages before the step or wait `since` are skipped: another sweep covers them.
+    Crash points and messages before the step or wait `since` are skipped, because another sweep
+    covers them.
     """
 
     def __init__(
@@ -221,13 +222,13 @@ class Sweep:
                 yield replace(self._undisturbed, crashes=(number,), power=power)
 
     def restarts(self) -> Iterator[Trial]:
-        """Yield a crash of the shard, and one of everything, at each stage and wake of a flow."""
+        """Yield a shard crash and a whole-deployment crash at each stage and wake of a flow."""
         for number in range(1, self.base.milestones + 1):
             yield replace(self._undisturbed, restart=("shard-0", number))
             yield replace(self._undisturbed, restart=(EVERY_ROLE, number), power=True)
 
     def pairs(self, count_max: int | None = None) -> Iterator[Trial]:
-        """Yield each single crash paired with every later crash point, or an even sample."""
+        """Yield each single crash paired with every later crash point, or a sample of the pairs."""
         side = None if count_max is None else isqrt(count_max)
         for first in _spread(list(self.singles()), side):
             points = self.run(first).points
@@ -239,7 +240,7 @@ class Sweep:
             yield from _spread(seconds, side)
 
     def messages(self) -> Iterator[Trial]:
-        """Yield each fault of each message: lost, duplicated, overtaken or past all timeouts."""
+        """Yield the faults of each message: lost, duplicated, overtaken, or very late."""
         for number in range(self._skipped_messages + 1, self.base.messages + 1):
             for fault in MESSAGE_FAULTS:
                 yield replace(self._undisturbed, messages=((number, fault),))
@@ -281,7 +282,10 @@ class Sweep:
 
 
 class _Follower:
-    """Sends a trial's events, crashes at its stage or wake, and notes what the flow reaches."""
+    """Follows a flow through one trial, and records the steps and waits that the flow reaches.
+
+    It also sends the trial's events, and injects the crash at the chosen stage or wake.
+    """
 
     def __init__(self, cluster: ScriptedCluster, workload: Workload, trial: Trial) -> None:
         self.reached: list[Reached] = []
@@ -295,7 +299,7 @@ class _Follower:
             cluster.on_milestone.append(self._stored)
 
     def check_decision(self) -> None:
-        """Add the locking steps, which only the decision names, and report a faulty function."""
+        """Add the decision's locking steps to `reached`, and report a failed flow function."""
         decided = self._cluster.decisions.get(self._transaction)
         if decided is None or decided.flow is None:
             return
@@ -349,7 +353,7 @@ class _Follower:
                 self._send(stage.transaction, delivery)
 
     def _cancel_during(self, service: str) -> None:
-        """Cancel between a prepare and its vote, which is delayed by stopping the service."""
+        """Cancel between a prepare and its vote, pausing the service to delay the vote."""
         cluster = self._cluster
         if process := cluster.roles.get(service):
             cluster.freeze(process, CANCEL_MS)
@@ -374,18 +378,19 @@ def sweep(
     """Sweep a saga or flow: all single crashes, pairs of crashes and message faults.
 
     The sweep runs once with every service accepting, and once with each service refusing. Locking
-    steps also run concurrently with a second transaction. A flow runs with each example that
-    reaches a new operation or event, with each step refused, and with each event arriving early,
-    late, never and with each sample body. The flow is also cancelled at the end of each path, and
-    crashed at each stage and wake.
+    steps also run concurrently with a second transaction.
+
+    A flow runs with each example that reaches a new operation or event, and with each step refused.
+    Each event is sent early, late or not at all, and with each of its sample bodies. The flow is
+    also cancelled at the end of each path, and crashed at each stage and wake.
 
     Args:
         workload: the saga or flow to test.
-        books: the state to begin with: `Simulator(workload).books`.
+        books: the state to begin with, as given by `Simulator(workload).books`.
         pairs_max: roughly how many pairs of crashes to try for each outcome; None tries all.
         refusing: the services that refuse, one at a time; by default, all that prepare a step.
-        progress: called after each run with faults, with the number of runs so far, the number
-            of the current case (from 1), and the number of cases.
+        progress: a callback that is called after each run with faults. Its arguments are the number
+            of runs so far, the number of the current case (from 1), and the number of cases.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION if an event needs sample bodies.
@@ -432,7 +437,7 @@ def _saga_sweeps(
 def _flow_sweeps(
     workload: Workload, books: InitialState, refusing: list[str] | None
 ) -> Iterator[Sweep]:
-    """Yield the examples that reach something new, then the variations of each new step or wait."""
+    """Yield sweeps for the examples that reach a new step or wait, then for their variations."""
     waiting: deque[tuple[Case, Reached | None]] = deque((Case(n), None) for n in range(EXAMPLES))
     # Vary repeated uses of an operation last, so that a long loop does not crowd out a fallback.
     repeats: deque[tuple[Case, Reached | None]] = deque()
@@ -466,7 +471,7 @@ def _variations(
     varied: set[Hashable],
     refusing: list[str] | None,
 ) -> Iterator[tuple[Case, Reached | None]]:
-    """Yield the cases that differ at one step or wait which no earlier case has varied."""
+    """Yield new cases, each of which varies one step or wait that has not been varied yet."""
     flow, waits = workload.saga, [at for at in reached if not at.service]
     assert isinstance(flow, Flow)
     new = [at for at in reached if at.service and (at.name, at.service) not in varied]

@@ -1,8 +1,8 @@
 """The real databases of log and services under the simulator, each on a simulated disk.
 
-These are slower than journals, but more realistic. The disk loses any part of the unsynced data,
-tears writes, fills up in the middle of a transaction, and fails at any of SQLite's calls. The
-product has to recover from the data that survives.
+These databases are slower than journals, but more realistic. The disk loses any part of the
+unsynced data, tears writes, fills up in the middle of a transaction, and fails at any of SQLite's
+calls. The product has to recover from the data that survives.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class DiskStores(SqlStores):
             self.disks[role].process_kill(_path(role))
 
     def fill(self, name: str) -> None:
-        """Nearly fill the disk. A process notices this only when it writes."""
+        """Fill the disk almost completely. A process notices the lack of space when it writes."""
         disk = self.disks[name]
         disk.capacity = disk.used + self._world.rng.between("room", 0, ROOM_BYTES_MAX)
 
@@ -84,7 +84,8 @@ class DiskStores(SqlStores):
         try:
             self._world.point(f"before a {operation}", name)
         except Crashed:
-            # SQLite must not see `Crashed`: the disk makes its calls fail instead.
+            # Do not let `Crashed` propagate into SQLite. Kill the process instead, so that SQLite's
+            # further calls to the disk fail.
             self.disks[name].process_kill(_path(name))
             return
         if operation in {"sync", "write"} and self._has_disk_error(points_per_commit=4):

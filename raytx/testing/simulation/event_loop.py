@@ -29,7 +29,7 @@ class Timed(Protocol):
 
 
 class _Handle(asyncio.TimerHandle):
-    """A scheduled callback. It is lighter than asyncio's, since every callback needs one."""
+    """A scheduled callback. This class is cheaper to create than asyncio's own handle."""
 
     __slots__ = ("arguments", "at_s", "callback", "context")
 
@@ -54,12 +54,13 @@ class _Handle(asyncio.TimerHandle):
 
 
 class SimulatedLoop(asyncio.AbstractEventLoop):
-    """Runs the callbacks of one process in simulated time, and connects to nothing."""
+    """Runs the callbacks of one process in simulated time, without any real network access."""
 
     def __init__(self, process: Timed) -> None:
         self.process = process
         self.tasks: set[asyncio.Task[Any]] = set()
-        # Whether an external call is running. Its library may open connections from another thread.
+        # Whether an external call is running. The library that makes the call may open connections
+        # from another thread.
         self.blocks_connections = False
         self._ready: deque[_Handle] = deque()
 
@@ -156,7 +157,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self._ready.clear()
 
     def set_exception_handler(self, handler: Any) -> None:
-        """Ignore the handler: callback errors reach the cluster, which reports a violation."""
+        """Ignore the handler, because the cluster reports every callback error as a violation."""
 
     def run_in_executor(
         self, executor: Any, func: Callable[[*Ts], T], *args: *Ts

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-# At most this many rows may state a reason why they need not occur.
+# At most this many failures in the catalogue may be excused from occurring, each with a reason.
 REASONS_MAX = 5
 
 

@@ -1,8 +1,8 @@
 """Detects which failures of the catalogue really happen in a simulated cluster, and counts them.
 
-It looks only at the current state: which transactions are open, and which messages are sent,
-durable and answered. It changes nothing and makes no random choice, so a schedule is the same with
-and without it.
+The detector looks only at the current state: which transactions are open, and which messages are
+sent, durable and answered. It changes nothing and makes no random choice, so it has no effect on a
+schedule.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class FailureCoverage:
         self._sent: set[str] = set()
         # The transactions that each service has prepared but not finished.
         self._held: dict[str, set[str]] = {}
-        # The unsynced decision's index in the log's journal, and the journal's owner at that time.
+        # The index of an unsynced decision in the log's journal, and the journal's owner when the
+        # decision was written.
         self._unsynced_decision: tuple[int, int] | None = None
 
     def superseded(self, role: str) -> None:
@@ -99,7 +100,7 @@ class FailureCoverage:
         held: Collection[Transaction] | None,
         unlogged: Iterable[Record],
     ) -> None:
-        """Count a shard's crash; `held` is None if it does not serve yet."""
+        """Count a shard's crash. `held` is None if the shard was not serving yet."""
         log = self._log()
         if held is None:
             recovering = log is not None and any(
@@ -232,7 +233,7 @@ class FailureCoverage:
             self.fire("failing_step_after_commit")
 
     def settled(self, commands: Iterable[Command]) -> None:
-        """Note commands that answer a service's inquiry, which the service does not acknowledge."""
+        """Note the commands that answer an inquiry. The service does not acknowledge them."""
         for command in commands:
             if command.kind is not Kind.PREPARE:
                 self._replied.pop((command.transaction, command.step), None)
@@ -277,7 +278,7 @@ class FailureCoverage:
 
 
 def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> Iterable[str]:
-    """Yield the catalogue rows that a shard's crash represents for one open transaction."""
+    """Yield the catalogue rows that apply when a shard crashes with this transaction open."""
     phases = {progress.phase for progress in txn.steps.values() if not progress.step.after_commit}
     if not begun:
         yield "shard_crash_before_begun"

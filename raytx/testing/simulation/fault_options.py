@@ -22,7 +22,7 @@ class Options:
         transactions: the number of transactions that are submitted.
         spread_ms: the period within which they are submitted.
         phase_ms: the period during which faults may happen.
-        deadline_ms: the deadline of each transaction; 0 uses the saga's own.
+        deadline_ms: the deadline of each transaction; 0 uses the saga's own deadline.
         in_doubt_after_ms: how long a service waits before it asks about a prepared step.
         retention_ms: how long ended transactions are kept.
         repeat: the probability that several callers submit the same key.
@@ -30,7 +30,7 @@ class Options:
         cancel: the probability that a transaction is cancelled by its key.
         lose: the probability that a message is lost.
         double: the probability that a message arrives twice.
-        delay_ms: the longest delay of an ordinary message.
+        delay_ms: the longest delay of a message that is not late.
         late: the probability that a message is late.
         late_ms: the delay of a late message.
         crash: the probability of a crash at each point where a process may crash.
@@ -51,23 +51,30 @@ class Options:
         reshard: whether the number of shards changes when all processes restart.
         acts: the number of operator actions at random times: retry, cancel, resolve, pause.
         resolve: the probability that an operator resolves a parked step.
-        breaker_failures: the failures that open a service's circuit breaker; 0 disables it.
-        attempts_max: the attempts after which a step fails or is parked; 0 uses its own policy.
+        breaker_failures: the number of failures that open a service's circuit breaker; 0 disables
+            the breaker.
+        attempts_max: the number of attempts after which a step fails or is parked; 0 uses the
+            step's own retry policy.
         open_max: the number of open transactions that a shard admits.
         wait_ms: how long a submit waits in the client while its shard is full.
         lookup: the probability that callers look up a transaction by its key.
         reloads: how often the deployment is drained and restarted while its client keeps running.
-        calm: the number of transactions that run after all faults; none may need a retry.
+        calm: the number of transactions that run after all faults have ended. None of them may need
+            a retry.
         apply_wait_ms: how long an outcome waits for the services to apply it.
         first_example: the number of the first transaction's sample input.
-        mix: the probability that a transaction runs any of the app's sagas, not the tested one.
-        snapshots: the number of snapshots at random times; one more follows each commit.
-        followers: the number of transactions that are submitted right after another's commit.
+        mix: the probability that a transaction's saga is drawn from all sagas of the app, instead
+            of being the saga under test.
+        snapshots: the number of snapshots at random times. An additional snapshot follows each
+            commit.
+        followers: the number of transactions that are submitted right after another transaction
+            commits.
         small_limits: whether batches, pages, caches and undo logs hold only one or two entries.
         signal: the probability that a waiting flow gets an event or is cancelled.
         skips: how often the wall clock skips to the next timeout of a flow during the faults.
         linger_ms: how long flows sleep after the faults before the clock skips to their timeouts.
-        bad_release: "changed" or "missing" deploys changed or no code for the flows for a while.
+        bad_release: "changed" temporarily deploys modified code for the flows, and "missing"
+            temporarily deploys a release without them.
     """
 
     shards: int = 1
@@ -129,7 +136,7 @@ class Options:
         return " ".join(changed) or "no faults"
 
 
-# Every schedule has at least one of these.
+# Every schedule has at least one of these faults.
 _FAULTS = (
     "lose",
     "double",
@@ -150,7 +157,8 @@ _FAULTS = (
 def draw(rng: SeededRandom) -> Options:
     """Choose the options of one schedule.
 
-    Most kinds of faults are off in most schedules, so that each is seen together with few others.
+    Most kinds of faults are off in most schedules, so that each kind is tested in combination with
+    only a few others.
     """
 
     def maybe(name: str, share: float, *values: float) -> float:
@@ -221,7 +229,7 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
         first_example=rng.between("first example", 0, EXAMPLES),
         mix=rng.pick("mixed", (0.0, 0.5)),
         snapshots=rng.pick("snapshots", (0, 0, 3, 8)),
-        # A quarter of the slots is reserved as the quota for woken flows.
+        # Include a limit of 4 slots, because woken flows get a quarter of the slots as their quota.
         open_max=options.open_max if options.open_max == OPEN_MAX else rng.pick("slots", (1, 4)),
         calm=options.calm and options.calm + 2,
     )

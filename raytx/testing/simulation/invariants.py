@@ -23,8 +23,8 @@ from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Answer, flows_of
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
-# The states in which a locking step first enters the ledger. Until its decision, it has a lock row
-# instead.
+# The states with which a locking step may first enter the ledger. Until the decision, the step has
+# only a lock row.
 _FIRST_LOCKING = frozenset({"COMMITTED", "ROLLED_BACK"})
 _NEXT = {
     ("PREPARED", "COMMITTED"),
@@ -44,7 +44,8 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
         yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
-        # Only journals show earlier states, and the rows that were purged.
+        # Check the histories only on journals, because a database keeps neither earlier states nor
+        # purged rows.
         services = cluster.app.by_service if cluster.stores.log_journal else ()
         histories = {name: list(cluster.stores.history_of(name)) for name in services}
         yield from _transitions(cluster, histories)
@@ -194,14 +195,14 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
         cluster.check_outcome(outcome)
         before = first_answers.setdefault(answer.key, answer)
         first, then = before.outcome.transaction, outcome.transaction
-        # After the retention period a key begins a new transaction, while the outcome of the old
-        # one may still be on its way.
+        # Ignore purged transactions. After the retention period a key begins a new transaction,
+        # while the outcome of the old transaction may still be on its way to a caller.
         if first != then and first in log.transactions and then in log.transactions:
             yield Guarantee.KEPT, f"{answer.key} got the outcome of {first}, then of {then}"
 
 
 def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
-    """Check that a key did not commit if every submit with it got a definite error."""
+    """Check that a key's transaction did not commit if all its submits got a definite error."""
     rejected = Counter(
         answer.key
         for answer in cluster.answers
@@ -220,7 +221,7 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
 def _contents(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    """Check answers against requests and stored votes, and that recovery changed no request."""
+    """Check that answers match the requests and stored votes, and recovery changed no request."""
     oldest = oldest_id(log.watermark_ms)
     committed: set[str] = set()
     for answer in cluster.answers:

@@ -33,7 +33,7 @@ def differences_from_serial_run(
     readers: Mapping[str, LedgerReader],
     states: States,
 ) -> Iterator[str]:
-    """Replay the whole log; `states` are those of the serializable services, at rest."""
+    """Replay the whole log, and compare the result with the serializable services' `states`."""
 
     def rows_of(transactions: Sequence[str]) -> Iterator[LedgerRow]:
         return chain(*(reader.rows(one) for reader in readers.values() for one in transactions))
@@ -65,11 +65,12 @@ def differences_from_serial_run(
 def anomalies(
     world: World, records: Sequence[StoredRecord], states: States, kept: Container[str]
 ) -> Iterator[str]:
-    """Check the transactions of the list-append workload, in an app that has it."""
+    """Check the transactions of the list-append workload, if the app includes that workload."""
     names = {saga.name for saga in world.app.sagas if issubclass(saga.input, Operations)}
     begun = [one.record for one in records if isinstance(one.record, Begun)]
     commits = [one for one in begun if world.decisions[one.transaction].decision is Decision.COMMIT]
-    # An input that commits under two keys, or again after its key expired, repeats its values.
+    # The check needs unique values, so skip it if an input has committed twice. That can happen
+    # under two keys, or after a key has expired.
     if not names or len({one.input for one in commits}) < len(commits):
         return
     by_input: dict[bytes, list[Submit]] = {}
@@ -103,7 +104,10 @@ def anomalies(
 
 
 def _observed(world: World, submits: Sequence[Submit], *, is_purged: bool) -> Observed:
-    """Merge all submits of one input, from the first request to the first COMMITTED."""
+    """Merge all submits of one input into one observation.
+
+    The observation lasts from the first request to the first COMMITTED outcome.
+    """
     first = submits[0]
     name, data = f"{first.key} ({first.began})", decode_plain(first.input)
     answers = [one for one in world.answers if one.input == first.input]

@@ -39,7 +39,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     """One process of the transaction log."""
 
     actor: TransactionLog
-    # The store's contents after the last write transaction. This is set once the process serves.
+    # The store's contents after the last write transaction. The attribute is set once the process
+    # serves.
     contents: LogContents
     # The last record of `contents`.
     _position = 0
@@ -63,7 +64,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         cluster, tables = self.cluster, self._store.tables
         if cluster.log_epoch == tables.epoch:
             return cluster.stores.log_lookups(tables)
-        # The reply may have decisions of a successor that died before it could report them.
+        # Note the stored decisions first, because the reply may include decisions of a successor
+        # that died before reporting them.
         self._note_decisions(cluster.stores.read_log().transactions.values())
         return cluster.stores.log_lookups(None)
 
@@ -110,7 +112,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:
                 self._check_fence(request.call, reply)
-                # A reply that would be too large answers only the first records.
+                # The reply may cover only the first records, if answering all of them would make it
+                # too large.
                 records = [item.record for item in append.records]
                 answered = list(zip(records, reply.results, strict=False))
                 for observe in self.cluster.on_stored:
@@ -131,9 +134,10 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                 )
 
     def _purge(self, store: LogStore) -> None:
-        """Purge earlier than the actor would: the protocol must not rely on a delay."""
+        """Purge earlier than the actor would, because the protocol must not rely on a delay."""
         with suppress(StoreFullError):
-            # The first call makes the watermark durable, and the second deletes up to it.
+            # Purge twice. The first call makes the watermark durable, and the second deletes the
+            # rows below the watermark.
             store.purge(self.wall_ms(), PURGE_LIMIT)
             store.purge(self.wall_ms(), PURGE_LIMIT)
 

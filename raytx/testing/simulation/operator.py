@@ -32,7 +32,8 @@ class SimulatedOperator:
         self._cluster = cluster
         # Steps that the log records as resolved but that their ledgers do not confirm yet.
         self._resolved: set[tuple[str, str]] = set()
-        # The Parked records stored so far, since a retried append contains them again.
+        # The Parked records stored so far. They are tracked because a retried append contains them
+        # again.
         self._stored_parked: set[Parked] = set()
         self._paused: set[tuple[str, str]] = set()
         cluster.on_stored.append(self.stored)
@@ -63,7 +64,7 @@ class SimulatedOperator:
     def resume_all(self) -> None:
         """End all pauses, once no more faults happen."""
         for saga, service in sorted(self._paused):
-            # A pause whose answer was lost may still be retried.
+            # Resume several times, because a pause whose answer was lost may still be retried.
             for later_ms in (0, LATER_MS, 2 * LATER_MS):
                 self._resume_after(later_ms, saga, service)
 

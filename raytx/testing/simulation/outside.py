@@ -1,7 +1,7 @@
-"""External systems: they keep the effect of a call even if its caller dies before the answer.
+"""Simulated external systems, which keep a call's effect even if the caller dies meanwhile.
 
-A fake provider outlives a simulated run, and the next run has the same ids, so each run has its own
-`ProviderBooks`.
+Each simulated run has its own `ProviderBooks`, because a fake provider outlives a run and the next
+run reuses the same ids.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Hold:
 class ProviderBooks:
     """The holds at one service's provider during one run.
 
-    A request does nothing if an earlier one, of any kind, had its `idempotency_key`.
+    A request has no effect if an earlier request of any kind had the same `idempotency_key`.
 
     Attributes:
         holds: the holds, by the names that the fake provider gave them.
@@ -89,7 +89,8 @@ class ProviderBooks:
 def provider_books() -> ProviderBooks:
     """Return the books in which a fake provider records the current request's effect.
 
-    Outside a simulated run, and in an `ask_x`, they are temporary and are not checked.
+    Outside a simulated run, and in an `ask_x` handler, the returned books are temporary and are not
+    checked.
     """
     return _opened.get(None) or ProviderBooks()
 
@@ -110,9 +111,9 @@ class Outside:
 
     Attributes:
         effects: the request of the first call for each step, which every retry must repeat.
-        held: the authorizations of `async def` handlers and whether each is captured, assuming
-            that each handler does what its name says.
-        books: by service, the real effects of the handlers, where a fake provider records them.
+        held: the authorizations that `async def` handlers have made, and whether each one is
+            captured. This record assumes that each handler does what its name says.
+        books: the real effects of the handlers by service, if a fake provider records them.
     """
 
     def __init__(self) -> None:
@@ -122,7 +123,8 @@ class Outside:
         # The idempotency keys that providers have seen. A request that reuses one has no effect.
         self._keys: set[str] = set()
         self._step_keys: dict[Effect, str] = {}
-        # The latest time at which an unanswered prepare can arrive, and the time of the last void.
+        # For each effect, the latest time at which its unanswered prepare can still reach the
+        # provider, and the time of its last void.
         self._arrives_ms: dict[Effect, int] = {}
         self._voided_ms: dict[Effect, int] = {}
         self._by_hand: set[Effect] = set()
@@ -130,8 +132,8 @@ class Outside:
     def did(self, service: str, kind: Kind, call: Call) -> str:
         """Apply the request of an `async def` handler at its provider; return any problem.
 
-        The provider does not remember voids: an authorization that comes after its void holds the
-        money.
+        The provider does not remember voids, so an authorization that arrives after its void still
+        holds the money.
         """
         effect = Effect(service, call.transaction, call.step)
         if self._step_keys.setdefault(effect, call.key) != call.key:
@@ -161,7 +163,7 @@ class Outside:
             self._voided_ms[effect] = now_ms
 
     def answered(self, service: str, command: Command) -> None:
-        """Note that a service has the result of a prepare, so any copy of it is now ignored."""
+        """Note that a service got a prepare's result, so a late copy of the request is harmless."""
         self._arrives_ms.pop(Effect(service, command.transaction, command.step), None)
 
     def early_voids(self) -> Iterator[str]:
@@ -192,7 +194,7 @@ class Outside:
         )
 
     def left(self, readers: Mapping[str, LedgerReader], watermark_ms: int) -> Iterator[str]:
-        """Yield the effects that remain at rest although they belong to no committed step."""
+        """Yield the external effects that remain in the end but belong to no committed step."""
         oldest = oldest_id(watermark_ms)
         for effect, captured in self.held.items():
             if effect in self._by_hand or effect.transaction < oldest:
@@ -206,7 +208,7 @@ class Outside:
                 )
         for effect, request in self.effects.items():
             if effect.transaction < oldest:
-                # Its row may have been purged.
+                # The transaction's row may have been purged, so the effect cannot be checked.
                 continue
             row = row_of(readers[effect.service], effect.transaction, effect.step)
             if row is None or row.state not in _SETTLED or row.request != decode_plain(request):

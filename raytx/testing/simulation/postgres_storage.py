@@ -2,7 +2,7 @@
 
 All processes of a schedule share one connection and one transaction, which is rolled back at the
 end. A savepoint takes the place of each commit. A schedule therefore needs no new tables,
-connections or syncs, and its seed always gives the same trace.
+connections or syncs, and the same seed always gives the same trace.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Schema:
 def scratch_schema(
     app: App, database: DatabaseUrl, tables: Path | None = None
 ) -> Iterator[InitialState]:
-    """Create empty stores in a new schema, ignoring the URL's own, and drop it afterwards.
+    """Create empty stores in a temporary schema. Any schema in the URL is ignored.
 
     If `tables` names the schema file of an app with a `SqlService`, the new schema is created in a
     scratch database.
@@ -113,7 +113,7 @@ def scratch_schema(
 
 
 class PostgresStores(SqlStores):
-    """The stores of one cluster. `close` raises any `outage` that the real server had."""
+    """The stores of one cluster. If the real server had an `outage`, `close` raises that error."""
 
     def __init__(self, schema: Schema, world: World) -> None:
         super().__init__(world)

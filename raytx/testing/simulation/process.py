@@ -39,7 +39,7 @@ from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.workload import released, with_few_attempts
 from raytx.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
 
-# How long it may take to notice that a call has failed.
+# The longest time that a caller may take to notice that its call has failed.
 BROKEN_MS = 400
 RESTART_MS = (60, 900)
 # The breaker's timeout is short, because a schedule lasts only seconds.
@@ -50,7 +50,7 @@ _CALL_MS_MAX = round(CALL_S_MAX * 1_000)
 
 
 class SimulatedCall(msgspec.Struct, eq=False):
-    """A call of an actor's method; `answer` fails when the caller gives up."""
+    """A call of an actor's method. The future `answer` fails when the caller gives up."""
 
     caller: SimulatedProcess
     role: str
@@ -62,8 +62,10 @@ class NetworkMessage(msgspec.Struct):
     """The request or the answer of a call.
 
     Attributes:
-        target: a role's name (for the process that has the role on arrival), or one process.
-        method: its name in traces and scenarios; "poll" and "nothing" where a batch is empty.
+        target: either a specific process, or a role's name. A message for a role goes to the
+            process that has the role when the message arrives.
+        method: the message's name in traces and scenarios. An empty batch is called "poll" or
+            "nothing".
         body: the payload, or the error that the method raised.
     """
 
@@ -81,7 +83,7 @@ class NetworkMessage(msgspec.Struct):
 class Network(World):
     """The processes of a cluster, the messages between them, and the queue of all events."""
 
-    # The code with which a test makes the service refuse each step, by step name.
+    # Maps each step that a test wants refused to the code of the refusal.
     refusals: Mapping[str, str] = {}
     _running: SimulatedProcess | None = None
     # The point at which the running process is crashing.
@@ -92,7 +94,7 @@ class Network(World):
         super().__init__(initial.app, options, rng, initial.decisions)
         self.initial, self.shards = initial, options.shards
         self.service_faults = self._choose_service_faults()
-        # The current process of each role, and a predecessor that is still alive.
+        # The current process of each role, and any predecessor that is still alive.
         self.roles: dict[str, SimulatedProcess] = {}
         self.zombies: dict[str, SimulatedProcess] = {}
         # All processes that are alive, by name.
@@ -186,7 +188,7 @@ class Network(World):
             self._running = before
 
     def freeze(self, process: SimulatedProcess, for_ms: int | None = None) -> None:
-        """Stop a process as SIGSTOP does, for a time or until `thaw`; its events wait."""
+        """Stop a process as SIGSTOP does, for a time or until `thaw`. Its events are held back."""
         if process.alive:
             self.note("stopped", process.name)
             process.frozen = True
@@ -194,7 +196,7 @@ class Network(World):
             self.after(for_ms, None, partial(self.thaw, process))
 
     def thaw(self, process: SimulatedProcess) -> None:
-        """Continue a stopped process; its waiting events happen in random order."""
+        """Resume a stopped process, and run its held-back events in random order."""
         if not process.frozen:
             return
         self.note("continued", process.name)
@@ -216,7 +218,7 @@ class Network(World):
         return {service.name: faults for service in self.app.services}
 
     def start_missing(self, role: str) -> None:
-        """Start a role that has no process, unless it is no longer wanted."""
+        """Start a process for a role that has none, unless the role is no longer wanted."""
         wanted = not role.startswith("shard-") or int(role[6:]) < self.shards
         if role not in self.roles and wanted:
             self.start(role)
@@ -224,7 +226,7 @@ class Network(World):
     def after(
         self, delay_ms: int, process: SimulatedProcess | None, action: Callable[[], None]
     ) -> None:
-        """Schedule an action, for a process if it is still alive then."""
+        """Schedule an action. An action for a process is dropped if the process dies first."""
         self._order += 1
         heapq.heappush(self._events, (self.now_ms + delay_ms, self._order, process, action))
 
@@ -280,7 +282,7 @@ class Network(World):
             self._deliver_after(self._delay_ms(), message)
 
     def _break(self, message: NetworkMessage) -> None:
-        """Fail a message's call. The caller cannot know whether the call has run or still will."""
+        """Fail a message's call. The caller cannot know whether the call ran or may still run."""
         delay_ms = self.rng.between("broken", 1, BROKEN_MS) if self.faulty else BROKEN_MS
         message.call.caller.fail_after(delay_ms, message.call)
 
@@ -334,7 +336,7 @@ class Network(World):
         return self.faulty and self.rng.hits("crash", self.options.crash)
 
     def provider_fault(self, service: str, call_ms_max: int) -> tuple[str, int]:  # noqa: ARG002 - for scripts
-        """Return the fault of a request to a provider, or "", and the delay of a late arrival."""
+        """Return the fault of a provider request ("" for none), and the delay if it is late."""
         if not self.faulty or not self.rng.hits("hang", self.options.hang):
             return "", 0
         return self.rng.pick("provider", PROVIDER_FAULTS), self.rng.between("ask", 1, call_ms_max)
@@ -345,7 +347,8 @@ class Network(World):
         states: dict[str, str] = {}
         for name in self.app.by_service:
             last = {row.step: row.state for row in self.stores.history_of(name, transaction)}
-            # Another execution of a flow may have left a tombstone of that name at another service.
+            # Ignore tombstones, because another execution of a flow may have left one under the
+            # same step name at another service.
             states |= {step: state for step, state in last.items() if state != "ROLLED_BACK"}
         wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
         # Only a journal still has the rows that were purged.
@@ -365,9 +368,9 @@ class Network(World):
 
 
 class SimulatedProcess(Process):
-    """A process that runs until it crashes and may be paused. Subclasses observe their actors.
+    """A simulated process, which can crash or be paused. Each subclass observes its own actor.
 
-    Its `role` is "log", "shard-0", a service's name or "client". `number` counts the processes that
+    `role` is "log", "shard-0", a service's name or "client". `number` counts the processes that
     have had this role, from 1.
     """
 
@@ -381,7 +384,7 @@ class SimulatedProcess(Process):
         self.frozen = self.serving = False
         # The time at which the process was last resumed.
         self.continued_ms = 0
-        # Events that have become due while it was stopped.
+        # Events that became due while the process was stopped.
         self.held: list[Callable[[], None]] = []
         # The loop implements only what actors and services need, and raises NotImplementedError
         # otherwise.
@@ -432,7 +435,8 @@ class SimulatedProcess(Process):
         call = SimulatedCall(self, role, method, self.loop.create_future())
         request = NetworkMessage(self, role, _request_name(call, payload), call, payload)
         self.calls[call] = None
-        # Send from the loop, because a crash must reach the loop and a task would swallow it.
+        # Send from a loop callback, because a task would swallow a simulated crash that must reach
+        # the loop.
         self.loop.call_soon(self.cluster.send, request)
         self.fail_after(_CALL_MS_MAX, call)
         try:
@@ -456,13 +460,13 @@ class SimulatedProcess(Process):
             self.loop.run(self._serve, message)
 
     def dying(self, when: str) -> None:
-        """Observe this process's crash at a point, or between two events if the point is ""."""
+        """Observe this process's crash at a crash point. "" means a crash between two events."""
 
     def arrived(self, request: NetworkMessage) -> None:
         """Observe a request before the actor gets it."""
 
     def answering(self, request: NetworkMessage, answer: bytes) -> str:  # noqa: ARG002 - for subclasses
-        """Observe the actor's answer before it leaves, and return its name."""
+        """Observe the actor's answer before it is sent, and return the answer's name for traces."""
         return "answer"
 
     def _serve(self, request: NetworkMessage) -> None:
@@ -491,7 +495,7 @@ class SimulatedProcess(Process):
         return self.cluster.wall_ms
 
     def new_id(self) -> str:
-        """Return a new id. The first is the process's name, which identifies it in traces."""
+        """Return a new id. The first id is the process's name, as it appears in traces."""
         number = next(self._ids)
         return f"{self.name}#{number}" if number else self.name
 
@@ -559,7 +563,7 @@ class _SimulatedWriter(Writer):
         short: bool = False,
         writes: bool = True,
     ) -> None:
-        """Queue a job. None runs inline, because that choice would depend on real time."""
+        """Queue a job. Jobs never run inline, because that choice would depend on real time."""
         del short, writes
         super().run(work, done)
 

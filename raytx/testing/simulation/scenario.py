@@ -109,7 +109,7 @@ class Scenario:
             saga: a `Flow` or `Saga` of the app, or its name.
             data: the input, as a model or plain data.
             key: the idempotency key; by default, a new one.
-            deadline_ms: the transaction's deadline; 0 uses the saga's own.
+            deadline_ms: the transaction's deadline; 0 uses the saga's own deadline.
             cancelled_ms: if given, cancel the transaction this many simulated ms after the submit.
             after: the time from the start of the scenario to the submit.
 
@@ -141,14 +141,16 @@ class Scenario:
     ) -> Scenario:
         """Send an event once the flow waits for it. A wait that gets no event times out.
 
-        Days pass in milliseconds. `Ended.signals` says whether the event was accepted.
+        Simulated days pass in milliseconds of real time. `Ended.signals` says whether the event was
+        accepted.
 
         Args:
             event: one of the flow's `events`, or its name.
             body: the event's body, as a model or plain data.
             key: the key of the transaction; by default, the one that was submitted last.
             item: the item that the flow passes to `tx.wait`.
-            after: the time from the start of the wait to the event; it may exceed the timeout.
+            after: the time from the start of the wait to the event. The delay may exceed the wait's
+                timeout.
             early: whether to count `after` from the start of the transaction instead.
 
         Raises:
@@ -175,8 +177,9 @@ class Scenario:
 
         Args:
             role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
-            when: one of `POINTS`. "at a stage" and "at a wake" are the moments when the log has
-                stored a flow's next compensating steps or wait, or the end of a wait.
+            when: one of `POINTS`. "at a stage" is the moment when the log has stored a flow's next
+                compensating steps or its next wait. "at a wake" is the moment when the log has
+                stored the end of a wait.
             nth: which of the matching points to crash at, counted from 1.
             what: if given, only points of this message match: "commands", "replies", "append", ...
             power: whether power fails too, so that unsynced data is lost.
@@ -193,8 +196,8 @@ class Scenario:
         """Inject a fault into the n-th message of a kind.
 
         Args:
-            fault: "lose", "double", "swap" (later ones overtake it) or "late" (later than every
-                timeout).
+            fault: "lose", "double", "swap" (later messages overtake this one) or "late" (the
+                message arrives after every timeout).
             method: the kind of message: "exchange", "commands", "replies", "append", "answer",
                 "outcomes", "take", "load", "owner", "inquire".
             to: if given, only messages to this role match.
@@ -214,8 +217,9 @@ class Scenario:
 
         Args:
             service: the name of the service.
-            fault: "late" (done after `after_ms`, and never answered), "twice" (done again after
-                `after_ms`), "never" (not done, not answered) or "lost" (done, not answered).
+            fault: "late" (the request is carried out after `after_ms`, and never answered), "twice"
+                (carried out again after `after_ms`), "never" (neither carried out nor answered) or
+                "lost" (carried out, but not answered).
             nth: which request has the fault, counted from 1.
             after_ms: the delay of a late or duplicated request. A real request arrives at most the
                 service's `call_ms_max` after it was sent.
@@ -238,7 +242,7 @@ class Scenario:
         return replace(self, refusing=(*self.refusing, service))
 
     def refused_at(self, step: str, code: str = SIMULATED_DECLINE) -> Scenario:
-        """Have the service of one step refuse it, without running its handler.
+        """Make a step's service refuse the step, without running the handler.
 
         Args:
             step: the step's name. A flow names its steps after their operation: "book", "book.2".
@@ -282,10 +286,10 @@ class Scenario:
 
         Args:
             status: "COMMITTED", "ABORTED" or "REJECTED".
-            code: if given, the code with which it must have aborted.
+            code: if given, the code with which the transaction must have aborted.
             states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
-                "DONE", or "" if it has no row. A refused locking step is "ROLLED_BACK". Give a
-                numbered step of a flow as `**{"book.2": "COMMITTED"}`.
+                "DONE", or "" if the step has no row. A refused locking step is "ROLLED_BACK". Give
+                a numbered step of a flow as `**{"book.2": "COMMITTED"}`.
 
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
@@ -306,7 +310,7 @@ class Scenario:
 class Ended:
     """A scenario that has ended without breaking a guarantee.
 
-    Where a key is optional, it defaults to that of the first transaction.
+    If you omit a method's `key`, the key of the first transaction is used.
     """
 
     def __init__(self, cluster: ScriptedCluster, scenario: Scenario) -> None:
@@ -329,7 +333,7 @@ class Ended:
         return [str(code) or "ACCEPTED" for _, code in self._cluster.signals]
 
     def expect(self, key: str, status: str, code: str = "", **states: str) -> None:
-        """Check the outcome of any of its transactions; see `Scenario.expect`.
+        """Check the outcome of any transaction of the scenario; see `Scenario.expect`.
 
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
@@ -349,7 +353,7 @@ class Ended:
         return self._outcome(key).status.name
 
     def state(self, key: str, step: str) -> str:
-        """Return the state of a step in its service's ledger, or "" if it has no row."""
+        """Return the state of a step in its service's ledger, or "" if the step has no row."""
         return self.steps(key).get(step, "")
 
     def steps(self, key: str = "") -> dict[str, str]:
@@ -364,7 +368,7 @@ class Ended:
         return {result.step: decode_plain(result.result) for result in self._outcome(key).results}
 
     def value(self, key: str = "") -> Any:
-        """Return the value of a flow's function, as its annotated type; None for a `Saga`.
+        """Return the flow function's return value, as its annotated type; None for a `Saga`.
 
         Raises:
             AssertionError: the transaction has not committed.

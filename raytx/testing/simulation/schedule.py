@@ -56,15 +56,18 @@ HEAL_MS = 400_000
 SLICE_MS = 500
 # The approximate number of sequential messages needed to decide a transaction.
 HOPS = 12
-# This is longer than a server holds a call that its caller has abandoned.
+# This idle time exceeds the time for which a server keeps a call that the caller has abandoned.
 IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
-# This is roughly the duration of a transaction, so that messages interleave in every order.
+# The calm phase spreads its submits over roughly the duration of a transaction, so that messages
+# interleave in every order.
 CALM_SPREAD_MS = 25
 # The number of recent requests and inputs from which a snapshot's queries take their values.
 RECENT_MAX = 4
-# Real time must not decide how many queries one job answers.
+# Remove the query server's time limit, so that real time does not decide how many queries one job
+# answers.
 _USUAL_LIMITS = ((query_server, "TURN_S", inf),)
-# With these limits, a few transactions reach code paths that would otherwise need thousands.
+# With these small limits, a few transactions reach code paths that would otherwise need thousands
+# of transactions.
 _SMALL_LIMITS = (
     (batching, "BATCH_MAX", 2),
     (log_append, "BATCH_MAX", 2),
@@ -118,13 +121,13 @@ class Run:
     @property
     def digest(self) -> bytes:
         """A hash of the trace, which is always the same for the same seed and options."""
-        # Use marshal version 2, which has no object references. They could differ between equal
-        # traces.
+        # Use marshal version 2, because later versions write object references that could differ
+        # between equal traces.
         return hashlib.blake2b(marshal.dumps(self.trace, 2), digest_size=8).digest()
 
 
-# One garbage collection after a schedule is cheaper than many during it, when most objects are
-# still alive.
+# Collect garbage once after a schedule. Collections during the schedule would cost more, because
+# most objects are still alive then.
 @collector_paused()
 def run_schedule(
     workload: Workload,
@@ -231,14 +234,14 @@ def at_rest(cluster: SimulatedCluster) -> bool:
 
 
 def _held(cluster: SimulatedCluster) -> list[StoredTransaction]:
-    # If two log processes are alive, the older one may have opened the file last. The newer one
-    # then sees the older one's records only when it next writes.
+    # Read the store if two log processes are alive. The older process may have opened the file
+    # last, and the newer process does not see its records until the next write.
     contents = None if "log" in cluster.zombies else cluster.served_log()
     return list((contents or cluster.stores.read_log()).held().values())
 
 
 def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
-    """Return the lock rows. A late prepare can leave one behind until the next inquiry."""
+    """Return the lock rows. A late prepare can leave a lock row behind until the next inquiry."""
     found = []
     for name in sorted(cluster.app.serializable):
         with closing(cluster.stores.read_service(name)) as reader:
@@ -258,7 +261,7 @@ def _only_sleepers(cluster: SimulatedCluster) -> bool:
 
 
 def _check_asleep(cluster: SimulatedCluster) -> None:
-    """Check, before their timeouts fire, that sleepers have no reason to wake and use no memory."""
+    """Check that sleeping flows use no memory and have no reason to wake before their timeouts."""
     shards = [one for one in cluster.roles.values() if isinstance(one, SimulatedShard)]
     in_memory = {txn.id for shard in shards for txn in shard.open}
     for stored in _held(cluster):
@@ -319,8 +322,8 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
 def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
     """Whether a shard has produced more outcomes for the client than the client has counted.
 
-    Lost or late messages, zombies and reloads can all cause this. The next exchanges then
-    legitimately repeat requests or outcomes.
+    Lost or late messages, zombies and reloads can all make a client miss outcomes. The next
+    exchanges then legitimately repeat requests or outcomes.
     """
     client = cluster.client
     for index, caller in enumerate(client.connection._clients):  # noqa: SLF001 - only read
@@ -350,7 +353,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     """Schedule snapshots and more submits, many of them while a commit is being applied."""
     rng, options = cluster.rng, cluster.options
     has_snapshots = bool(options.snapshots and queries_for_snapshots(cluster.app))
-    # The inputs before these belong to the first transactions and the calm phase.
+    # Start after the input numbers that the first transactions and the calm phase use.
     followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
     seen: set[str] = set()
 
@@ -375,7 +378,8 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     cluster.on_stored.append(stored)
     busy_ms = options.spread_ms + HOPS * options.delay_ms
     for number in range(options.snapshots if has_snapshots else 0):
-        # A service can rewind to an earlier position only after its first snapshot.
+        # Take the first snapshot at once, because a service can rewind to an earlier position only
+        # after its first snapshot.
         cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
 
 
@@ -484,7 +488,7 @@ def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
 
 
 def _reload(cluster: SimulatedCluster) -> None:
-    """Drain for a while, then restart the deployment under a client that follows it."""
+    """Drain for a while, then restart the deployment while its client keeps running."""
 
     def restart() -> None:
         cluster.planned -= 1
@@ -503,7 +507,7 @@ def _follow(cluster: SimulatedCluster) -> None:
 
 
 def _release(cluster: SimulatedCluster) -> None:
-    """Deploy a release that breaks the flows and wake a sleeper under it; `heal` reverts it."""
+    """Deploy a release that breaks the flows, and wake a sleeper. `heal` reverts the release."""
     cluster.bad_release = cluster.options.bad_release
     cluster.note("release", f"flows {cluster.bad_release}")
     _reload(cluster)

@@ -34,7 +34,8 @@ EVERY_ROLE = "*"
 MESSAGE_FAULTS = ("lose", "double", "swap", "late")
 # The delay of a late message, which exceeds every timeout.
 LATE_MS = 60_000
-# Shorter delays are not skipped: they pass in simulated time, with all their timers and polls.
+# Delays shorter than this are not skipped. They pass in simulated time, with all their timers and
+# polls.
 _SKIP_MS_MIN = 120_000
 _MISTAKES = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.BUILDER_FAILED)
 
@@ -80,10 +81,10 @@ class ScriptedCluster(SimulatedCluster):
     """Injects the given faults and refusals, and reports each durable start, stage and wake.
 
     Attributes:
-        pending: for each fault, how many more matches it needs.
+        pending: for each fault, how many more matches must occur before the fault fires.
         points: the names of the crash points that were passed since the boot.
-        messages: how many were sent since the boot.
-        on_milestone: observers, which get the transaction's key and the record.
+        messages: the number of messages that were sent since the boot.
+        on_milestone: callbacks that get the transaction's key and the stored record.
     """
 
     def __init__(
@@ -120,7 +121,7 @@ class ScriptedCluster(SimulatedCluster):
             settle(self)
 
     def due(self, kind: type[F], matches: Callable[[F], bool]) -> Iterator[F]:
-        """Count a match for each pending fault of a kind, and yield those that happen now."""
+        """Count a match for each pending fault of a kind, and yield the faults that fire now."""
         for fault, left in self.pending.items():
             if left and isinstance(fault, kind) and matches(fault):
                 self.pending[fault] = left - 1
@@ -148,7 +149,7 @@ class ScriptedCluster(SimulatedCluster):
         return bool(self.client.waiting > sum(one.key in keys for one in self.submits))
 
     def kill(self, role: str, *, power: bool) -> None:
-        """Crash a role, or the whole deployment, as soon as the running process has finished."""
+        """Crash a role, or the whole deployment, as soon as the current event has finished."""
 
         def crash() -> None:
             for process in list(self.roles.values()):
@@ -217,7 +218,10 @@ class ScriptedCluster(SimulatedCluster):
             self._plan_tick()
 
     def _next_wake_ms(self) -> float:
-        """Return when a transaction is due next; 0 if one is awake or a request is under way."""
+        """Return the next time at which a sleeping transaction wakes.
+
+        Returns 0 if any transaction is awake or a request is under way.
+        """
         log = self.served_log()
         if log is None or self.has_requests_under_way():
             return 0

@@ -1,7 +1,7 @@
 """Random choices of a schedule, each a hash of the seed, the kind of choice and its number.
 
-A choice therefore depends only on earlier choices of the same kind, and adding a new kind does not
-change the others.
+A choice therefore depends only on earlier choices of the same kind, and adding a new kind of choice
+does not change the existing kinds.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class SeededRandom:
     """Random choices that follow from the seed alone.
 
     `fired` lists the faults that happened. Faults in `without` are suppressed even though the seed
-    selects them, which is how a failing schedule is reduced.
+    selects them. The simulator uses `without` to reduce a failing schedule.
     """
 
     def __init__(self, seed: int, without: Collection[Draw] = ()) -> None:
@@ -36,13 +36,13 @@ class SeededRandom:
         self.fired: list[Draw] = []
 
     def hits(self, kind: str, probability: float) -> bool:
-        """Return whether a fault of that kind happens here, and record it if it does."""
+        """Return whether a fault of the given kind happens here, and if so, record the fault."""
         if probability <= 0 or self._drawn(kind) >= probability * _RANGE:
             return False
         return self._happens(kind)
 
     def planned(self, kind: str) -> bool:
-        """Return whether the next planned fault of that kind happens, and record it if it does."""
+        """Return whether the next planned fault of the given kind happens, and if so, record it."""
         self._count[kind] = self._count.get(kind, 0) + 1
         return self._happens(kind)
 

@@ -36,12 +36,12 @@ from raytx.testing.simulation.step_checks import StepChecks
 
 # How long a service waits for the answers to its inquiries about prepared steps.
 INQUIRE_MS_MAX = 2_000
-# A sender gets a reply within this time during each slow stage: the previous batch, the command's
-# own batch, an external call, and the following batch.
+# The longest time that a sender may go without a reply. The limit applies separately to each slow
+# stage: the previous batch, the command's own batch, an external call, and the following batch.
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
-# One inquiry is enough, but a shard that is still recovering gives empty answers, so allow a few
-# more.
+# The number of inquiries allowed about a sleeping flow. One inquiry is normally enough, but a shard
+# that is still recovering gives empty answers.
 INQUIRIES_ASLEEP_MAX = 4
 _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition.
@@ -50,7 +50,7 @@ _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 
 
 class SimulatedService(SimulatedProcess, ServiceProcess):
-    """One process of a service, with checks of the commands that it gets and of its replies."""
+    """One process of a service, which checks the commands it receives and the replies it sends."""
 
     def __init__(self, cluster: Network, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
@@ -61,11 +61,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         # Flows that a shard has reported as asleep; the service must stop asking about them.
         self._asleep: set[str] = set()
         self._asked_asleep: Counter[Hashable] = Counter()
-        # The prepared steps that the service has not asked about, with the time of their last
-        # reply.
+        # The prepared steps that the service has not asked about, with the time of the last reply
+        # for each step.
         self._held: dict[tuple[str, str], int] = {}
         self.step_checks: StepChecks
-        # The `async def` handlers that have run for the request that is arriving at the provider.
+        # The `async def` handlers that have run for the request that is currently reaching the
+        # provider.
         self.handled: list[tuple[Kind, Call]] = []
 
     def boot(self) -> None:
@@ -86,7 +87,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return operations
 
     def _with_observed_handlers(self, operation: Operation) -> Operation:
-        """Wrap the handlers, so that the provider sees which one really ran and with which keys."""
+        """Wrap the handlers, so that the provider sees which handler ran and which keys it used."""
 
         def observe(kind: Kind, handler: Callable[..., Any], call: Call, *arguments: Any) -> Any:
             self.handled.append((kind, call))
@@ -124,8 +125,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.cluster.coverage.settled(commands)
             self.loop.call_soon(self._check_lets_sleep, INQUIRIES.decode(payload))
             for command in commands:
-                # Check from the loop, because a violation must reach the loop and a task would
-                # swallow it.
+                # Run the check in a loop callback, because a task would swallow a violation that
+                # must reach the loop.
                 self.loop.call_soon(self._check_decided, command)
         return answer
 
@@ -199,10 +200,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS:
             ended = self.cluster.ended.get(command.transaction)
             if ended is not None and not ended.resolved:
-                # The transaction's commits are applied, and a late inquiry may find that it has
-                # been purged.
+                # Allow the rollback. The transaction's commits have been applied, and a late
+                # inquiry may find that the transaction has been purged.
                 return True
-            # A restart needs no decision, but it must not roll back the execution that commits.
+            # The rollback for a restart needs no decision, but it must not undo the execution that
+            # commits.
             return decided is None or not commits or not 0 < decided.execution <= command.execution
         if decided is None:
             return command.kind is Kind.ROLLBACK and self._is_abandoned(command)
@@ -217,18 +219,19 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return is_due is (command.kind is Kind.COMMIT)
 
     def _is_abandoned(self, command: Command) -> bool:
-        """Return whether a durable stage has abandoned the step of an undecided flow."""
+        """Return whether the flow is undecided and a durable stage has abandoned this step."""
         stored = self.cluster.stores.read_log().transactions.get(command.transaction)
         return bool(stored and stored.flow and command.step in stored.flow.abandoned())
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
-        """Check that the service has not ignored a command, or held a step without asking."""
+        """Check that the service neither ignored a command nor held a step without an inquiry."""
         now_ms, key = self.cluster.now_ms, (command.transaction, command.step)
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
         since_ms = now_ms if before is None else before.since_ms
         if not self.serving:
-            # The actor rejects the command unless it starts serving soon.
+            # Do not expect a reply, because the actor rejects the command unless it starts serving
+            # soon.
             since_ms = _REPORTED
         batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
         if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
@@ -245,8 +248,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 and command.transaction not in self._asleep
                 and held_ms
                 > 3 * (options.in_doubt_after_ms + options.slow_disk_ms) + INQUIRE_MS_MAX
-                # A late copy of a prepare gets a vote even if the step has finished, so check that
-                # it is still open.
+                # Check that the step is still open, because a late copy of a prepare gets a vote
+                # even after the step has finished.
                 and self.actor._runner.still_open([key])  # noqa: SLF001
             ):
                 self.cluster.violation(
@@ -255,7 +258,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 )
 
     def _silent_ms(self, since_ms: float) -> float:
-        """Return how long the process has been able to act since the given time."""
+        """Return how long the process has been serving without a pause since the given time."""
         if not self.serving:
             return 0
         return self.cluster.now_ms - max(since_ms, self.continued_ms, self._serving_ms)
@@ -339,7 +342,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.loop.blocks_connections = bool(self._external_calls)
 
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
-        """Check that once a shard gets a reply, no other shard with a lower epoch gets one."""
+        """Check that after a shard gets a reply, no shard with an older epoch gets a reply."""
         epoch = shard.core.epochs.get(partition)
         if epoch is None:
             return
@@ -354,14 +357,14 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
 
 class _Unanswered(NamedTuple):
-    """A command without a final reply, and the time since which its sender has had no news."""
+    """A command that has no final reply yet, and the last time that its sender heard anything."""
 
     command: Command
     since_ms: float
 
 
 class _Sender(NamedTuple):
-    """A shard's process, and its commands without a final reply by transaction, step and kind."""
+    """A shard's process and its unanswered commands, keyed by transaction, step and kind."""
 
     name: str
     unanswered: dict[tuple[str, str, Kind], _Unanswered]
@@ -377,7 +380,8 @@ class _SimulatedOperation(Operation):
     async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
-        # An `async def` handler has its effect here, so the refusal must come first.
+        # Decide on a refusal before the call, because an `async def` handler has its effect during
+        # the call.
         if self.is_async and (refused := self._refusal(command)):
             return refused
         cluster = self.service.cluster
@@ -409,8 +413,8 @@ class _SimulatedOperation(Operation):
 class _Request:
     """A request of an `async def` handler to its provider.
 
-    The request takes effect when it arrives, even if the process that sent it has died. Faults can
-    make it arrive late, twice or never, or lose its answer.
+    The request takes effect when it arrives, even if the sending process has died. Faults can make
+    the request arrive late, twice or never, or can lose the answer.
     """
 
     def __init__(
@@ -424,7 +428,8 @@ class _Request:
         self.answer: asyncio.Future[Any] = service.loop.create_future()
         self._service, self._command = service, command
         self._call = partial(operation.call_external, command, request, result)
-        # The handler calls from the request's first arrival, since a duplicate has the same keys.
+        # The handler calls from the request's first arrival. They are reused for a duplicate, which
+        # has the same keys.
         self._handled: list[tuple[Kind, Call]] = []
         cluster = service.cluster
         cluster.outside.sent(service.role, command, cluster.now_ms, operation.call_ms_max)

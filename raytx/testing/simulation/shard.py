@@ -45,7 +45,7 @@ class SimulatedShard(SimulatedProcess):
         self.partitions = range(index, PARTITIONS, cluster.shards)
         # Records whose append is not answered yet.
         self.appending: list[Record] = []
-        # Transactions that were undecided after their deadline when the shard took them.
+        # Transactions that were undecided and past their deadline when the shard took them over.
         self._overdue: set[str] = set()
         self.actor = Shard(
             ShardSpec(index, cluster.shards, "", "", "", cluster.run, self.settings()), self
@@ -136,7 +136,7 @@ class SimulatedShard(SimulatedProcess):
         apply(effects)
 
     def _check_punctual(self) -> None:
-        """Check that the coordinator was woken on time, since catching up would hide a delay."""
+        """Check that the coordinator was woken on time, since a delay has no other symptom."""
         late_ms = self.now_ms - max(self._due_ms, self.continued_ms)
         if late_ms > 1:
             self.cluster.violation(Guarantee.EFFICIENT, f"a timer of {self} is {late_ms} ms late")
@@ -150,7 +150,8 @@ class SimulatedShard(SimulatedProcess):
     ) -> bool:
         """Report the shard's alarm about a row whose transaction is not in the log.
 
-        A zombie may hold a transaction that its successor has settled and the log has purged.
+        An alarm below the watermark is not a violation, because a zombie may still hold a
+        transaction that its successor has settled and the log has purged.
         """
         alarm = judge(inquiry, now_ms)
         if alarm and began_ms_of(inquiry.transaction) >= self.core.watermark_ms:

@@ -53,9 +53,9 @@ class Simulator:
     Args:
         workload: the saga under test. The app's opening transactions run once first, without
             faults.
-        on_disk: whether to use the real databases on simulated disks: slower, but with more kinds
-            of disk faults.
-        empty: empty stores of another engine, to use instead of the built-in ones.
+        on_disk: whether to use the real databases on simulated disks. This is slower, but covers
+            more kinds of disk faults.
+        empty: empty stores of another database engine, to use instead of the built-in stores.
 
     Attributes:
         books: the state that every schedule begins with.
@@ -184,8 +184,8 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
 
 def _opened(initial: InitialState) -> InitialState:
     app = initial.app
-    # The long retention leaves the watermark unset. Once set, it would rise too slowly for a
-    # schedule's short retention.
+    # Use a long retention period, so that the watermark stays unset. A watermark that is already
+    # set would rise too slowly for a schedule's short retention period.
     cluster = SimulatedCluster(initial, Options(retention_ms=2 * WALL_MS), SeededRandom(0))
     # Use a separate run, because every schedule reuses the names of these processes.
     cluster.run = "opening"
@@ -211,8 +211,9 @@ def tell(trace: Sequence[tuple[int, str, str]], lines_max: int = LINES_MAX) -> s
     """Format the last lines of a trace.
 
     Args:
-        trace: the events in order, each as (simulated ms, what, who).
-        lines_max: the most lines to show; the number of omitted lines comes first.
+        trace: the events in order, each as (simulated ms, description, process).
+        lines_max: the maximum number of lines to show. The output begins with the number of omitted
+            lines.
     """
     lines = [f"{at_ms:>8} ms  {_line(what, who)}" for at_ms, what, who in trace[-lines_max:]]
     omitted = len(trace) - len(lines)

@@ -1,7 +1,8 @@
 """Checks each message as a service handles it, for mistakes that only rare schedules would show.
 
 A step that ignores a lock, or a commit under an old stamp, does harm only if another transaction or
-a snapshot happens to depend on it. These checks report the mistake itself, with any app's examples.
+a snapshot happens to depend on the affected data. These checks report the mistake itself, so they
+work with the examples of any app.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class StepChecks:
         return reply
 
     def _check_reads(self, command: Command, reply: Reply, batch: ServiceBatch) -> None:
-        """Check that no reply depends on, or changes, a key that another transaction holds."""
+        """Check that no step reads or changes a key that another transaction holds."""
         state, locks = self._watched, self._runner.locks
         if state is None or locks is None:
             return
@@ -66,7 +67,7 @@ class StepChecks:
                     self._report(f"{answered} after writing {key!r}, which {other} has read")
 
     def _check_stamp(self, command: Command) -> None:
-        """Check that a snapshot from before a decision can undo the batch that applies it."""
+        """Check that a snapshot positioned before a decision can undo that decision's batch."""
         undo, position = self._runner.undo, self._world.undecided_at.get(command.transaction)
         if undo is not None and undo.is_valid and position is not None and undo.stamp <= position:
             self._report(

@@ -43,9 +43,9 @@ class InitialState:
 
     Attributes:
         app: its services and sagas.
-        stores: returns stores for one cluster that begin with this state.
-        decisions: the decisions of the transactions that led to it.
-        ended_ms: the simulated time that they took.
+        stores: a function that returns one cluster's stores, initialized with this state.
+        decisions: the decisions of the transactions that led to this state.
+        ended_ms: the simulated time that those transactions took.
     """
 
     app: App
@@ -57,7 +57,7 @@ class InitialState:
 class Stores(ABC):
     """The stores of the log and the services, and the faults of their disks.
 
-    `names` are the roles that have a store, and `full` those that must wait for disk space.
+    `names` lists the roles that have a store. `full` lists the roles that must wait for disk space.
     """
 
     # This is None if the log is a real database.
@@ -74,15 +74,15 @@ class Stores(ABC):
 
     @abstractmethod
     def open_service(self, name: str) -> ServiceTables:
-        """Open a service's store as its new owner; raises `StoreError` if that fails for now."""
+        """Open a service's store as its new owner. A temporary failure raises `StoreError`."""
 
     @abstractmethod
     def read_log(self, owner: LogTables | None = None) -> LogContents:
-        """Return the log's transactions, keys and watermark, which its owner may have cached."""
+        """Return the log's transactions, keys and watermark, possibly from the owner's cache."""
 
     @abstractmethod
     def read_records(self) -> list[StoredRecord]:
-        """Return the log's records in order; only a journal still has those that were purged."""
+        """Return the log's records in order. Only a journal also returns purged records."""
 
     @abstractmethod
     def read_service(self, name: str) -> LedgerReader: ...
@@ -92,11 +92,14 @@ class Stores(ABC):
 
     @abstractmethod
     def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
-        """Yield the states of a service's steps in order; a database has only the last of each."""
+        """Yield the states of a service's steps in order.
+
+        A database keeps only the last state of each step.
+        """
 
     @abstractmethod
     def save(self) -> Callable[[World], Stores]:
-        """Return the `InitialState.stores` of the current contents."""
+        """Save the current contents, and return a function for `InitialState.stores`."""
 
     @abstractmethod
     def close(self) -> None: ...
@@ -139,7 +142,7 @@ def empty_journals(app: App) -> InitialState:
 
 
 class JournalStores(Stores):
-    """Journals in memory: batches are written, synced, and lost."""
+    """Stores in in-memory journals, whose batches can be written, synced or lost."""
 
     def __init__(self, entries: Mapping[str, Sequence[Any]], world: World) -> None:
         super().__init__(world)

@@ -1,4 +1,4 @@
-"""The world outside a waiting flow: events that come early, late, twice or never, and cancels."""
+"""Sends events to waiting flows (early, late, twice or never), and cancels some flows."""
 
 from __future__ import annotations
 
@@ -104,7 +104,10 @@ class EventSender:
 def wrong_events(
     records: Sequence[StoredRecord], answers: Iterable[tuple[Signal, str]]
 ) -> Iterator[str]:
-    """Check `WOKEN` against the log and the codes that event senders got ("" if accepted)."""
+    """Check the guarantee `WOKEN` against the log and the replies to event senders.
+
+    A reply is a refusal code, or "" if the event was accepted.
+    """
     flows: dict[str, _Waits] = {}
     for stored in records:
         record = stored.record

@@ -40,7 +40,10 @@ _FORMATS = {
 
 
 class Submit(NamedTuple):
-    """One submit of a caller. Here and below, `began` and `ended` are positions in the trace."""
+    """One submit of a caller.
+
+    In this module, `began` and `ended` are positions in the trace.
+    """
 
     key: str
     saga: str
@@ -76,7 +79,7 @@ class Workload:
 
     Args:
         app: the app that has the saga.
-        saga: the name of the saga under test; its `example` makes the inputs.
+        saga: the name of the saga under test. The inputs come from the saga's `example`.
 
     Raises:
         DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION if the saga has no example or an invalid
@@ -90,7 +93,7 @@ class Workload:
         self.payload(0)
 
     def payload(self, number: int, saga: Saga | None = None) -> bytes:
-        """Return the encoded n-th sample input, from 0, of the saga under test or another one."""
+        """Return the n-th encoded sample input (from 0) of a saga, by default the tested saga."""
         saga = saga or self.saga
         found = self._payloads.get((saga, number))
         if found is None:
@@ -98,7 +101,7 @@ class Workload:
         return found
 
     def draw(self, rng: SeededRandom) -> Options:
-        """Choose one schedule's options, including those that the app's locks and flows need."""
+        """Choose one schedule's options, including any options for the app's locks and flows."""
         options, has_flows = draw(rng), bool(flows_of(self.app))
         if has_flows or self.app.serializable:
             options = with_contention(options, rng)
@@ -107,7 +110,10 @@ class Workload:
         return with_waits(options, rng) if has_flows else options
 
     def draw_saga(self, rng: SeededRandom, mix: float) -> Saga:
-        """Choose the saga of one transaction; with probability `mix`, any that has an example."""
+        """Choose the saga of one transaction.
+
+        This is the saga under test or, with probability `mix`, any saga that has an example.
+        """
         if not mix or rng.between("mix", 0, 99) >= mix * 100:
             return self.saga
         others = [one for one in newest(self.app.sagas).values() if one.example is not None]
@@ -116,11 +122,12 @@ class Workload:
 
 @lru_cache(maxsize=64)
 def with_few_attempts(app: App, attempts_max: int) -> App:
-    """Return the app with a limit on the attempts of every step; 0 leaves it unchanged."""
+    """Return the app with a limit on the attempts of every step. A limit of 0 changes nothing."""
 
     def limited(saga: Saga, step: Step) -> Step:
         step = replace(step, prepare_retry=replace(step.prepare_retry, attempts_max=attempts_max))
-        # A parked rollback would run out of order, and the app may rely on the rollback order.
+        # Do not limit these sagas, because a parked rollback would run out of order and the app may
+        # rely on the rollback order.
         if saga.rollback_order is RollbackOrder.REVERSED:
             return step
         return replace(step, finish_retry=replace(step.finish_retry, attempts_max=attempts_max))
@@ -149,7 +156,7 @@ def flows_of(app: App) -> list[Flow]:
 
 
 def is_commuting(service: Participant) -> bool:
-    """Whether a compensating service declares that any order of its steps gives the same state."""
+    """Whether a compensating service declares that its steps give the same state in any order."""
     return getattr(service, "commutes", False) is True
 
 
@@ -165,7 +172,7 @@ def queries_for_snapshots(app: App) -> list[tuple[str, Query]]:
 
 
 def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]:
-    """Make the queries of a snapshot, whose fields get values from inputs and requests."""
+    """Build the queries of a snapshot, filling their fields from inputs and requests."""
     samples = [Sample("", prepares=False, request=payload) for payload in payloads]
     found = []
     for service, query in queries_for_snapshots(app):

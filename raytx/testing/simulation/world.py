@@ -32,12 +32,13 @@ MISTAKES_MAX = 8
 class Crashed(BaseException):
     """The simulated process that is running has been killed.
 
-    Not an Exception, so that no handler of the product catches it.
+    This class does not derive from `Exception`, so that no `except` clause in the product catches
+    it.
     """
 
 
 class ViolationError(Exception):
-    """A guarantee was broken; docs/contributing/verification.md explains their letters."""
+    """A guarantee was broken. docs/contributing/verification.md explains each guarantee."""
 
     def __init__(self, guarantee: str, text: str) -> None:
         super().__init__(f"{guarantee}: {text}")
@@ -45,7 +46,10 @@ class ViolationError(Exception):
 
 
 class World(ABC):
-    """The part of a cluster that stores and checks need; `Network` adds the processes."""
+    """The part of a cluster that the stores and the checks depend on.
+
+    The subclass `Network` adds the processes.
+    """
 
     now_ms = jumped_ms = 0
     # The run's id, which changes whenever the whole deployment is restarted.
@@ -58,7 +62,7 @@ class World(ABC):
     power_fails = False
     # The epoch of the process that most recently opened the log's store.
     log_epoch = 0
-    # The defect in the release that shards currently load; see `Options.bad_release`.
+    # The defect, if any, in the release that shards currently load; see `Options.bad_release`.
     bad_release = ""
     # This is set only during a phase without faults.
     calm: CalmPhase | None = None
@@ -99,14 +103,14 @@ class World(ABC):
 
     @abstractmethod
     def served_log(self) -> LogContents | None:
-        """Return the log as its current process sees it; None while none serves."""
+        """Return the log as its current process sees it, or None if no log process is serving."""
 
     @abstractmethod
     def point(self, when: str, what: str) -> None:
         """Pass a point where the running process may crash, if the cluster is `watched`."""
 
     def decided(self, transaction: str, decided: Decided) -> None:
-        """Record a durable decision, and check that the transaction has no other."""
+        """Record a durable decision, and check that it contradicts no earlier decision."""
         known = self.decisions.setdefault(transaction, decided)
         if known.decision is not decided.decision:
             self.violation(
@@ -132,7 +136,7 @@ class World(ABC):
         self.answers.append(answer)
 
     def note_mistake(self, text: str) -> None:
-        """Keep an error from the app's code, to report it with any failure that it causes."""
+        """Keep an error from the app's code, so that it can be reported with any later failure."""
         if len(self.mistakes) < MISTAKES_MAX:
             self.mistakes.setdefault(text, len(self.trace))
 
