@@ -327,7 +327,7 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
 
     match record := stored.record:
         case Begun(saga=""):
-            yield _BEGUN, event("key cancelled before it was submitted")
+            yield _BEGUN, event("key bound by a cancel before its submit")
         case Begun():
             yield _BEGUN, event(f"begun: {record.saga} version {record.version}")
         case Decided():
