@@ -97,7 +97,7 @@ BROKEN = [
 
 
 @pytest.mark.parametrize(("run", "where", "old", "new"), BROKEN)
-def test_a_broken_engine_is_found(engine, run, where, old, new) -> None:
+def test_a_broken_engine_is_detected(engine, run, where, old, new) -> None:
     name = where.partition(".")[0]
 
     def run_as_above() -> None:

@@ -53,7 +53,7 @@ def test_an_event_makes_a_sleeper_due_and_only_a_woken_record_resumes_it(log) ->
     assert (log.take().open, log.due()) == ([first.stored], [])
 
 
-def test_a_wake_says_whether_a_failover_has_parked_the_flow_before(log) -> None:
+def test_a_wake_record_says_whether_the_flow_was_retried_after_a_failover(log) -> None:
     retried, other = log.flow(), log.flow()
     log.append(Parked(retried, "", "E_FAILOVER", "why", NOW), Parked(retried, "", "", "", NOW))
     log.append(wait(retried), wait(other), event(retried), event(other))
@@ -62,7 +62,7 @@ def test_a_wake_says_whether_a_failover_has_parked_the_flow_before(log) -> None:
     assert not any(one.predates_loss for one in woken)
 
 
-def test_the_first_event_wins_even_after_the_end(log) -> None:
+def test_the_first_event_wins_even_after_the_flow_has_ended(log) -> None:
     txn = log.flow()
     assert log.says(event(txn), wait(txn)) == ["STORED", "STORED"]
     assert log.due() == [txn]
@@ -72,7 +72,7 @@ def test_the_first_event_wins_even_after_the_end(log) -> None:
     assert log.says(event(log.begin("a saga"))) == ["REFUSED"]
 
 
-def test_an_event_after_the_timeout_is_stored_only_by_the_next_wait_for_it(log) -> None:
+def test_a_late_event_is_stored_only_once_the_flow_waits_for_it_again(log) -> None:
     txn = log.flow()
     late = replace(event(txn), at_ms=NOW + 6)
     log.append(wait(txn, 0, NOW + 5))
@@ -107,7 +107,7 @@ def test_an_event_does_not_read_the_earlier_records_of_a_long_flow(log, monkeypa
     assert decoded.call_count <= 3
 
 
-def test_cancelled_sleepers_are_due_beyond_the_limit_and_events_precede_timeouts(log) -> None:
+def test_cancelled_sleepers_bypass_the_wake_limit_and_events_precede_timeouts(log) -> None:
     timed_out, signalled, cancelled = log.sleepers(3)
     log.append(event(signalled), decided(cancelled, ABORT))
     assert log.due(NOW + WEEKS_MS, 0) == [cancelled]
@@ -127,7 +127,7 @@ def test_a_full_disk_refuses_events_and_wakes_only_cancelled_sleepers(log) -> No
     assert log.due() == [cancelled, txn]
 
 
-def test_the_events_of_a_flow_are_limited(engine) -> None:
+def test_the_number_of_events_per_flow_is_limited(engine) -> None:
     one = engine("memory")
     log = FlowLog(lambda _: one.open_log())
     large, many = log.flow(), log.flow()
@@ -137,7 +137,7 @@ def test_the_events_of_a_flow_are_limited(engine) -> None:
     assert log.says(*sent) == ["STORED"] * EVENTS_MAX + ["TOO_LARGE"]
 
 
-def test_a_sleeper_outlives_the_retention_and_is_not_purged_after_it_wakes(log) -> None:
+def test_a_sleeper_older_than_the_retention_period_is_not_purged_when_it_wakes(log) -> None:
     txn, other = log.sleepers(2)
     log.append(decided(gone := log.begin("gone"), COMMIT), Ended(gone, NOW))
     log.purge(LATER)
@@ -162,7 +162,7 @@ def test_a_sleeper_outlives_the_retention_and_is_not_purged_after_it_wakes(log) 
         reader.close()
 
 
-def test_a_held_watermark_advances_before_the_exempt_list_grows_long(log) -> None:
+def test_a_blocked_watermark_advances_to_keep_the_exempt_list_short(log) -> None:
     ids = log.sleepers(ENDED_EXEMPT_MAX + 1)
     holding = log.begin("slow", NOW + DAY)
     for txn in ids:

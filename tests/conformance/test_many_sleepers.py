@@ -79,7 +79,7 @@ def new_place(data: Path | str):
 
 
 @pytest.mark.parametrize("name", ["sqlite", "postgres"])
-def test_sleepers_add_no_work_to_orders_or_a_restart(name, request, monkeypatch) -> None:
+def test_sleepers_do_not_slow_down_orders_or_restarts(name, request, monkeypatch) -> None:
     # Skip these two startup checks. Their cost is bounded, and equal for all sufficiently long
     # logs.
     monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.QUICK_CHECK_BYTES_MAX", 0)
@@ -128,7 +128,9 @@ def test_sleepers_are_counted_without_reading_them(name, request, monkeypatch) -
     log.store.close()
 
 
-def test_an_expired_day_of_sleepers_is_not_copied(postgres_url) -> None:
+def test_purging_does_not_rewrite_an_expired_daily_table_that_is_full_of_sleepers(
+    postgres_url,
+) -> None:
     log = FlowLog(new_place(postgres_url).open_log)
     first, *others = log.sleepers(SLEEPERS)
     log.append(decided(first, ABORT), Woken(first, 1, NOW), Ended(first, NOW))

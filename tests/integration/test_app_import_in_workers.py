@@ -26,7 +26,7 @@ def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_start_fails_if_the_import_kills_workers(tmp_path: Path, monkeypatch) -> None:
+def test_a_start_fails_if_importing_the_app_kills_the_workers(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("EXIT_IN_WORKERS", "1")
     with pytest.raises(
         DefiniteError, match=r"the process exits while importing the app.*only in an actor"

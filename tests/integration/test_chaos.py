@@ -80,7 +80,7 @@ def test_faults_are_injected_while_a_load_runs(head, tmp_path):
     assert told["history"]["violations"] == 0
 
 
-def test_faults_that_a_load_would_not_survive_are_refused(tmp_path):
+def test_faults_that_would_kill_the_load_generator_are_refused(tmp_path):
     ended = raytx("load", "--chaos", "faults=gcs", "--data", tmp_path / "data")
     assert ended.returncode == 2
     assert "'gcs' is not available here" in ended.stderr

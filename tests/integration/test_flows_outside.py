@@ -37,7 +37,7 @@ def raytx(client: Client, *arguments: str, stdin: Any = None) -> Any:
     return CliRunner().invoke(build_cli(APP), [*arguments, *data], input=json.dumps(stdin))
 
 
-def test_a_flow_on_the_command_line(client: Client) -> None:
+def test_a_flow_can_be_run_from_the_command_line(client: Client) -> None:
     order = {"saga": "place", "key": "cli", "input": {}}
     result = raytx(client, "submit", "-", stdin=order)
     assert result.exit_code == 3, result.output
@@ -69,7 +69,7 @@ def test_a_flow_on_the_command_line(client: Client) -> None:
     assert 'value {"totalFee"' in raytx(client, "submit", "-", stdin=order).stdout
 
 
-def test_a_snapshot_on_the_command_line(client: Client) -> None:
+def test_a_snapshot_can_be_read_from_the_command_line(client: Client) -> None:
     result = raytx(client, "submit", "-", "--json", stdin={"amount": 7})
     assert json.loads(result.stdout)["outcomes"][0]["applied"]
     queries = ["south", "balance", "south", "balance", '{"account": "secret"}', "north", "access"]
@@ -113,7 +113,7 @@ async def test_an_http_flow_ends_with_a_webhook(client: Client, receiver: Any) -
     assert data["results"]["pay"]["payAt"] == "https://pay.example/ann"
 
 
-def test_closing_does_not_wait_for_sleepers(client: Client) -> None:
+def test_closing_a_client_does_not_wait_for_sleeping_flows(client: Client) -> None:
     with connect(client.deployment.data_dir) as other:
         idle, watched = (other.submit(place_order, Order(), key=key) for key in ("idle", "watched"))
         assert all(handle.waiting().answer(SETTLE_S) for handle in (idle, watched))

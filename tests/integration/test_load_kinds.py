@@ -83,9 +83,7 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_continues_its_samples(
-    head, tmp_path
-):
+def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples(head, tmp_path):
     arrivals = tmp_path / "arrivals.csv"
     arrivals.write_text("second,count\n0,40\n1,80\n")
     own = ("--workload", "actors.orders:place_order", "--data", tmp_path / "data")

@@ -122,7 +122,7 @@ def stored(data, service):
         return dict(reader.state().items())
 
 
-def test_an_order_awaits_its_review_through_reload_kill_and_copy(
+def test_an_order_that_awaits_its_review_survives_a_reload_a_kill_and_a_copy(
     tmp_path, postgres_url, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)

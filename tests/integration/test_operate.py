@@ -54,7 +54,7 @@ def audited(client: Client) -> AuditReport:
     return report
 
 
-def test_a_compensation_that_always_fails_is_resolved_and_settled(
+def test_an_operator_can_resolve_a_compensation_that_always_fails(
     client: Client, tmp_path: Path, occurred
 ) -> None:
     fixed = tmp_path / "fixed"

@@ -12,7 +12,7 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 
 @pytest.mark.slow
-def test_an_embedded_deployment_stops_although_its_handler_is_connected(tmp_path: Path) -> None:
+def test_an_embedded_deployment_stops_even_if_a_handler_has_a_client_open(tmp_path: Path) -> None:
     with connect(tmp_path / "data", app="integration.renewals:app") as client:
         client.submit("renew", {"data": str(tmp_path / "data"), "month": 1}).outcome(60)
         assert wait_until_finished(client.deployment.place, 60)

@@ -24,7 +24,7 @@ def until(reached) -> None:
         time.sleep(0.02)
 
 
-def test_an_external_bank_agrees_with_the_orders(head: None, tmp_path: Path) -> None:
+def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: Path) -> None:
     bank = ray.remote(Bank).options(name="bank", namespace=NAMESPACE, num_cpus=0).remote()
 
     def books():

@@ -188,7 +188,7 @@ def test_the_head_is_private_and_ignores_its_environment(record):
     assert not any(b"RAY_REDIS_ADDRESS" in one or b"their.hook" in one for one in processes)
 
 
-def test_the_head_has_no_memory_monitor_and_copies_nothing_under_uv(record):
+def test_the_ray_head_has_no_memory_monitor_and_copies_no_files_under_uv(record):
     log = Path(record.temp_dir, "session_latest", "logs", "raylet.out").read_text()
     assert "MemoryMonitor disabled" in log
     # Ray reads this variable on import, so it must be set when the supervisor starts.
@@ -226,7 +226,7 @@ def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
         assert "fork_server" in " ".join(psutil.Process(pid).parent().cmdline())
 
 
-def test_a_head_that_loses_a_server_is_restarted(raytx, record, occurred):
+def test_a_ray_head_is_restarted_if_one_of_its_server_processes_dies(raytx, record, occurred):
     raylet = next(p for p in record.processes if read_proc(p, "comm").strip() == b"raylet")
     os.kill(raylet.pid, signal.SIGKILL)
     end_s = time.monotonic() + UP_S_MAX

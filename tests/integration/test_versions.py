@@ -39,7 +39,7 @@ def wait_until(is_so: Callable[[], Any]) -> Any:
 
 
 @pytest.mark.slow
-def test_two_versions_in_flight_end_by_their_own_definitions(
+def test_concurrent_saga_versions_each_finish_under_their_own_definition(
     head: None, tmp_path: Path, occurred: Any
 ) -> None:
     data, gate = tmp_path / "data", tmp_path / "gate"

@@ -70,7 +70,7 @@ def test_a_backup_names_the_tables_that_it_omits(database, tmp_path):
         assert json.loads(text)["left_out"] == left_out
 
 
-def test_a_backup_returns_to_postgresql_only_with_the_flag(database, tmp_path):
+def test_restoring_a_backup_to_postgresql_requires_the_tables_match_flag(database, tmp_path):
     target = another_schema(database)
     assert raytx("backup", tmp_path / "backup", "--data", database.data)[0] == 0
     code, text = raytx("copy", tmp_path / "backup", target)
@@ -83,19 +83,19 @@ def test_a_backup_returns_to_postgresql_only_with_the_flag(database, tmp_path):
     assert (code, json.loads(text)["left_out"]) == (0, [LEFT_OUT])
 
 
-def test_a_copy_within_the_database_needs_no_flag_while_nothing_is_open(database):
+def test_a_copy_within_one_database_needs_no_flag_if_no_transaction_is_open(database):
     code, text = raytx("copy", database.data, another_schema(database))
     assert code == 0
     assert f"left out: {LEFT_OUT}" in text
 
 
-def test_a_copy_with_open_transactions_needs_the_flag(database):
+def test_a_copy_with_open_transactions_needs_the_tables_match_flag(database):
     begin_transaction(database)
     assert "--tables-match" in raytx("copy", database.data, another_schema(database))[1]
     assert raytx("copy", database.data, another_schema(database), "--tables-match")[0] == 0
 
 
-def test_a_copy_into_another_database_needs_the_flag(postgres, database):
+def test_a_copy_into_another_database_needs_the_tables_match_flag(postgres, database):
     postgres.sql("CREATE DATABASE copy_target")
     target = another_schema(database).replace("/postgres?", "/copy_target?")
     assert "--tables-match" in raytx("copy", database.data, target)[1]

@@ -72,7 +72,7 @@ def test_storage_does_not_grow_as_days_pass(postgres_url):
     assert len(set(tables[8:])) == 1, tables
 
 
-def test_parked_unsettled_and_late_transactions_outlive_their_day(log):
+def test_parked_unsettled_and_late_transactions_are_kept_when_their_day_expires(log):
     ended, parked, unsettled, late = map(log.decided, ["ended", "parked", "unsettled", "late"])
     log.append(*(Parked(txn, "pay", "E_X", "", NOW) for txn in (ended, parked, unsettled, late)))
     log.append(
@@ -100,7 +100,7 @@ def test_parked_unsettled_and_late_transactions_outlive_their_day(log):
     assert log.keys() == {"ended"}
 
 
-def test_a_reader_keeps_its_daily_table_without_blocking_writes(log):
+def test_an_open_reader_delays_dropping_a_daily_table_but_does_not_block_writes(log):
     log.append(Ended(log.decided("old"), NOW))
     with closing(LogReader(log.path.read_log())) as reader:
         for day in (1, 2):
@@ -128,7 +128,7 @@ def test_a_ledger_keeps_open_and_exempt_rows(postgres_url):
         assert ledger.purged()
 
 
-def test_query_plans_made_for_an_empty_day_do_not_scan_it_when_it_is_full(log):
+def test_query_plans_made_for_an_empty_daily_table_stay_indexed_when_it_fills_up(log):
     tables = log.store.tables
 
     def orders(name, count):
@@ -175,7 +175,7 @@ def test_a_running_dump_fails_instead_of_missing_retained_rows(log):
     assert log.keys() == {"parked"}
 
 
-async def test_the_watermark_of_a_fenced_shard_does_not_count(postgres_url):
+async def test_the_watermark_sent_by_a_fenced_shard_is_ignored(postgres_url):
     """After a failover, that watermark may be past transactions that are open again."""
     rig = Rig(postgres_url)
     try:

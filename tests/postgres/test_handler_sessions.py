@@ -63,7 +63,7 @@ def run(request, database):
         yield on_the_bench
 
 
-def test_triggers_fire_when_they_are_declared_to(database, run):
+def test_triggers_fire_at_their_declared_time(database, run):
     database.other.execute(TRIGGERS.format(early='An ""odd""; name'))
     seen = []
 
@@ -130,7 +130,7 @@ def assert_new_session(db) -> None:
 
 
 @pytest.mark.parametrize("result", [None, Refused("NO")])
-def test_nothing_that_a_handler_sets_outlives_it(database, run, result):
+def test_session_state_set_by_a_handler_is_reset_afterwards(database, run, result):
     database.other.execute("CREATE SEQUENCE numbers")
     notices = []
 
@@ -148,7 +148,7 @@ def test_nothing_that_a_handler_sets_outlives_it(database, run, result):
     assert notices == []
 
 
-def test_nothing_that_a_query_sets_outlives_it(database):
+def test_session_state_set_by_a_query_is_reset_afterwards(database):
     owner, notices = database.open(), []
     owner.plans[1] = assert_new_session
     owner.query(lambda db: change_session(db, notices))
@@ -161,7 +161,7 @@ def test_nothing_that_a_query_sets_outlives_it(database):
         assert (bench.prepare("a", "x", {"number": 1}), notices) == (Done(), [])
 
 
-def test_a_handler_that_closes_all_cursors_does_not_let_the_next_one_commit(database):
+def test_closing_all_cursors_in_one_handler_does_not_allow_the_next_handler_to_commit(database):
     def commit(db):
         with suppress(psycopg.Error):
             db.execute("COMMIT")

@@ -156,7 +156,7 @@ def test_writes_missing_from_a_base_backup_are_counted(pair):
     assert stores.losses() == [(5, 3, True)]
 
 
-def test_a_dump_is_restored_under_running_owners(stores):
+def test_a_dump_can_be_restored_while_the_actors_are_running(stores):
     running, restore = Running(stores), dump(stores)
     running.work()
     restore()
@@ -164,7 +164,7 @@ def test_a_dump_is_restored_under_running_owners(stores):
     assert stores.losses() == [(5, 3, True)]
 
 
-def test_a_service_that_lost_nothing_also_exits(stores):
+def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
     """Its next write might commit a step whose decision the log has lost."""
     running, restore = Running(stores), dump(stores)
     running.log.turn()
@@ -192,7 +192,7 @@ def restore_while_stopped(stores):
     running.has_successors()
 
 
-def test_a_dump_is_restored_while_nothing_runs(stores):
+def test_a_dump_can_be_restored_while_the_deployment_is_stopped(stores):
     restore_while_stopped(stores)
     assert stores.losses() == [(0, 0, False)]
 
@@ -214,7 +214,7 @@ def test_a_missing_epoch_floor_is_caught(stores, monkeypatch):
         restore_while_stopped(stores)
 
 
-def test_an_epoch_given_twice_is_caught(stores, monkeypatch):
+def test_an_epoch_that_is_assigned_twice_is_detected(stores, monkeypatch):
     monkeypatch.setattr(histories, "_FLOOR", "SELECT greatest(max(epoch), ?) + 1 FROM partitions")
     with pytest.raises(AssertionError, match="given twice"):
         restore_while_stopped(stores)

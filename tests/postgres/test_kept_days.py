@@ -30,7 +30,7 @@ def later_ms(number):
     return 3 * DAY + number * 60_000 + (DAY if number >= 2 else 0)
 
 
-def test_a_ledger_rewrites_a_daily_table_when_half_has_expired_or_once_a_day(place):
+def test_a_daily_ledger_table_is_rewritten_once_a_day_or_when_half_its_rows_expire(place):
     left = []
     with closing(Store(place.open_service("vault", "run"))) as store:
         put(store, [held(number) for number in range(8)])

@@ -119,7 +119,9 @@ def test_a_deployment_on_a_cluster_runs_without_a_supervisor_until_it_is_stopped
     place.release()
 
 
-def test_a_lease_that_expired_during_an_outage_is_not_taken_at_once(place, far_lease) -> None:
+def test_a_lease_that_expired_during_an_outage_is_not_taken_over_immediately(
+    place, far_lease
+) -> None:
     far_lease()
     change(place, "renewed = now() - interval '10 minutes'")
     assert not Lease(place.url).try_take(read_lease(place.url))
@@ -138,7 +140,9 @@ def test_a_silent_lease_holder_is_replaced_and_stops_writing(place, far_lease, m
     new.release(WAIT_S)
 
 
-def test_a_renewal_restores_the_record_that_a_failover_lost(place, far_lease) -> None:
+def test_renewing_the_lease_restores_a_deployment_record_lost_in_a_failover(
+    place, far_lease
+) -> None:
     lease = far_lease()
     change(place, "term = 0, record = '', holder = '', run = 'earlier'")
     assert lease.write(WAIT_S)
@@ -146,7 +150,9 @@ def test_a_renewal_restores_the_record_that_a_failover_lost(place, far_lease) ->
     place.open_log(RECORD.run).close()
 
 
-def test_clients_keep_their_record_while_the_database_is_unavailable(tmp_path: Path) -> None:
+def test_clients_keep_the_deployment_record_while_the_database_is_unavailable(
+    tmp_path: Path,
+) -> None:
     away = place_at(f"postgresql:///orders?host={tmp_path}")
     with pytest.raises(IndefiniteError):
         away.running()

@@ -65,7 +65,7 @@ def test_transactions_are_flagged_only_after_a_possible_loss(
         assert flagged(stores) == expected
 
 
-def test_a_wake_is_flagged_if_it_may_have_happened_before_the_loss(postgres_url):
+def test_a_wake_is_flagged_if_it_may_predate_a_loss_of_commits(postgres_url):
     with Stores(postgres_url) as stores:
         log = FlowLog(stores.place.open_log)
         stores.callback(lambda: log.store.close())  # noqa: PLW0108 - `reopen` replaces the store

@@ -142,7 +142,7 @@ def test_processes_that_start_together_migrate_once(stores) -> None:
             downgrade(stores)
 
 
-def test_days_from_before_the_upgrade_take_flows_and_expire(stores) -> None:
+def test_daily_tables_from_before_the_upgrade_accept_flows_and_expire(stores) -> None:
     stores.rows("UPDATE transactions SET ended_sequence = decided_sequence, ended_ms = 1")
     log = FlowLog(stores.place.open_log)
     txn = log.flow(NOW + DAY)

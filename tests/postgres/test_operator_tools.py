@@ -16,7 +16,7 @@ from unit.console.site import BEGAN_MS, begun, transaction_id, write_log
 SLEEPERS = 70
 
 
-def test_sleepers_read_the_same_on_both_engines(tmp_path, postgres_url):
+def test_sleeping_flows_are_reported_identically_on_both_engines(tmp_path, postgres_url):
     directory, wait = (
         DataDirectory(tmp_path / "data"),
         FlowWait("approval", "", BEGAN_MS, 2 * BEGAN_MS),

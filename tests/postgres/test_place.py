@@ -73,7 +73,7 @@ def test_another_node_takes_the_password_from_its_own_environment():
         ('postgresql://db/shop?schema=a"b', "lower-case letters"),
     ],
 )
-def test_a_wrong_url_is_refused_without_showing_it(given, advice):
+def test_an_invalid_url_is_refused_without_being_shown(given, advice):
     with pytest.raises(DefiniteError, match=advice) as caught:
         place_at(given)
     assert "s3c" not in str(caught.value)
@@ -96,7 +96,7 @@ def test_a_schema_with_other_tables_is_refused(postgres_url):
         place.create_stores(["stock"])
 
 
-def test_a_role_needs_nothing_but_its_schema(postgres_url):
+def test_a_database_role_needs_privileges_only_on_its_own_schema(postgres_url):
     url = place_at(postgres_url).url
     place = place_at(postgres_url.replace("postgres@", f"{url.schema}@"))
     with borrowed(url) as sql:

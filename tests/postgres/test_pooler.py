@@ -65,7 +65,9 @@ def sessions(url: str, count: int) -> list[tuple]:
 
 
 @pytest.mark.parametrize(("size", "in_turn"), [(1, 0), (3, 0), (2, 1), (3, 1)])
-def test_transaction_mode_is_refused_and_no_session_changes(pooler, size, in_turn):
+def test_a_pooler_in_transaction_mode_is_refused_without_changing_any_session(
+    pooler, size, in_turn
+):
     with pooler(pool_mode="transaction", default_pool_size=size, server_round_robin=in_turn) as url:
         before = sessions(url, size)
         (finding,) = examine_database(url)

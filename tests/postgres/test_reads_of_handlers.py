@@ -57,7 +57,7 @@ def test_a_batch_reads_its_values_with_one_query(store, monkeypatch):
     assert len(queries) == 1
 
 
-def test_the_longest_key_is_stored_and_a_longer_one_refused_at_its_assignment(store):
+def test_a_key_over_the_length_limit_is_refused_when_it_is_assigned(store):
     limit = store.tables.key_length_max
     state = OperationState(BatchState(store.value, store.sorted_keys, limit))
     longest = "".join(chr(0x10000 + n * 1_237) for n in range(limit))
@@ -71,7 +71,7 @@ class Currency(StrEnum):
     EUR = "eur"
 
 
-def test_a_member_of_a_text_enum_reads_as_it_does_in_sqlite(store):
+def test_a_string_enum_key_behaves_as_it_does_in_sqlite(store):
     write(store, {"eur": b"\1"})
     store.expect([encode_plain({"currency": "eur"})])
     for read in (store.value_for_query, store.value):

@@ -77,7 +77,7 @@ def test_a_standby_is_checked_and_audited_and_its_loss_is_reported(postgres_inst
         (Loss(9, 1, 0, 0, is_counted=False), 0, "warn", "may have lost"),
     ],
 )
-def test_a_loss_is_shown_for_a_week(loss, days, severity, text):
+def test_lost_commits_are_reported_for_a_week(loss, days, severity, text):
     (advice,) = advise(Observed(actors=[], losses=[loss], now_ms=days * DAY_MS + 9))
     assert advice.severity == severity
     assert text in advice.what

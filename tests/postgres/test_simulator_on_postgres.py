@@ -50,7 +50,7 @@ def test_the_simulator_does_not_touch_the_deployment_at_the_url(postgres_url) ->
     assert place.manifest() == manifest
 
 
-def test_only_the_command_line_asks_for_a_server(tmp_path) -> None:
+def test_raytx_test_uses_a_server_only_if_the_command_line_names_one(tmp_path) -> None:
     nowhere = f"postgresql:///none?host={tmp_path}"
     assert CliRunner().invoke(cli, COMMAND, env={"RAYTX_DATA": nowhere}).exit_code == 0
     assert "E_UNREACHABLE" in run_on(nowhere).stderr
@@ -90,7 +90,7 @@ def test_a_lost_server_is_not_reported_as_a_violation(postgres_url, admin) -> No
         assert "E_UNREACHABLE" in run_on(postgres_url).stderr
 
 
-def test_sigterm_leaves_no_schema(postgres_url) -> None:
+def test_sigterm_leaves_no_scratch_schema_behind(postgres_url) -> None:
     with patch.object(
         PostgresLogTables, "bound_to", lambda *_: signal.raise_signal(signal.SIGTERM)
     ):

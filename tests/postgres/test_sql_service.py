@@ -210,7 +210,7 @@ def test_a_rollback_before_its_prepare_runs_no_handler(owner):
     assert owner.service.calls == 0
 
 
-def test_a_step_that_fails_is_undone_alone(database, owner, events):
+def test_a_failing_step_is_undone_without_affecting_its_batch(database, owner, events):
     def wrapping(db):
         try:
             db.execute(DUPLICATE)
@@ -259,7 +259,7 @@ def _schema(database: Database) -> str:
     return database.other.execute("SELECT current_schema").fetchone()[0]
 
 
-def test_a_commit_that_fails_stays_prepared(database, owner):
+def test_a_step_stays_prepared_if_its_commit_fails(database, owner):
     owner.run(1)
     owner.plans[1] = ORPHAN
     assert owner.run(work(1, Kind.COMMIT)) == [ERROR]
@@ -318,7 +318,7 @@ def test_a_handler_gets_the_roles_session_settings_and_leaves_them_unchanged(dat
 
 @pytest.mark.parametrize("catches", [False, True])
 @pytest.mark.slow
-def test_hundreds_of_steps_on_a_locked_row_wait_once(database, catches):
+def test_hundreds_of_steps_on_a_locked_row_incur_only_one_lock_timeout(database, catches):
     owner, waits = database.open(), []
 
     def locking(db):
@@ -342,7 +342,7 @@ def test_a_slow_statement_fails_its_step_only(database):
     assert "statement timeout" in owner.replies[1].message
 
 
-def test_in_a_deadlock_the_step_is_the_victim(database, owner):
+def test_a_deadlock_aborts_the_step_rather_than_the_other_session(database, owner):
     other, mine = database.other, LOCK.replace("=", "<>")
     other.execute(f"SET deadlock_timeout = '10min'; BEGIN; {LOCK}")
     with ThreadPoolExecutor(1) as pool:
@@ -375,7 +375,7 @@ def test_simulated_failures_leave_no_rows(database):
     assert database.effects() == [number for number in range(30) if statuses[number] is YES]
 
 
-def test_a_predecessor_runs_no_handler(database, owner):
+def test_a_superseded_service_runs_no_handler(database, owner):
     database.open()
     with pytest.raises(SupersededError):
         owner.run(1)
@@ -478,7 +478,7 @@ def test_the_audit_shares_the_ledgers_snapshot_and_finds_a_broken_table(database
     assert database.audit().violations == ["3 effects"]
 
 
-def test_the_bench_rolls_back_like_a_deployment_and_undoes_everything_on_close(database):
+def test_the_bench_rolls_back_like_a_deployment_and_undoes_all_writes_on_close(database):
     service = Scripted()
     service.plans |= {2: lambda _: Refused("NO"), 3: ORPHAN, 4: "DELETE FROM effects"}
     with SqlServiceBench(service, database.data) as bench:
@@ -511,7 +511,7 @@ def test_a_data_directory_is_refused_before_it_is_created(tmp_path):
 @pytest.mark.parametrize(
     "in_memory", [lambda: ServiceBench(Scripted()), lambda: check_service(Scripted(), {})]
 )
-def test_in_memory_tests_name_the_alternative_for_sql_services(in_memory):
+def test_in_memory_tests_of_a_sql_service_fail_and_suggest_an_alternative(in_memory):
     with pytest.raises(DefiniteError, match="SqlServiceBench"):
         in_memory()
 
@@ -526,17 +526,17 @@ def test_in_memory_tests_name_the_alternative_for_sql_services(in_memory):
         ("batch_max", 65),
     ],
 )
-def test_a_wrong_limit_is_named(name, value):
+def test_an_invalid_limit_is_named_in_the_error(name, value):
     with pytest.raises(DefiniteError, match=f"Scripted: {name} "):
         Scripted(**{name: value})
 
 
-def test_the_public_names_need_no_psycopg():
+def test_the_public_names_can_be_imported_without_psycopg():
     script = "import sys; from raytx import SqlService, testing; sys.exit('psycopg' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
-def test_a_syntax_error_quotes_no_value(owner, events):
+def test_the_message_of_a_syntax_error_does_not_reveal_values(owner, events):
     owner.plans[1] = "SELECT to_tsquery(name) FROM people"
     assert owner.run(1) == [ERROR]
     assert PRIVATE not in owner.replies[0].message + str(events)

@@ -88,7 +88,7 @@ def scratch_databases(admin) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_manuals_example_passes_all_parts(warehouse) -> None:
+def test_the_manuals_example_passes_every_check(warehouse) -> None:
     result = warehouse.run("--seeds", "20", "--pairs", "4", "--json")
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)
@@ -130,7 +130,7 @@ def test_the_manuals_example_passes_all_parts(warehouse) -> None:
     ],
 )
 @pytest.mark.slow
-def test_the_contract_check_finds_a_wrong_service(warehouse, edit, rule, text) -> None:
+def test_the_contract_check_detects_a_faulty_service(warehouse, edit, rule, text) -> None:
     warehouse.edit(edit, sql="CREATE TABLE notes (note text);")
     report = warehouse.check()
     assert any(text in str(found) for found in report.findings if found.rule is rule), report
@@ -216,19 +216,21 @@ def test_the_users_own_tables_are_not_touched(warehouse, admin) -> None:
 @pytest.mark.parametrize(
     ("part", "culprit"), [("contract", "service 'stock': commit_take"), ("sweep", "a handler")]
 )
-def test_a_handler_that_ends_the_transaction_is_named(warehouse, statement, part, culprit) -> None:
+def test_the_error_names_a_handler_that_ends_the_database_transaction(
+    warehouse, statement, part, culprit
+) -> None:
     warehouse.edit(first_in(COMMIT, f"db.execute('{statement}')"))
     result = warehouse.run("--only", part)
     assert f"{culprit} ended the database transaction" in " ".join(result.stderr.split())
 
 
 @pytest.mark.parametrize("part", ["contract", "sweep", "simulator"])
-def test_sigterm_in_a_handler_leaves_no_database(warehouse, part) -> None:
+def test_sigterm_during_a_handler_leaves_no_scratch_database_behind(warehouse, part) -> None:
     warehouse.edit(first_in(COMMIT, f"import signal; signal.raise_signal({signal.SIGTERM:d})"))
     assert warehouse.run("--only", part).exit_code == 130
 
 
-def test_the_database_of_a_killed_run_is_dropped_but_not_that_of_a_live_one(warehouse, admin):
+def test_scratch_databases_are_dropped_for_killed_runs_and_kept_for_live_runs(warehouse, admin):
     with scratch_database(find_url(warehouse.url), warehouse.schema) as live:
         admin.execute(f"CREATE DATABASE {PREFIX}{'0' * 16}")
         live.close()

@@ -150,13 +150,15 @@ def test_a_failed_checkpoint_and_a_power_loss_lose_nothing(
 
 
 @pytest.mark.slow
-def test_automatic_checkpoints_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_check_fails_if_automatic_checkpoints_are_enabled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     checkpoint_automatically(monkeypatch, SQLITE_DEFAULT_PAGES)
     with pytest.raises(LostError):
         fail_every_checkpoint("log", tmp_path, reads=True)
 
 
-def test_a_checkpoint_whose_failure_is_ignored_is_caught(
+def test_the_check_fails_if_a_checkpoint_failure_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checkpoint = WriteAheadLog.checkpoint

@@ -63,7 +63,7 @@ def test_an_error_that_does_not_mention_damage_fails_the_check() -> None:
 @pytest.mark.parametrize(
     "capital", [b"Tabletransactions", b"tableTransactions", b"tAblerecords", b"tablereCords"]
 )
-def test_a_capital_letter_in_a_table_name_changes_nothing(capital: bytes) -> None:
+def test_changing_the_case_of_a_letter_in_a_table_name_is_harmless(capital: bytes) -> None:
     """A flipped bit may capitalize a letter, but SQLite still finds the table."""
     (subject,) = [found for found in subjects(1) if found.name == "log closed"]
     content = subject.files[str(subject.story.path)]

@@ -71,7 +71,7 @@ def test_the_data_holds_sleepers_an_abandoned_hold_and_a_parked_flow(name: str) 
     ]
 
 
-def test_the_flows_replay_and_finish_as_in_that_release(head: None, name: str, data: Path) -> None:
+def test_stored_flows_replay_and_finish_as_they_did_in_the_old_release(head: None, name: str, data: Path) -> None:
     then = expected(name)
     with running(data, "release.gallery:app") as client:
         answers = gallery_orders.finish(client, data)
@@ -92,7 +92,7 @@ def test_the_flows_replay_and_finish_as_in_that_release(head: None, name: str, d
     assert (audit["ok"], audit["committed"]) == (True, len(SEEN))
 
 
-def test_the_data_reads_as_that_release_read_it(name: str, data: Path) -> None:
+def test_stored_data_reads_the_same_as_in_the_old_release(name: str, data: Path) -> None:
     assert lost(expected(name)["found"], contents(data, every=True)) == []
     with closing(place_at(data).read_service("originals")) as originals:
         (row,) = load_lock_rows(originals)

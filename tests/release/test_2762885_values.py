@@ -53,7 +53,7 @@ def test_a_key_that_is_submitted_again_gets_its_outcome(name: str) -> None:
 
 
 @pytest.mark.parametrize(("first", "second"), [(Charge, Refund), (Refund, Charge)])
-def test_a_key_of_this_release_is_bound_to_the_member_of_a_union(first: Any, second: Any) -> None:
+def test_resubmitting_a_key_with_another_member_of_a_union_is_a_conflict(first: Any, second: Any) -> None:
     bench = FlowBench(flow_of(Entry))
     answers = [
         bench.said(submit(bench, bench.flow.encode_input(Entry(what=one(amount=5)))))
@@ -114,5 +114,5 @@ def test_a_flow_replays_the_requests_that_it_logged(
 
 
 @pytest.mark.parametrize("name", THEN)
-def test_plain_forms_equal_those_of_the_release(name: str) -> None:
+def test_values_convert_to_the_same_plain_data_as_in_the_old_release(name: str) -> None:
     assert encode_plain(VALUES[name]) == THEN[name]["request"]

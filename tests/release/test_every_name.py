@@ -13,7 +13,7 @@ def test_a_service_can_be_tested_on_its_own() -> None:
     every_name.drive_one_service()
 
 
-def test_errors_and_settings_have_their_names() -> None:
+def test_errors_and_settings_keep_their_released_names() -> None:
     every_name.name_the_errors()
 
 

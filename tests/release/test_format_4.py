@@ -31,7 +31,7 @@ def data(request, tmp_path: Path):
     server.sql("DROP SCHEMA theatre CASCADE")
 
 
-def test_the_sample_is_read(data: Path) -> None:
+def test_a_format_4_sample_can_be_read(data: Path) -> None:
     with closing(LogReader(place_at(data).read_log())) as log:
         assert ({one.key: one.state for one in log.iterate()}, log.verify()) == (STATES, [])
         approved, asleep, locked = map(log.by_key, ("approved", "asleep", "locked"))
@@ -44,7 +44,7 @@ def test_the_sample_is_read(data: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_lock_row_commits_and_the_sleeper_wakes(head: None, data: Path) -> None:
+def test_a_stored_lock_row_commits_and_a_stored_sleeper_wakes(head: None, data: Path) -> None:
     with closing(LogReader(place_at(data).read_log())) as log:
         still_waits = log.by_key("asleep").flow.wait.until_ms > (time.time() + 600) * 1_000
     with running(data, "release.theatre:app") as client:

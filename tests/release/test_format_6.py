@@ -28,7 +28,7 @@ def data(request, tmp_path: Path):
     server.sql("DROP SCHEMA ferry CASCADE")
 
 
-def test_the_sample_is_read(data: Path) -> None:
+def test_a_format_6_sample_can_be_read(data: Path) -> None:
     with closing(LogReader(place_at(data).read_log())) as log:
         assert {one.key: one.state for one in log.iterate()} == {"sailed": "committed", "asleep": "preparing"}
         assert log.verify() == []

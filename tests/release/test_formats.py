@@ -79,7 +79,7 @@ def test_the_comparison_detects_lost_data(before: Any, now: Any, count: int) -> 
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_a_directory_reads_as_its_own_version_read_it(name: str, tmp_path: Path) -> None:
+def test_an_old_directory_reads_the_same_as_in_the_version_that_wrote_it(name: str, tmp_path: Path) -> None:
     assert lost(expected(name)["found"], contents(unpack(name, tmp_path))) == []
 
 

@@ -174,7 +174,7 @@ BY_TEST: Final = (
     _bug(
         "a flow catches the refusal of a locking step",
         "failure_aborts",
-        "test_a_flow_cannot_continue_without_one_of_its_locking_steps",
+        "test_a_flow_cannot_continue_after_a_gather_abandons_a_locking_step",
         Edit(
             f"{_CORE}.prepares:Prepares._fail_step",
             "or progress.step.service in self._serializable",
@@ -226,13 +226,13 @@ BY_TEST: Final = (
     _bug(
         "a timeout closes an event for good",
         "wait_reopens",
-        "test_an_event_after_the_timeout_is_stored_only_by_the_next_wait_for_it",
+        "test_a_late_event_is_stored_only_once_the_flow_waits_for_it_again",
         Edit(f"{_APPEND}:_is_late", "> flow.wait.until_ms", "> flow.wait.until_ms or flow.wakes"),
     ),
     _bug(
         "an event beats a timeout whose wake is late",
         "late_by_clock",
-        "test_an_event_after_the_timeout_is_stored_only_by_the_next_wait_for_it",
+        "test_a_late_event_is_stored_only_once_the_flow_waits_for_it_again",
         Edit(f"{_APPEND}:_is_late", "event.at_ms > flow.wait.until_ms", "False"),
     ),
     _bug(
@@ -256,13 +256,13 @@ BY_TEST: Final = (
     _bug(
         "a sleeper stays open in the log",
         "sleepers_let_go",
-        "test_a_sleeper_outlives_the_retention_and_is_not_purged_after_it_wakes",
+        "test_a_sleeper_older_than_the_retention_period_is_not_purged_when_it_wakes",
         Edit(f"{_APPEND}:AppendBatch._finish_flows", "del self._open[txn]", "pass"),
     ),
     _bug(
         "the exempt list shrinks under one watermark",
         "list_only_grows",
-        "test_a_delayed_retry_does_not_perform_again_after_the_end",
+        "test_a_delayed_retry_does_not_repeat_a_perform_after_its_transaction_has_ended",
         Edit(
             f"{_WATERMARK}.save",
             "state.ended, self._has_changed = ended, True",
@@ -273,7 +273,7 @@ BY_TEST: Final = (
     _bug(
         "a log that opens publishes a shorter exempt list",
         "rise_at_opening",
-        "test_a_delayed_retry_does_not_perform_again_after_the_end",
+        "test_a_delayed_retry_does_not_repeat_a_perform_after_its_transaction_has_ended",
         Edit(
             f"{_WATERMARK}.__init__",
             "self.exempt = self._exempt_below()",

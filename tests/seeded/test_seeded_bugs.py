@@ -58,7 +58,7 @@ def test_there_are_enough_seeded_bugs_and_their_names_are_unique() -> None:
     assert set(KNOWN) == {bug.name for bug in BUGS if bug.workload in SCHEDULES}
 
 
-def test_every_bug_fits_the_product() -> None:
+def test_every_seeded_bug_applies_to_the_current_source() -> None:
     """This includes the bugs that only `python -m tests.seeded.hunt --survivors` tries."""
     for bug in [*BUGS, *(survivor for survivor, _ in SURVIVORS)]:
         with bug.applied():
@@ -97,7 +97,7 @@ def test_a_second_edit_of_one_function_adds_to_the_first() -> None:
         )
 
 
-def test_an_edit_that_does_not_fit_is_an_error() -> None:
+def test_an_edit_that_does_not_match_the_source_is_an_error() -> None:
     for old in ("no such text", "row"):
         edit = Edit("raytx.actors.runtime.ledger:decide", old, "")
         with pytest.raises(LookupError, match="adapt the seeded bug"), edit.applied():
@@ -115,11 +115,11 @@ def test_an_edit_that_uses_an_undefined_name_is_an_error() -> None:
             pass
 
 
-def test_a_cell_that_changes_nothing_is_an_error() -> None:
+def test_a_seeded_ledger_table_entry_that_changes_nothing_is_an_error() -> None:
     with pytest.raises(AssertionError), Cell(RowState.DONE, Kind.PERFORM, Action.ACK).applied():
         pass
 
 
-def test_the_unchanged_product_passes_the_hunt() -> None:
+def test_the_bug_hunt_finds_nothing_in_the_unchanged_product() -> None:
     assert hunt(Bug("none", "", ()), range(20)).by == ""
     blackout().expect("COMMITTED")

@@ -159,7 +159,7 @@ def test_a_late_timer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_with_one_attempt_a_transient_error_aborts() -> None:
+def test_a_transient_error_aborts_if_only_one_attempt_is_allowed() -> None:
     simulator = Simulator(Workload(shop, "place_order"))
     patient, impatient = (
         simulator.run(1, Options(transactions=4, transient=0.5, attempts_max=most))

@@ -145,7 +145,9 @@ def test_every_delivery_order_gives_a_correct_outcome(
 @pytest.mark.parametrize(
     ("names", "later_ms"), list(product([("a_b", "b_a"), ("b_a", "a_b")], range(8)))
 )
-def test_opposite_orders_end_without_waiting_for_each_other(names, later_ms, occurred) -> None:
+def test_transactions_that_lock_in_opposite_orders_do_not_wait_for_each_other(
+    names, later_ms, occurred
+) -> None:
     cluster = booted(SimulatedCluster)
     submit(cluster, names[0])
     cluster.run_until(cluster.now_ms + later_ms)

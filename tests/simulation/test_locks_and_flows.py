@@ -81,7 +81,7 @@ def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("silenced", ["anomalies", "differences_from_serial_run"])
-def test_each_checker_alone_finds_reads_without_locks(silenced: str, monkeypatch) -> None:
+def test_each_checker_independently_detects_reads_without_locks(silenced: str, monkeypatch) -> None:
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
     monkeypatch.setattr(StepChecks, "_check_reads", lambda *_: None)
     simulator = Simulator(Workload(app, "swap"))

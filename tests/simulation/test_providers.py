@@ -71,7 +71,7 @@ def test_no_crash_or_lost_message_leaves_a_hold() -> None:
     assert report.violation is None, report.violation
 
 
-def test_no_order_of_events_leaves_an_authorization() -> None:
+def test_no_sequence_of_events_leaves_an_authorization_behind() -> None:
     """The request may arrive at any point relative to the cancel, both voids and a crash."""
     ends = Counter()
     for fault, after_ms, cancelled_ms, crash in itertools.product(

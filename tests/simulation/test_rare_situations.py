@@ -96,7 +96,9 @@ def test_an_unsynced_decision_survives_a_power_loss_after_the_log_is_reopened(
     occurred("power_loss_after_reopening")
 
 
-def test_the_wrong_shard_tells_its_caller_to_retry(occurred: Occurred) -> None:
+def test_a_shard_that_does_not_own_the_partition_tells_the_caller_to_retry(
+    occurred: Occurred,
+) -> None:
     cluster = running(shards=2)
     key = next(f"k{n}" for n in range(9) if partition_of_key(f"k{n}") % 2)
     # Simulate a caller that does not know about the second shard yet.
@@ -132,7 +134,9 @@ def test_retaking_partitions_does_not_reload_the_shards_own_transactions(
     occurred("partitions_retaken")
 
 
-def test_a_superseded_shard_does_not_answer_above_its_epoch(occurred: Occurred) -> None:
+def test_a_superseded_shard_does_not_answer_inquiries_from_a_newer_epoch(
+    occurred: Occurred,
+) -> None:
     cluster = running()
     zombie = cluster.roles["shard-0"]
     cluster.start("shard-0")
@@ -190,7 +194,7 @@ def test_no_failure_is_counted_without_faults() -> None:
         ("flights", "after the sync", "", {"service_crash_before_reply", "service_rebuilt"}),
     ],
 )
-def test_a_crash_is_counted_as_the_matching_failures(
+def test_a_crash_is_counted_under_the_matching_catalogue_entries(
     role: str, when: str, what: str, rows: set[str]
 ) -> None:
     cluster = (
@@ -227,7 +231,7 @@ def test_a_crash_is_counted_as_the_matching_failures(
         ("double", "commands", {"repeated_prepare"}),
     ],
 )
-def test_a_message_fault_is_counted_as_the_matching_failures(
+def test_a_message_fault_is_counted_under_the_matching_catalogue_entries(
     fault: str, method: str, rows: set[str]
 ) -> None:
     cluster = (

@@ -11,7 +11,7 @@ from simulation.trips import app
 TRIP = {"name": "north", "people": 2}
 
 
-def test_a_scenario_without_faults() -> None:
+def test_a_scenario_runs_without_faults() -> None:
     ended = (
         given(app)
         .submitted("book_trip", TRIP)
@@ -30,13 +30,13 @@ def test_a_scenario_without_faults() -> None:
 
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.parametrize("role", ["log", "purse", "flights"])
-def test_a_crash_between_write_and_sync(role: str, power: bool) -> None:
+def test_a_scenario_survives_a_crash_between_write_and_sync(role: str, power: bool) -> None:
     given(app).submitted("book_trip", TRIP).crash(
         role, "between write and sync", power=power
     ).expect("COMMITTED", tell="DONE")
 
 
-def test_a_shard_that_crashes_before_it_returns_the_outcome() -> None:
+def test_a_scenario_survives_a_shard_crash_before_the_outcome_is_returned() -> None:
     ended = (
         given(app)
         .submitted("book_trip", TRIP)
@@ -56,14 +56,14 @@ def test_a_refusal_rolls_everything_back() -> None:
     assert ended.totals("flights") == {"taken": 0}
 
 
-def test_a_cancel_aborts() -> None:
+def test_a_cancel_aborts_the_transaction() -> None:
     given(app).submitted("book_trip", TRIP, cancelled_ms=5).expect(
         "ABORTED", "E_CANCELLED", flight="ROLLED_BACK"
     )
 
 
 @pytest.mark.parametrize("fault", ["lose", "double", "swap", "late"])
-def test_a_scenario_with_a_lost_or_faulty_reply(fault: str) -> None:
+def test_a_scenario_survives_a_lost_or_faulty_reply(fault: str) -> None:
     given(app).submitted("book_trip", TRIP).message(fault, "replies", nth=2).expect("COMMITTED")
 
 

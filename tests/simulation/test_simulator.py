@@ -89,7 +89,7 @@ def test_the_sweep_passes_every_single_fault_and_some_pairs(app: App, saga: str)
     assert report.outcomes["COMMITTED"] > 0
 
 
-def test_the_deployment_settles_if_an_old_log_opens_its_file_after_its_successor() -> None:
+def test_the_deployment_recovers_if_a_superseded_log_is_the_last_to_open_the_file() -> None:
     """The old log waited for disk space; its successor sees that data only when it next writes."""
     workload = Workload(shop, "place_order")
     cluster = SimulatedCluster(Simulator(workload).books, Options(), SeededRandom(0))
@@ -185,7 +185,7 @@ def test_the_command_prints_a_summary_of_its_runs() -> None:
     assert told["ok"] is True
 
 
-def test_there_may_be_more_workers_than_work() -> None:
+def test_the_command_accepts_more_workers_than_jobs() -> None:
     plan = CheckPlan("actors.orders:place_order", seeds=2, parts=("simulator",), workers=2)
     assert len(run_all(plan).explored["place_order"].traces) == 2
 

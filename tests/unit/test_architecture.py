@@ -348,7 +348,7 @@ def test_an_import_cycle_is_caught(text: str) -> None:
     assert len(set(import_cycle([*first, sample("actors/c.py", text)]))) == 3
 
 
-def test_a_class_name_has_one_meaning() -> None:
+def test_class_names_are_unambiguous() -> None:
     # `Ended` is a log record and a result in `raytx.testing`; `Event` is also an OpenAPI schema
     assert sorted(ambiguous_classes(sources())) == ["Ended", "Event"]
 
@@ -362,7 +362,7 @@ def test_an_ambiguous_class_name_is_caught() -> None:
     assert ambiguous_classes([first, sample("loadgen/b.py", "class Batch: ...")]) == []
 
 
-def test_only_its_engine_imports_sqlite(found: Findings) -> None:
+def test_only_the_sqlite_engine_imports_sqlite(found: Findings) -> None:
     assert found.stray_sqlite == []
 
 

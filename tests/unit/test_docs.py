@@ -72,7 +72,7 @@ def test_the_pages_name_only_codes_that_exist() -> None:
         assert set(CODE.findall(path.read_text())) - known == set(), path.name
 
 
-def test_the_tests_page_lists_every_fault_with_actor_faults_first() -> None:
+def test_the_tests_page_lists_every_fault_starting_with_the_actor_faults() -> None:
     section = (
         (ROOT / "tests/README.md")
         .read_text()

@@ -247,7 +247,7 @@ async def test_nothing_is_served_before_the_database_is_registered_at_the_log(ri
     assert len(rig.owner.registered) == 1
 
 
-async def test_a_store_the_log_refuses_stays_refused(rig_of):
+async def test_a_service_keeps_refusing_to_serve_if_the_log_rejects_its_store(rig_of):
     rig = rig_of()
     rig.owner.refusal = "the log has seen commit 9 of it"
     reply = await rig.one(message(P))
@@ -365,7 +365,7 @@ async def test_a_service_asks_about_steps_in_doubt_after_a_restart(rig_of):
     assert (await again.status())["restarts"] == 1
 
 
-async def test_a_retry_joins_the_running_external_call(rig_of):
+async def test_a_retry_shares_the_external_call_that_is_already_running(rig_of):
     rig = rig_of()
     await rig.one(message(R, 9))
     first = asyncio.create_task(rig.exchange(message(P, operation="slow"), sender="s0"))
@@ -480,7 +480,7 @@ async def test_simulated_faults_are_applied(rig_of):
     assert (await rig.one(message(P))).code == "SIMULATED_DECLINE"
 
 
-async def test_an_old_prepare_is_never_run(rig_of, occurred):
+async def test_an_expired_prepare_is_never_run(rig_of, occurred):
     rig = rig_of()
     await rig.one(message(P, 1), watermark_ms=500)
     reply = await rig.one(message(P, 2), watermark_ms=5_000)

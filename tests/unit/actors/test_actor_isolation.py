@@ -175,7 +175,9 @@ async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, eve
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_an_inquiry_removes_an_orphan_that_nobody_waits_for(start, restarts) -> None:
+async def test_an_inquiry_removes_an_orphaned_lock_row_that_nobody_waits_for(
+    start, restarts
+) -> None:
     rig = await start(Vault(), in_doubt_after_ms=100)
     await rig.send(prepare(1, "put a 1", execution=2))
     # Neither a rollback of an earlier execution nor an "asleep" reply stops the service from
@@ -191,7 +193,9 @@ async def test_an_inquiry_removes_an_orphan_that_nobody_waits_for(start, restart
     assert list(rig.service.local_reader(rig.journal).locks()) == []
 
 
-async def test_a_lock_row_that_returns_during_an_inquiry_stays_tracked(start, monkeypatch) -> None:
+async def test_a_lock_row_that_reappears_during_an_inquiry_stays_tracked(
+    start, monkeypatch
+) -> None:
     rig = await start(Vault(), in_doubt_after_ms=100)
     result, returned = rig.actor._writer.result, asyncio.Event()
 
@@ -209,7 +213,7 @@ async def test_a_lock_row_that_returns_during_an_inquiry_stays_tracked(start, mo
     assert (txn(1), "s") in rig.actor._in_doubt
 
 
-async def test_a_service_of_another_kind_does_not_serve_open_steps(start) -> None:
+async def test_a_service_that_changed_its_kind_refuses_to_serve_while_steps_are_open(start) -> None:
     rig = await start(Vault())
     await rig.send(prepare(1, "put a 1"))
     rig.service = Stack()
@@ -280,7 +284,9 @@ async def test_a_position_that_the_undo_log_does_not_reach_is_refused(start) -> 
 
 
 @pytest.mark.parametrize(("history", "seen"), [("", [1]), ("later", ErrorCode.EXPIRED)])
-async def test_stamps_count_while_the_log_is_asked_for_its_position(start, history, seen) -> None:
+async def test_commits_that_arrive_while_the_log_position_is_requested_are_accounted_for(
+    start, history, seen
+) -> None:
     rig = await start(Vault())
     await rig.send(prepare(1, "put a 1"))
 
@@ -292,7 +298,7 @@ async def test_stamps_count_while_the_log_is_asked_for_its_position(start, histo
     assert [await rig.read(n, "get a") for n in (0, 1)] == [ErrorCode.EXPIRED, seen]
 
 
-async def test_a_failover_invalidates_positions(start) -> None:
+async def test_a_failover_invalidates_snapshot_positions(start) -> None:
     rig = await start(Vault())
     rig.log = Position(9, "old", [])
     assert await rig.read(9, "get a", history="old") == [None]

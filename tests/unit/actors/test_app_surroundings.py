@@ -145,7 +145,7 @@ def perform(number, operation, request):
     return Command(txn(number), "pay", Kind.PERFORM, 1, 1, operation, request)
 
 
-async def test_every_handler_and_query_starts_from_the_context_of_the_module(rig_of, rounding):  # noqa: F811
+async def test_every_handler_and_query_starts_with_the_modules_context_variables(rig_of, rounding):  # noqa: F811
     path, rounded = rounding
     # As in an actor, the thread that imports the app is not the one that runs the batches
     rig = Context().run(rig_of, app_path=path, process=ServiceProcess)
@@ -213,7 +213,7 @@ def test_a_module_may_ask_for_the_loop_in_any_thread(write_app):
             pool.submit(asyncio.get_running_loop).result()
 
 
-def test_builders_and_validators_start_from_the_context_of_the_module(rounding):
+def test_builders_and_validators_start_with_the_modules_context_variables(rounding):
     path, rounded = rounding
     saga = Context().run(load_app, path).saga("pay")
 

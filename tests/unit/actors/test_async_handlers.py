@@ -189,7 +189,7 @@ def office(tmp_path: Path) -> Iterator[Office]:
     made.store.close()
 
 
-async def test_the_row_is_durable_before_the_call_and_each_request_has_a_key(
+async def test_the_row_is_durable_before_the_call_and_requests_have_idempotency_keys(
     office: Office,
 ) -> None:
     office.cards.gate = asyncio.Event()
@@ -268,7 +268,7 @@ async def test_a_prepare_after_a_failed_rollback_is_also_undone_twice(office: Of
     assert office.cards.calls[-2:] == [("rollback unknown", "-rollback", 2)] * 2
 
 
-async def test_a_possible_external_hold_is_kept_if_the_handlers_cannot_undo_it(
+async def test_a_possible_external_hold_stays_recorded_if_the_handlers_cannot_undo_it(
     office: Office,
 ) -> None:
     office.cards.next = [ConnectionResetError("lost")]
@@ -378,7 +378,7 @@ async def test_new_transactions_wait_for_the_probes_of_an_open_breaker(office: O
     assert (await office.ask(Kind.PREPARE, 4, number=9)).status is Status.YES
 
 
-async def test_while_the_probes_fail_new_transactions_are_refused(office: Office) -> None:
+async def test_new_transactions_are_refused_while_the_breakers_probes_fail(office: Office) -> None:
     await open_the_breaker(office)
     office.now_s += 1
     for number in range(4, 7):
@@ -496,7 +496,7 @@ async def test_a_call_that_exits_or_is_cancelled_leaves_the_thread_running() -> 
     thread.close()
 
 
-async def test_a_task_of_a_call_that_exits_leaves_the_thread_running() -> None:
+async def test_a_task_that_raises_system_exit_does_not_stop_the_call_thread() -> None:
     thread = CallThread("calls-test")
 
     async def exits() -> None:
@@ -558,7 +558,9 @@ def over_http(office: Office, status: int) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
-async def test_retry_after_reaches_the_shard_after_the_decision_too(office: Office, kind) -> None:
+async def test_retry_after_is_passed_to_the_shard_even_after_the_decision(
+    office: Office, kind
+) -> None:
     over_http(office, 202)
     await office.ask(Kind.PREPARE)
     assert (await office.ask(kind)).retry_after_ms == 30_000

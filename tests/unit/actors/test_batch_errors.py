@@ -147,7 +147,7 @@ def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: Rig, what: str)
         ("bug", "E_SERVICE_ERROR", "RuntimeError: boom"),
     ],
 )
-def test_a_handler_that_raises_fails_alone_and_writes_nothing(
+def test_a_handler_that_raises_fails_only_its_own_step_and_writes_nothing(
     rig: Rig, what: str, code: str, told: str
 ) -> None:
     bad, good = rig.run(work(P, what), work(P, number=2))
@@ -183,7 +183,7 @@ def test_a_perform_leaves_a_row_only_when_it_is_done(rig: Rig) -> None:
     assert rig.done == ["pen"]
 
 
-def test_each_answer_of_a_prepare_gives_its_reply(rig: Rig) -> None:
+def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: Rig) -> None:
     later, refused = rig.one(P, "later"), rig.one(P, "no")
     assert (later.status, later.message) == (Status.NOT_YET, "later")
     assert (refused.status, refused.code, refused.message, rig.row().state) == (
@@ -298,7 +298,7 @@ def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:
     assert rig.store.tables.database.sequence == sequence
 
 
-def test_a_raised_epoch_that_was_not_stored_is_raised_again(rig: Rig) -> None:
+def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: Rig) -> None:
     with pytest.raises(StoreError):
         rig.run(work(P, "disk", epoch=3))
     rig.runner.reload_epochs()

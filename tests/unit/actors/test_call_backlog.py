@@ -76,7 +76,7 @@ def test_time_in_the_queue_does_not_count_towards_the_call_timeout(kind: Kind) -
     assert sum(map(len, began_s)) == STEPS
 
 
-def test_an_unknown_effect_is_undone_twice_only_if_the_first_call_began_too_early() -> None:
+def test_an_unknown_effect_is_undone_again_only_if_the_first_undo_began_too_early() -> None:
     began_s = drain(Kind.ROLLBACK, None)
     # Only the calls that began after 0, 1 and 2 s are undone twice.
     assert sum(map(len, began_s)) == STEPS + 3 * TURNS

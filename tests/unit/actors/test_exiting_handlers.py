@@ -104,7 +104,9 @@ def work(number: int, kind: Kind, *, exits: str = "", at: str = "", operation: s
         ("perform", Kind.PERFORM),
     ],
 )
-def test_a_handler_that_exits_fails_alone(tmp_path: Path, exits: str, at: str, kind: Kind) -> None:
+def test_a_handler_that_exits_fails_only_its_own_step(
+    tmp_path: Path, exits: str, at: str, kind: Kind
+) -> None:
     tools = Tools()
     create_store(tmp_path / "tools.sqlite", tools.name)
     store = Store(SqliteServiceTables(tmp_path / "tools.sqlite", "tools", "run"))

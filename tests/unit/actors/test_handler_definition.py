@@ -143,7 +143,7 @@ def refusal(make):
         ({"ask_sit": prepare, "prepare_sit": prepare_asked}, "ask_sit", "must be `async def`"),
     ],
 )
-def test_a_member_that_cannot_be_called_is_refused_with_its_class(members, member, remedy):
+def test_a_handler_that_is_not_callable_is_refused_and_its_class_is_named(members, member, remedy):
     error = refusal(lambda: made(**members))
     assert error.code == ErrorCode.SERVICE_DEFINITION
     assert error.message.startswith(f"service Hall: {member} ")
@@ -294,7 +294,7 @@ def test_a_service_that_does_not_call_super_init_is_refused(kind):
     assert f"{kind.__name__}: __init__ must call super().__init__()" in error.message
 
 
-def test_the_refusal_of_a_dataclass_names_the_alternatives():
+def test_the_error_for_a_dataclass_suggests_alternatives():
     error = refusal(lambda: App(services=[WithFields()], sagas=[]))
     assert "WithFields: __post_init__ must call super().__init__()" in error.message
 

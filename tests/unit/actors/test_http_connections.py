@@ -97,7 +97,7 @@ NOW = "Sun, 06 Nov 1994 08:49:37 GMT"
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_retry_after_has_seconds_or_a_date_on_the_servers_clock(text: str, wait_ms: int) -> None:
+def test_retry_after_may_be_seconds_or_a_date_on_the_servers_clock(text: str, wait_ms: int) -> None:
     assert HttpAnswer(503, {"Retry-After": text, "Date": NOW}, b"").retry_after_ms == wait_ms
 
 
@@ -121,7 +121,9 @@ async def test_gzip_is_decompressed_only_up_to_the_limit(content: bytes, length:
         assert len((await send(server.url)).content) == length
 
 
-async def test_the_proxy_gets_requests_to_other_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_to_other_machines_go_through_the_proxy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with served(answer(204), answer(407)) as proxy, served(answer(200)) as local:
         address = proxy.url.removesuffix("/loyalty")
         monkeypatch.setenv("RAYTX_PROXY", address.replace("//", "//ann:hunter2@"))
@@ -153,7 +155,9 @@ def test_listed_hosts_bypass_the_proxy(host, is_direct, monkeypatch: pytest.Monk
     assert http_connections._bypasses_proxy(host) is is_direct
 
 
-def test_a_wrong_proxy_setting_is_named_without_its_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_proxy_setting_is_reported_without_showing_its_value(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("RAYTX_PROXY", "ann:hunter2@proxy:3128")
     with pytest.raises(DefiniteError, match="E_CONFIG: RAYTX_PROXY must be http://") as raised:
         configured_proxy()

@@ -75,7 +75,7 @@ def url_of(server: socket.socket) -> str:
     return f"http://127.0.0.1:{server.getsockname()[1]}/"
 
 
-async def test_messages_are_json_and_the_same_at_every_attempt() -> None:
+async def test_messages_are_json_and_identical_on_every_attempt() -> None:
     async with served(yes({"newBalance": 7}), yes()) as server:
         service = HttpService("loyalty", server.url, operations={"award": (Award, Awarded)})
         result = await ask(service, Kind.PREPARE, AWARD)
@@ -181,7 +181,7 @@ def other_step(_: Request) -> bytes:
         (b"SSH-2.0\r\nconnection: close\r\n\r\n", "no whole answer", True),
     ],
 )
-async def test_a_wrong_answer_leaves_the_effect_unknown(
+async def test_a_malformed_answer_leaves_the_effect_unknown(
     wrong: bytes | Callable[[Request], bytes], problem: str, unreachable: bool
 ) -> None:
     async with served(wrong) as server:
@@ -313,7 +313,7 @@ def test_a_missing_dependency_names_the_extra_to_install(monkeypatch: pytest.Mon
         award(URL)
 
 
-def test_the_client_is_loaded_with_the_first_request() -> None:
+def test_the_http_client_is_loaded_only_on_the_first_request() -> None:
     code = (
         "import sys; from raytx import HttpService; HttpService('a', 'http://a', operations=['b']);"
         "sys.exit('httpx2' in sys.modules)"
@@ -329,7 +329,7 @@ def saga(service: Service) -> App:
     )
 
 
-def test_a_simulation_names_the_stand_in_that_is_missing() -> None:
+def test_simulating_an_http_service_without_a_fake_reports_what_is_missing() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         app = saga(award(url_of(server)))
         with pytest.raises((OutsideCall, BaseExceptionGroup)) as raised:
@@ -381,7 +381,9 @@ async def test_numbers_of_an_answer_keep_every_digit() -> None:
 
 @pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.PERFORM])
 @pytest.mark.parametrize("number", ["1e999", "0.12345678901234567890123", "1" + "0" * 30, "NaN"])
-async def test_a_number_that_cannot_be_kept_is_refused_with_its_field(kind, number) -> None:
+async def test_a_number_that_would_lose_precision_is_refused_and_its_field_is_named(
+    kind, number
+) -> None:
     declared = {"operations" if kind is Kind.PREPARE else "after_commit": {"award": (Quote, Quote)}}
     async with served(quoted(f'{{"more": {{"limit": {number}}}}}')) as server:
         with pytest.raises(IndefiniteError, match=r"more\.limit: "):

@@ -62,7 +62,7 @@ def test_due_returns_at_most_the_requested_number():
     assert len(doubts.due(101, 100)) >= 6
 
 
-def test_a_step_whose_transaction_waits_is_not_in_doubt_until_its_shard_falls_silent() -> None:
+def test_a_waiting_step_is_in_doubt_only_once_its_shard_falls_silent() -> None:
     tracker, keys = InDoubtTracker(100), [("t1", "a"), ("t2", "a")]
     for key in keys:
         tracker.refresh(key, 0)

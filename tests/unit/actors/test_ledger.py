@@ -65,7 +65,7 @@ def row_in(state, *, request=b"r"):
 
 @pytest.mark.parametrize("state", list(CELLS))
 @pytest.mark.parametrize("kind", [P, C, R, F])
-def test_every_cell_of_the_table_gives_its_action(state, kind):
+def test_every_entry_of_the_ledger_table_gives_the_expected_action(state, kind):
     row = None if state is None else row_in(state)
     assert decide(row, command(kind), watermark_ms=0, exempt=()) is CELLS[state][kind]
 

@@ -126,7 +126,7 @@ def test_a_waiter_delays_only_steps_that_need_the_key_it_waits_for() -> None:
     assert (wake(table), table.take_wounds()) == (["4"], {"3": Contest("desk", wounds=True)})
 
 
-def test_the_oldest_waiter_goes_first_whichever_key_was_freed_first() -> None:
+def test_the_oldest_waiter_goes_first_regardless_of_which_key_was_freed_first() -> None:
     for freed in ("ab", "ba"):
         table = LockTable()
         for key in "ab":
@@ -140,7 +140,7 @@ def test_the_oldest_waiter_goes_first_whichever_key_was_freed_first() -> None:
 
 @pytest.mark.parametrize("mode", [SHARED, INSERT, EXCLUSIVE])
 @pytest.mark.parametrize(("keys", "rounds_max"), [("a", 2), ("ab", 30), ("abc", 45)])
-def test_endless_younger_steps_do_not_starve_a_writer(mode, keys, rounds_max) -> None:
+def test_a_steady_stream_of_younger_steps_does_not_starve_a_writer(mode, keys, rounds_max) -> None:
     """Each key is taken again before it is released, so that the keys are never free together."""
     table, names = LockTable(), (f"young {number:04}" for number in count())
     # An older waiter that is blocked on another key makes no difference.

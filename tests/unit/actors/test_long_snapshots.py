@@ -44,7 +44,9 @@ async def rig(start, monkeypatch) -> Rig:
     return made
 
 
-async def test_later_parts_see_the_same_state_after_the_undo_log_has_moved_on(rig: Rig) -> None:
+async def test_later_parts_of_a_snapshot_see_the_same_state_after_the_undo_log_advances(
+    rig: Rig,
+) -> None:
     assert await ask(rig, 4) == [BEFORE, BEFORE, ErrorCode.NOT_READY, ErrorCode.NOT_READY]
     await write(rig, 2, "put a 2", "del b", "put c 2")
     await write(rig, 3, "put a 3")
@@ -73,7 +75,7 @@ async def test_a_snapshot_part_ends_at_its_time_limit(rig: Rig, monkeypatch) -> 
     assert await ask(rig, 2) == [BEFORE, ErrorCode.NOT_READY]
 
 
-async def test_other_queries_take_turns_with_a_snapshot(rig: Rig, monkeypatch) -> None:
+async def test_other_queries_are_interleaved_with_a_long_snapshot(rig: Rig, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "TURN_S", 0)
     monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 50)
     long, short = (asyncio.create_task(ask(rig, count)) for count in (50, 1))

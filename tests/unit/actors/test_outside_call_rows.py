@@ -123,7 +123,7 @@ def work(
         ("broken", Status.ERROR, RowState.ASKED, {}),
     ],
 )
-def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_answer(
+def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_effect(
     desk: Desk,
     answer: str,
     status: Status,
@@ -190,7 +190,7 @@ def test_removing_a_handler_does_not_discard_its_open_call(desk: Desk, kind: Kin
     assert desk.row().state is RowState.ASKED
 
 
-def test_a_result_that_is_too_long_is_undone_with_its_refusal(desk: Desk) -> None:
+def test_an_oversized_result_refuses_the_step_and_undoes_the_external_call(desk: Desk) -> None:
     desk.run(work(Kind.PREPARE))
     (refused,) = desk.run(work(Kind.PREPARE, answer="long"))
     assert (refused.reply.status, refused.reply.code, desk.row().state) == (

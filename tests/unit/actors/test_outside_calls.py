@@ -38,7 +38,7 @@ def rollback(peer: str = "shard-0") -> Work:
 
 @pytest.mark.parametrize("first", [prepare(), rollback()])
 @pytest.mark.parametrize("again", [prepare(2), rollback(), rollback(peer="")])
-def test_a_retry_joins_a_running_call_and_duplicates_only_a_hanging_one(
+def test_a_retry_starts_a_second_call_only_if_the_first_call_hangs(
     first: Work, again: Work
 ) -> None:
     calls = OutsideCalls()
@@ -55,7 +55,7 @@ def test_a_retry_joins_a_running_call_and_duplicates_only_a_hanging_one(
     assert calls.pending == {}
 
 
-def test_a_failure_counts_when_no_other_call_is_under_way() -> None:
+def test_a_failure_is_reported_only_once_no_other_call_is_running() -> None:
     calls = OutsideCalls()
     calls.join(prepare(), 0)
     calls.join(prepare(2), CALL_AGAIN_MS)
@@ -68,7 +68,7 @@ def test_a_failure_counts_when_no_other_call_is_under_way() -> None:
     assert calls.join(prepare(4), 0) is not None
 
 
-def test_a_rollback_goes_first_and_then_the_newest_attempt() -> None:
+def test_a_rollback_takes_priority_followed_by_the_newest_attempt() -> None:
     calls = OutsideCalls()
     for work in (prepare(), prepare(2), rollback()):
         calls.join(work, 0)

@@ -36,7 +36,7 @@ ERRORS = pytest.mark.parametrize("error", [ServerError(), TimeoutError(), Connec
 
 
 @ERRORS
-def test_steps_that_keep_failing_do_not_keep_the_breaker_open_after_an_incident(error):
+def test_steps_that_always_fail_do_not_keep_the_breaker_open_after_an_outage(error):
     traffic = Traffic()
     for _ in range(5):
         traffic.fail(STUCK, error)
@@ -82,7 +82,7 @@ def test_retries_of_the_steps_that_opened_the_breaker_do_not_count_as_failed_pro
     assert traffic.admitted(10) == 3
 
 
-def test_the_provider_is_down_from_the_tenth_failed_probe_until_an_answer():
+def test_the_provider_counts_as_down_after_ten_failed_probes_until_it_answers():
     assert not outage(3).provider.is_down()
     traffic = outage(4)
     assert traffic.provider.is_down()

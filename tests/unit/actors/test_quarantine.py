@@ -110,7 +110,7 @@ def test_a_crashing_perform_is_refused(lives):
     assert lives.until_answered(*performs) == (CRASHES_MAX + 1, [REFUSED, "ACK"])
 
 
-def test_a_crashing_query_is_refused_for_that_request_until_the_next_run(lives):
+def test_a_query_request_that_crashes_the_service_is_refused_until_the_next_run(lives):
     queries = [{}, {"at": "query"}]
     assert lives.until_answered(queries=queries) == (CRASHES_MAX + 1, ["", "E_QUARANTINED"])
     assert lives.one(queries=queries, run="second", is_fixed=True) == ["", ""]
@@ -220,13 +220,13 @@ def test_the_refusal_names_the_step_and_the_remedy(successors):
 
 
 @pytest.mark.parametrize(("status", "refused"), [(Status.NOT_YET, False), (Status.ERROR, True)])
-def test_a_final_reply_resets_the_count(successors, status, refused):
+def test_a_final_reply_resets_the_crash_count(successors, status, refused):
     reply = Reply(successors.MARK.transaction, "label", Kind.COMMIT, 1, status)
     successors.crash(CRASHES_MAX - 1).note_replies([reply])
     assert bool(successors.crash(1).refusal(successors.MARK)) is refused
 
 
-def test_marks_of_an_earlier_run_do_not_count(successors):
+def test_crash_marks_from_an_earlier_run_are_ignored(successors):
     assert not successors.crash(2 * CRASHES_MAX, "second").refusal(successors.MARK)
 
 
@@ -242,7 +242,7 @@ def test_an_expired_suspect_is_forgotten(successors):
 
 
 @pytest.mark.parametrize("content", [b"", b"first", b"first".ljust(256, b"\0") + b"\x07" * 512])
-def test_a_damaged_file_has_no_marks(tmp_path, content):
+def test_a_damaged_file_of_crash_marks_is_read_as_empty(tmp_path, content):
     (tmp_path / "marks").write_bytes(content)
     assert CrashMarks(tmp_path / "marks", "first").found == []
 

@@ -142,7 +142,7 @@ async def test_a_query_sees_holds_and_committed_data(actor: ServiceActor) -> Non
     assert decode_plain(paid.answer) == {"left": 90, "held": 0}
 
 
-async def test_a_query_sees_no_batch_that_may_still_fail(
+async def test_a_query_does_not_see_the_writes_of_an_uncommitted_batch(
     actor: ServiceActor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pay(actor, Kind.PREPARE)

@@ -148,7 +148,7 @@ def test_a_step_that_scans_and_inserts_excludes_other_inserts(rig) -> None:
     assert rig.send(prepare(1, "len", "put a 1"), prepare(2, "put b 1"))[1] == (2, "waits", None, 1)
 
 
-def test_reads_lock_exclusively_after_a_restart(rig) -> None:
+def test_reads_take_exclusive_locks_after_a_transaction_restarts(rig) -> None:
     replies = rig.send(prepare(1, "get a", exclusive=True), prepare(2, "get a"))
     assert replies == [(1, "yes", None), (2, "waits", "a", 1)]
 
@@ -163,7 +163,7 @@ def test_a_refusal_or_an_exception_waits_for_the_locks_on_its_reads(rig, line, c
     rig.assert_nothing_held()
 
 
-def test_waiters_run_oldest_first_and_each_runs_twice(rig) -> None:
+def test_waiting_steps_run_oldest_first_and_each_handler_runs_twice(rig) -> None:
     rig.seed("put a 0")
     rig.send(*(prepare(number, "get a", "add a 1") for number in (3, 5, 1, 4, 2)))
     for holder, then, seen in [(3, 1, 1), (1, 2, 2), (2, 4, 3), (4, 5, 4)]:
@@ -171,7 +171,7 @@ def test_waiters_run_oldest_first_and_each_runs_twice(rig) -> None:
     assert rig.service.calls == 1 + 1 + 2 * 4
 
 
-def test_a_new_reader_queues_behind_an_older_writer_but_a_holder_does_not(rig) -> None:
+def test_only_a_reader_that_holds_no_lock_queues_behind_an_older_writer(rig) -> None:
     rig.seed("put a 1")
     replies = rig.send(prepare(2, "get a"), prepare(3, "put a 3"), prepare(4, "get a"))
     assert replies[1:] == [(3, "waits", "a", 2), (4, "waits", "a", 3)]
@@ -181,7 +181,7 @@ def test_a_new_reader_queues_behind_an_older_writer_but_a_holder_does_not(rig) -
     assert rig.send(rollback(3), commit(2)) == [(3, "ack"), (2, "ack"), (4, "yes", 2)]
 
 
-def test_waiters_run_when_all_commits_of_a_batch_are_done_and_before_new_steps(rig) -> None:
+def test_waiting_steps_run_after_a_batchs_commits_and_before_its_new_steps(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"))
     rig.send(prepare(3, "add a 1", "add b 1"), prepare(4, "add a 1"))
     assert rig.send(prepare(0, "add b 1"), commit(1), commit(2)) == [
@@ -192,7 +192,7 @@ def test_waiters_run_when_all_commits_of_a_batch_are_done_and_before_new_steps(r
     ]
 
 
-def test_a_retry_runs_no_handler_and_gets_the_vote(rig) -> None:
+def test_a_retry_gets_the_stored_vote_without_running_the_handler(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "get a"))
     again = rig.send(prepare(1, "put a 1", attempt=2), prepare(2, "get a", attempt=2))
     assert (again, rig.service.calls) == ([(1, "yes"), (2, "waits", "a", 1)], 2)
@@ -254,7 +254,7 @@ def test_a_final_rollback_refuses_late_prepares(rig, final) -> None:
     rig.assert_nothing_held()
 
 
-def test_a_late_answer_to_an_inquiry_leaves_the_tombstone_to_the_shard(rig) -> None:
+def test_only_the_shards_rollback_writes_a_tombstone_not_a_late_inquiry_answer(rig) -> None:
     rig.send(prepare(1, "put a 1"))
     answer = replace(rollback(1), attempt=0, operation="")
     assert rig.send(rollback(1, execution=1), answer) == [(1, "ack")] * 2
@@ -271,7 +271,7 @@ def test_a_message_that_contradicts_the_ledger_changes_nothing(rig) -> None:
     assert (rig.state, rig.ledger(1)) == ({"a": 1}, {"s": "COMMITTED"})
 
 
-def test_the_answer_to_an_inquiry_drops_an_orphan_and_commits_the_decided_rows(rig) -> None:
+def test_an_inquiry_answer_drops_orphaned_lock_rows_and_commits_decided_rows(rig) -> None:
     rig.send(prepare(1, "put a 2", execution=2), prepare(1, "put b 1", step="orphan"))
     assert rig.send(commit(1, "orphan", execution=2, attempt=0)) == [(1, "ack")]
     assert (rig.state, rig.ledger(1)) == ({"a": 2}, {"s": "COMMITTED"})
@@ -279,7 +279,7 @@ def test_the_answer_to_an_inquiry_drops_an_orphan_and_commits_the_decided_rows(r
 
 
 @pytest.mark.parametrize("answer", [rollback(1), commit(1, execution=2, attempt=0)])
-def test_an_orphan_is_dropped_after_its_transaction_has_expired(rig, answer) -> None:
+def test_an_orphaned_lock_row_is_dropped_after_its_transaction_has_expired(rig, answer) -> None:
     rig.send(prepare(1, "put a 1"))
     rig.retention = Retention(NOW_MS + 2)
     assert rig.send(answer, prepare(1, "put a 1")) == [(1, "ack"), (1, "E_EXPIRED")]
@@ -287,7 +287,7 @@ def test_an_orphan_is_dropped_after_its_transaction_has_expired(rig, answer) -> 
     rig.assert_nothing_held()
 
 
-def test_the_waiter_of_a_fenced_shard_takes_no_lock(rig) -> None:
+def test_a_waiting_step_from_a_fenced_shard_takes_no_lock(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "put a 2"))
     rig.send(prepare(3, "get a", epoch=2))
     assert rig.send(replace(commit(1), epoch=2)) == [(1, "ack"), (2, "E_FENCED"), (3, "yes", 1)]
@@ -312,7 +312,7 @@ def test_a_batch_that_runs_again_on_a_full_disk_counts_once(rig, monkeypatch) ->
     rig.assert_nothing_held()
 
 
-def test_a_step_that_is_too_large_is_refused_alone(rig) -> None:
+def test_an_oversized_step_is_refused_without_affecting_other_steps(rig) -> None:
     most = [f"put k{number:05} 1" for number in range(LOCK_KEYS_MAX)]
     rig.seed(*most)
     rig.send(prepare(1, "put kz 1"))

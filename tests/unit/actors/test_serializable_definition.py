@@ -82,7 +82,9 @@ def test_compensating_handlers_are_refused_on_a_serializable_service(part: str) 
         ({"transact_book": resultless}, "must annotate one result besides Refused with"),
     ],
 )
-def test_a_wrong_definition_says_what_to_write(members: dict[str, Any], advice: str) -> None:
+def test_the_error_for_an_invalid_definition_says_how_to_fix_it(
+    members: dict[str, Any], advice: str
+) -> None:
     with pytest.raises(DefiniteError, match=f"service Hall: .*{advice}") as raised:
         define(**members)
     assert raised.value.code == ErrorCode.SERVICE_DEFINITION

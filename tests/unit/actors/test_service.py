@@ -202,7 +202,7 @@ GOOD = {"prepare_x": _prepare, "commit_x": _finish, "rollback_x": _finish}
         ({**GOOD, "name": "Bad Name"}, "name must consist of at most 64"),
     ],
 )
-def test_a_wrong_definition_names_class_and_method(methods, told):
+def test_the_error_for_an_invalid_definition_names_class_and_method(methods, told):
     with pytest.raises(DefiniteError) as caught:
         type("Wrong", (Service,), {"name": "wrong", **methods})()
     assert caught.value.code == "E_SERVICE_DEFINITION"
@@ -223,7 +223,7 @@ def test_reading_a_value_returns_a_copy():
     assert state["a"] == [1]
 
 
-def test_writes_take_effect_only_when_merged():
+def test_writes_take_effect_only_when_they_are_merged_into_the_state():
     batch = BatchState({"kept": b"\x01", "gone": b"\x02"}.get, lambda: ("kept", "gone"))
     dropped = OperationState(batch)
     dropped["new"] = 5
@@ -282,7 +282,7 @@ def test_a_prepare_after_the_rollback_is_refused(rig):
     assert (late.status, late.code) == (Status.NO, "E_LATE_PREPARE")
 
 
-def test_an_empty_rollback_leaves_a_tombstone(rig):
+def test_a_rollback_without_a_prepare_leaves_a_tombstone(rig):
     assert rig.run(message(R))[0].status is Status.ACK
     assert rig.run(message(P))[0].code == "E_LATE_PREPARE"
     assert dict(rig.state()) == {}
@@ -330,7 +330,7 @@ def test_an_invalid_request_is_a_recorded_refusal_that_names_the_field(rig):
     assert {row.state for row in rig.rows().values()} == {"REFUSED"}
 
 
-def test_an_unknown_operation_refuses_a_prepare_but_a_perform_is_retried(rig):
+def test_an_unknown_operation_is_refused_at_prepare_but_retried_at_perform(rig):
     no, again = rig.run(message(P, operation="gone"), message(F, 2, operation="hold"))
     assert (no.status, no.code) == (Status.NO, "E_SERVICE_DEFINITION")
     assert again.status is Status.ERROR
@@ -348,7 +348,7 @@ def test_a_failing_message_does_not_affect_the_rest_of_its_batch(rig, occurred):
     occurred("handler_error_in_batch")
 
 
-def test_a_commit_after_a_rollback_or_the_reverse_is_a_violation_without_effect(rig, occurred):
+def test_a_commit_and_a_rollback_of_one_step_are_a_violation_in_either_order(rig, occurred):
     rig.run(message(P, 1), message(P, 2))
     rig.run(message(C, 1), message(R, 2))
     before = dict(rig.state())

@@ -70,7 +70,7 @@ def test_every_access_refuses_a_key_that_is_not_text(states, key):
         assert dict(state) == {"42": 1}
 
 
-def test_a_member_of_a_text_enum_reads_its_value(states):
+def test_a_string_enum_key_is_treated_as_its_value(states):
     assert [state.get(Article.LAMP) for state in states.values()] == [1] * len(states)
 
 

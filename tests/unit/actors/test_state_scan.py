@@ -102,7 +102,7 @@ def test_every_state_iterates_in_key_order(states) -> None:
         ({"limit": 2.0}, "limit must be a whole number"),
     ],
 )
-def test_a_wrong_argument_is_named(states, arguments, problem) -> None:
+def test_an_invalid_argument_is_named_in_the_error(states, arguments, problem) -> None:
     for state in states.values():
         with pytest.raises((TypeError, ValueError), match=problem):
             state.scan(**arguments)

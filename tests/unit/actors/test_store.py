@@ -81,7 +81,7 @@ def break_page(path, table):
         "UPDATE meta SET value = x'00' WHERE name = 'epoch'",
     ],
 )
-def test_a_damaged_named_value_is_refused_and_the_lock_is_free_again(path, damage):
+def test_a_damaged_metadata_value_is_refused_and_the_lock_is_released(path, damage):
     tamper(path, damage)
     # The second open would fail if the first had left the lock held.
     for _ in range(2):
@@ -128,7 +128,7 @@ def test_another_service_or_database_is_refused(path):
         Store(SqliteServiceTables(path.with_name("gone.sqlite"), "vault", "run"))
 
 
-def test_a_damaged_row_is_refused_and_audited(path):
+def test_a_damaged_row_is_refused_and_reported_by_the_audit(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1), held(2)], {"a": b"\x01", "b": b"\x02"})
     store.close()
@@ -375,7 +375,7 @@ def test_the_store_remembers_that_rows_were_purged(path):
     assert told() == [True]
 
 
-def test_the_watermark_only_rises_and_is_kept(path):
+def test_the_watermark_is_stored_and_never_falls(path):
     store = Store(SqliteServiceTables(path, "vault", "run"))
     put(store, [held(1)], retention=Retention(50, frozenset({"x"})))
     put(store, [held(2)], retention=Retention(40))
@@ -434,7 +434,7 @@ def test_a_row_that_finishes_during_a_purge_is_purged_in_the_next_batch(store):
     assert purging(store, Retention(1_000)) == {txn(2)}
 
 
-def test_skipped_rows_are_purged_however_many_are_still_open(store):
+def test_skipped_rows_are_purged_regardless_of_how_many_rows_are_open(store):
     count = 3 * PURGE_ROWS_MAX
     put(store, [held(n) for n in range(1, count + 1)])
     assert len(purging(store, Retention(10**6), 5)) == count

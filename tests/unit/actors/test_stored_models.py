@@ -383,7 +383,7 @@ LOST = [
         (Told, Told(a=1)),
     ],
 )
-def test_a_subclass_or_a_one_way_serializer_loses_nothing_of_a_result(model, value):
+def test_a_result_loses_no_data_with_a_subclass_or_a_one_way_serializer(model, value):
     bench = ServiceBench(service_of(model, value))
     bench.done("t1", "make", {"number": 1})
     assert bench.service.given == value
@@ -540,7 +540,7 @@ class Delivery(BaseModel):
     days: list[FutureDate] = []
 
 
-def test_a_future_date_can_still_be_committed_after_it_has_passed(tmp_path):
+def test_a_step_can_commit_after_a_future_date_in_its_request_has_passed(tmp_path):
     """The service may have been down for a day, or the message delayed for that long."""
 
     class Vans(Service):

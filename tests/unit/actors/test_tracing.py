@@ -135,7 +135,7 @@ def test_an_untraced_message_makes_no_span_and_hides_the_current_span(spans, exp
     assert exporter.get_finished_spans() == ()
 
 
-def test_the_span_of_a_waiting_message_stays_open_and_a_retry_joins_it(spans, exporter) -> None:
+def test_a_retry_shares_the_open_span_of_a_waiting_message(spans, exporter) -> None:
     spans.arrived([command()])
     spans.delivered([Handled(Work(command(), "shard"), None)])
     spans.arrived([command()])

@@ -132,7 +132,7 @@ def test_a_value_reads_back_as_it_was_assigned(state, value):
         ),
     ],
 )
-def test_a_subclass_or_a_model_is_read_as_equal_plain_data(value, equal):
+def test_a_subclass_or_a_model_reads_back_as_equivalent_plain_data(value, equal):
     assert decode_value(encode_value("it", value)) == equal
     assert isinstance(value, BaseModel) or value == equal
 

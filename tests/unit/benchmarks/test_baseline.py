@@ -153,7 +153,7 @@ def test_a_generated_history_is_valid_and_a_log_can_continue_it(history: Path) -
     log.close()
 
 
-def test_a_deployment_starts_to_purge_a_generated_history_at_once(
+def test_a_deployment_starts_purging_a_generated_history_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history_module, "GROUP", 10)
@@ -211,7 +211,7 @@ def test_a_run_counts_only_if_the_log_has_every_reported_outcome(
 LINES = [{"sku": "A", "quantity": 2}, {"sku": "A", "quantity": 1}, {"sku": "B", "quantity": 1}]
 
 
-def test_the_shop_in_memory_oversells_nothing() -> None:
+def test_the_in_memory_shop_never_oversells() -> None:
     stock = Stock()
     stock.receive([{"sku": "A", "quantity": 4}, {"sku": "B", "quantity": 1}])
     assert stock.take("one", LINES)
@@ -222,7 +222,7 @@ def test_the_shop_in_memory_oversells_nothing() -> None:
     assert stock.take("two", LINES)
 
 
-def test_the_shop_in_memory_spends_nothing_twice() -> None:
+def test_the_in_memory_shop_never_spends_money_twice() -> None:
     money = Money()
     money.deposit([{"account": "x", "amount_minor": 10}])
     assert money.charge("one", "x", 7)
@@ -233,7 +233,7 @@ def test_the_shop_in_memory_spends_nothing_twice() -> None:
     assert money.charge("two", "x", 10)
 
 
-def test_the_shop_in_memory_ships_and_notifies_once() -> None:
+def test_the_in_memory_shop_ships_and_notifies_exactly_once() -> None:
     parcels, outbox = Parcels(), Outbox()
     assert parcels.create("one", "France")
     assert not parcels.create("one", "France")

@@ -81,7 +81,7 @@ def test_the_ballast_file_does_not_count_as_data(tmp_path: Path) -> None:
     assert size_of(tmp_path) == 70
 
 
-def test_a_shard_serves_again_when_the_log_gives_it_its_partitions(tmp_path: Path) -> None:
+def test_a_shard_counts_as_recovered_when_the_log_assigns_its_partitions(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     lines = [
         ("2026-01-01T00:00:01.000Z", "partitions_taken"),

@@ -90,7 +90,7 @@ def test_metrics_are_looked_up_by_name() -> None:
         run.value("latency_ms.p42")
 
 
-def test_one_bad_run_spoils_the_result() -> None:
+def test_one_invalid_run_invalidates_the_result() -> None:
     comparison = prepared("floor")
     good = {"raytx": [measured(2), measured(2)], "floor": [measured(4), measured(4)]}
     bad = {**good, "raytx": [measured(2), measured(2, ok=False)]}
@@ -102,7 +102,7 @@ def test_one_bad_run_spoils_the_result() -> None:
     assert "NOT VALID" not in shown(comparison, good, {})
 
 
-def test_a_bad_run_before_or_after_the_rounds_spoils_the_result() -> None:
+def test_an_invalid_run_before_or_after_the_rounds_invalidates_the_result() -> None:
     comparison, good = prepared("floor"), {"raytx": [measured(2)], "floor": [measured(4)]}
     once = {"approve": [measured(2, ok=False, approved_per_s=7.0)]}
     assert to_json("floor", comparison, good, once)["ok"] is False
@@ -144,7 +144,7 @@ def test_every_comparison_shows_only_existing_metrics() -> None:
     assert found["latency"].sides["open loop, 500/s"].rate_per_s == 500
 
 
-def test_slower_systems_get_fewer_orders_with_as_many_in_flight() -> None:
+def test_slower_systems_get_fewer_orders_at_the_same_concurrency() -> None:
     sides = prepared("systems", concurrency=64, only=[System.PLAIN_RAY, System.FLOW]).sides
     slower = sides["plain-ray"]
     assert (slower.orders, slower.warm_up, slower.concurrency) == (3_000, 300, 64)

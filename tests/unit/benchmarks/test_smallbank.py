@@ -107,7 +107,7 @@ def test_lost_money_and_other_aborts_make_a_run_invalid(
     assert note in "".join(measured.notes)
 
 
-def test_each_system_runs_with_its_best_number_in_flight(monkeypatch) -> None:
+def test_each_system_runs_at_its_best_concurrency(monkeypatch) -> None:
     best, tried = {System.RAYTX: 1_024, System.POSTGRES: 4}, []
 
     def run(plan: Plan) -> Measured:

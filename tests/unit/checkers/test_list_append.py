@@ -70,11 +70,11 @@ def test_an_anomaly_is_found_and_named(anomaly, history):
         [txn("a", "x+1 y+1"), txn("b", "x+2 y+2")],
     ],
 )
-def test_any_result_that_unknown_outcomes_allow_is_accepted(history):
+def test_any_result_that_is_consistent_with_unknown_outcomes_is_accepted(history):
     assert check_appends(history) == []
 
 
-def test_a_stale_read_names_only_transactions():
+def test_the_report_of_a_stale_read_lists_only_real_transactions():
     history = [txn("a", "x+1", ended=1), txn("z", "z=", ended=2), txn("b", "x=", began=3)]
     (found,) = check_appends([*history, txn("c", "x=1")])
     assert sorted(found.names) == ["a", "b"]

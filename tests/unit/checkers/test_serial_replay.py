@@ -158,14 +158,14 @@ def test_a_wrong_final_state_is_found(state):
 @pytest.mark.parametrize(
     ("short_by", "fits"), [(9, False), (8, True), (7, True), (6, True), (5, False)]
 )
-def test_a_refusal_must_occur_during_its_transaction(short_by, fits):
+def test_a_refusal_must_be_reproducible_between_its_transactions_start_and_decision(short_by, fits):
     log = Log().add("a", 1, 1).add("b", 1, 2).begin("t", n=-10).add("c", 1, 3).add("d", 1, 4)
     found = log.refuse("t", message=f"short by {short_by}").add("e", 1, 5).replay({"n": 5})
     assert kinds(found) == ([] if fits else [("refusal", "t")])
     assert found.counts["refusals"] == fits
 
 
-def test_a_refusal_because_of_an_aborted_transaction_is_found():
+def test_a_refusal_caused_by_an_aborted_transaction_is_detected():
     log = Log().add("a", 1, 1).begin("u", n=-1).begin("t", n=-1).refuse("t")
     found = log.refuse("u", "E_CANCELLED").replay({"n": 1})
     assert kinds(found) == [("refusal", "t")]
@@ -188,7 +188,7 @@ def test_an_abort_that_no_handler_decided_needs_no_explanation(code):
         (4, {"n": 1}, "", False),
     ],
 )
-def test_a_snapshot_shows_exactly_its_position(sequence, answer, code, fits):
+def test_a_snapshot_must_match_the_state_at_its_log_position(sequence, answer, code, fits):
     snapshot = TakenSnapshot(sequence, [QueryAnswer("counter", "total", {}, answer, code)])
     found = Log().add("t", 1, 1).add("u", 2, 3).replay(snapshots=[snapshot])
     assert kinds(found) == ([] if fits else [("snapshot", f"position {sequence}")])
@@ -200,13 +200,13 @@ def test_parallel_steps_at_one_service_may_run_in_either_order(a, b, fits):
     assert kinds(found) == ([] if fits else [("result", "t")])
 
 
-def test_an_order_that_no_result_reveals_ends_the_replay_without_a_difference():
+def test_the_replay_stops_without_a_difference_if_the_step_order_cannot_be_inferred():
     found = Log().begin("t", "blind", 1).commit("t", a=(1, 0), b=(10, 0)).replay({"n": 1})
     assert not found.differences
     assert "order of the parallel steps" in found.stopped
 
 
-def test_other_services_give_their_recorded_results():
+def test_services_that_are_not_replayed_return_their_recorded_results():
     log = Log().begin("t", "roll").commit("t", a=(0, 4), b=(4, 4))
     assert log.replay({"n": 4}).counts["transactions"] == 1
     del log.rows[0]

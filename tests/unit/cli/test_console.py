@@ -120,6 +120,6 @@ def test_errors_say_what_to_do(run, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("host", ["127.9.9.9", "localhost"])
-def test_every_loopback_address_needs_no_login(run, host):
+def test_no_loopback_address_needs_a_login(run, host):
     assert run("--host", host).exit_code == 0
     assert SERVED["access"].token is None

@@ -78,7 +78,7 @@ def test_list_says_what_sleepers_wait_for(data: Path) -> None:
     assert "waiting for" not in printed(data, "list", "--no-sleeping")
 
 
-def test_the_json_of_list_only_gains_fields(data: Path) -> None:
+def test_list_json_adds_wait_fields_without_changing_existing_fields(data: Path) -> None:
     found = {
         one["transaction"]: one
         for one in json.loads(printed(data, "list", "--json"))["transactions"]
@@ -122,7 +122,7 @@ def test_show_describes_a_committed_flow(data: Path) -> None:
     assert found["flow"]["events"][0]["body"]["pin"] == "[redacted]"
 
 
-def test_a_wait_has_a_lane_between_its_steps(data: Path) -> None:
+def test_a_wait_is_drawn_as_its_own_row_between_the_steps(data: Path) -> None:
     found = lanes(timeline(data, market.app, COMMITTED), BEGAN_MS + 9 * DAY_MS)
     assert [lane.step for lane in found] == ["book", "book.2", "approval", "charge"]
     (span,) = found[2].spans
@@ -166,7 +166,7 @@ def wallet(*waits: dict[str, Any], waiters: int = 0) -> dict[str, Any]:
     return status_of("service-wallet", lock_waits=list(waits), figures=figures)
 
 
-def test_show_names_held_keys_and_both_directions_of_waiting(data: Path) -> None:
+def test_show_lists_held_keys_and_who_waits_for_whom(data: Path) -> None:
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         found = join_timeline(market.app, log, {"wallet": Locked()}, AWAKE)
     other = transaction_id(20)

@@ -51,7 +51,7 @@ def test_a_wrong_example_is_found() -> None:
 
 
 @pytest.mark.parametrize("name", ["", *sorted(COMMANDS)])
-def test_h_prints_the_help(name: str) -> None:
+def test_the_short_option_h_prints_the_help(name: str) -> None:
     result = CliRunner().invoke(cli, [*name.split(), "-h"], prog_name="raytx")
     assert result.exit_code == 0
     assert f"Usage: raytx {name}" in result.stdout

@@ -71,7 +71,7 @@ def at(number: int, **changes: object) -> TransactionSummary:
         ),
     ],
 )
-def test_80_columns_show_the_most_important_values(
+def test_a_terminal_of_80_columns_shows_the_most_important_values(
     one: TransactionSummary, told: tuple[str, ...]
 ) -> None:
     _, line = drawn(one)

@@ -252,7 +252,7 @@ def test_down_succeeds_without_a_running_deployment(run, tmp_path):
     assert not (tmp_path / "absent").exists()
 
 
-def test_up_refuses_before_it_starts_anything(run, tmp_path, data):
+def test_up_refuses_invalid_options_before_starting_anything(run, tmp_path, data):
     file = tmp_path / "file"
     file.touch()
     lock = DataDirectory(data).lock()

@@ -190,7 +190,7 @@ def test_a_dry_run_sends_nothing(data: Path) -> None:
         (IndefiniteError(ErrorCode.PENDING, "later"), ActionStatus.UNKNOWN, "E_PENDING"),
     ],
 )
-def test_each_answer_to_resolve_gives_its_result(
+def test_each_reply_to_resolve_maps_to_the_right_result(
     data: Path, answer: Any, done: ActionStatus, code: str
 ) -> None:
     client = Client(data, answer)
@@ -239,7 +239,7 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
         ),
     ],
 )
-def test_wrong_arguments_are_named(data: Path, call: Any, said: str) -> None:
+def test_invalid_arguments_are_named_in_the_error(data: Path, call: Any, said: str) -> None:
     client = Client(data)
     with pytest.raises(DefiniteError, match=said):
         call(Operator(client))
@@ -285,7 +285,7 @@ def paused(operator: Operator) -> set[str]:
         ("resume", {"saga": "gift_wrap"}, {"gift_wrap"}),
     ],
 )
-def test_a_pause_begins_and_ends_under_its_name(
+def test_pause_and_resume_affect_only_the_named_saga_or_service(
     pausing: Operator, action: str, typed: dict[str, str], changed: set[str]
 ) -> None:
     assert getattr(pausing, action)(**typed, who="ann", reason="why") is bool(changed)
@@ -307,7 +307,7 @@ def test_a_pause_begins_and_ends_under_its_name(
         ("pause", {"saga": "gift_wrap"}, "saga: no 'gift_wrap'"),
     ],
 )
-def test_an_unknown_name_changes_no_pause(
+def test_pausing_or_resuming_an_unknown_name_changes_nothing(
     pausing: Operator, action: str, typed: dict[str, str], said: str
 ) -> None:
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT") as caught:

@@ -96,12 +96,12 @@ def test_query_errors_are_reported(arguments: list[str], code: int, says: str) -
 
 
 @pytest.mark.parametrize("amount", ["1.234567890123456789", "19.90", "20000000000000000000", "7"])
-def test_numbers_keep_their_digits_and_the_answer_has_its_json_form(amount: str) -> None:
+def test_numbers_keep_their_precision_and_the_answer_uses_its_models_json_form(amount: str) -> None:
     result = run("till", "quote", f'{{"amount": {amount}}}', "--json")
     assert json.loads(result.stdout) == {"paidAmount": amount, "lasts": 60.0}
 
 
-def test_a_number_that_cannot_be_kept_is_refused_with_its_field() -> None:
+def test_a_number_that_would_lose_precision_is_refused_and_its_field_is_named() -> None:
     result = run("till", "quote", '{"amount": 1, "count": 20000000000000000000}')
     assert result.exit_code == 2
     assert "quote: count: an integer must fit in 64 bits" in result.stderr

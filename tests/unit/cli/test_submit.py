@@ -171,7 +171,7 @@ def test_more_inputs_than_the_in_flight_limit_are_all_submitted(
         ("Se\u00f1or-1", "Sen\u0303or-1"),
     ],
 )
-def test_among_similar_keys_only_the_one_in_the_log_is_submitted(
+def test_an_ambiguous_key_is_accepted_only_if_the_log_already_has_it(
     deploy: Callable[..., SmallDeployment], known: str, new: str
 ) -> None:
     deployment = deploy()
@@ -211,7 +211,7 @@ def test_each_outcome_is_reported(saga: str, status: str, code: str) -> None:
         (OSError("No space left on device"), "No space left"),
     ],
 )
-def test_ctrl_c_or_an_error_keeps_known_outcomes_and_counts_the_others(
+def test_after_ctrl_c_or_an_error_known_outcomes_are_kept_and_missing_ones_counted(
     before: int, error: BaseException, why: str
 ) -> None:
     def told():
@@ -319,17 +319,19 @@ def pay(client: till.Client, line: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("amount", ["1.234567890123456789", "99999999999999.99", "19.90"])
 @pytest.mark.parametrize("form", ['{"amount": %s}', '{"key": "k", "input": {"amount": %s}}'])
-def test_numbers_keep_their_digits_and_results_have_their_json_form(amount: str, form: str) -> None:
+def test_numbers_keep_their_precision_and_results_use_their_models_json_form(
+    amount: str, form: str
+) -> None:
     told = pay(till.Client(), form % amount)
     assert told["results"] == {"step": {"paidAmount": amount, "lasts": 60.0}}
 
 
-def test_a_number_that_cannot_be_kept_is_refused_with_line_and_field() -> None:
+def test_a_number_that_would_lose_precision_is_refused_with_its_line_and_field() -> None:
     with pytest.raises(DefiniteError, match="line 1: pay: count: an integer must fit in 64 bits"):
         pay(till.Client(), '{"amount": 1, "count": 20000000000000000000}')
 
 
-def test_a_key_that_an_earlier_release_stored_without_trailing_zeros_gets_its_outcome() -> None:
+def test_an_input_stored_without_trailing_zeros_by_an_old_release_still_matches() -> None:
     client = till.Client()
     client.submit("pay", {"amount": 19.9}, key="k")
     assert pay(client, '{"key": "k", "input": {"amount": 19.90}}')["status"] == "COMMITTED"

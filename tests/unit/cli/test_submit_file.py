@@ -193,7 +193,7 @@ def test_an_error_names_its_line(written: Any, code: str, told: str) -> None:
         "\u1112\u1161\u11ab",
     ],
 )
-def test_a_new_key_that_looks_like_another_is_refused(key: str) -> None:
+def test_a_new_key_that_could_be_mistaken_for_another_key_is_refused(key: str) -> None:
     written = {"key": key, "input": {"guest": "Ann"}}
     code, message = refused(written)
     assert code == "E_INVALID_KEY"
@@ -205,5 +205,5 @@ def test_a_new_key_that_looks_like_another_is_refused(key: str) -> None:
     "key",
     ["Café", "order 7", "\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645", "1 000", "👩‍🚀", "ﬁ"],
 )
-def test_other_keys_are_used_unchanged(key: str) -> None:
+def test_unambiguous_keys_are_used_unchanged(key: str) -> None:
     assert read({"key": key, "input": {"guest": "Ann"}})[0][3] == key

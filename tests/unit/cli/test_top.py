@@ -112,7 +112,7 @@ def test_quantiles_cover_the_interval_between_two_readings() -> None:
     assert frame(before, before)["totals"]["decide_p50_ms"] is None
 
 
-def test_a_restarted_shard_counts_from_its_start() -> None:
+def test_the_counters_of_a_restarted_shard_start_from_zero() -> None:
     before, after = readings()
     after[2] = shard(1, 8, 0, [1.0], 3_000, since_ms=2_000)
     found = frame(before, after)
@@ -120,7 +120,7 @@ def test_a_restarted_shard_counts_from_its_start() -> None:
     assert found["totals"]["committed_per_s"] == pytest.approx(8 + 10)
 
 
-def test_the_row_of_a_service_combines_its_metrics_with_those_of_the_shards() -> None:
+def test_a_services_row_combines_service_metrics_and_shard_metrics() -> None:
     (found,) = frame(*readings())["services"]
     assert (found["answers_per_s"], found["waiting"], found["in_doubt"]) == (100, 3, 4)
     # The row shows the worst state among all shards.

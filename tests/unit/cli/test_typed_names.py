@@ -90,7 +90,9 @@ def log(data: Path):
         ("again-2", 5),
     ],
 )
-def test_a_transaction_is_found_by_id_digits_or_key(log: LogReader, text: str, number: int) -> None:
+def test_a_transaction_can_be_found_by_an_id_prefix_or_a_key(
+    log: LogReader, text: str, number: int
+) -> None:
     assert log.identify(text) == IDS[number]
 
 
@@ -177,7 +179,7 @@ def run(*arguments: object, **environment: str):
     )
 
 
-def test_show_accepts_a_key_and_lists_its_other_transactions(data: Path) -> None:
+def test_show_accepts_a_key_and_lists_other_transactions_with_that_key(data: Path) -> None:
     assert IDS[1] in run("show", "order-2", "--data", data).stdout
     told = " ".join(run("show", "order-5", "--data", data).stdout.split())
     assert told.startswith(IDS[5])

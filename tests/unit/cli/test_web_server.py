@@ -44,7 +44,7 @@ def test_connections_fit_the_open_file_limit(monkeypatch, capsys, limits, raised
     assert ("allows 615 connections" in capsys.readouterr().err) == (expected[0] < 10_000)
 
 
-def test_connections_beyond_the_limit_get_a_503_and_then_are_closed():
+def test_excess_connections_get_a_503_and_are_then_closed():
     with ExitStack() as stack:
         server = stack.enter_context(
             subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)

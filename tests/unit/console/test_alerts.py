@@ -67,7 +67,7 @@ def test_alerts_have_a_page_and_a_start_time():
     assert alerts["parked"].link == "/parked"
 
 
-def test_only_file_rules_apply_while_the_deployment_is_down():
+def test_only_rules_about_stored_data_apply_while_the_deployment_is_down():
     observed = Observed(
         actors=[], backlog=Backlog(3, overdue=3, unfinished=2, parked={("", "X"): 1})
     )
@@ -76,7 +76,7 @@ def test_only_file_rules_apply_while_the_deployment_is_down():
     ).keys() == {"down", "parked"}
 
 
-def test_every_page_belongs_to_a_rule():
+def test_every_alert_page_is_mapped_to_an_existing_health_rule():
     assert set(_PAGES) <= {rule.__name__ for rule in RULES}
 
 

@@ -204,7 +204,7 @@ def test_an_error_is_shown_at_its_field_and_other_values_are_kept(site, name, te
     assert "canary" not in answer.text
 
 
-def test_an_approval_is_never_assumed(site):
+def test_the_event_form_never_defaults_to_an_approval(site):
     assert " checked" not in read(site, f"/transactions/{SLEEPING}/events/approval")
     assert (send(site, SLEEPING, "approval", {}).status_code, site.link.signals) == (400, [])
 

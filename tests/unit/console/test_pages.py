@@ -137,7 +137,7 @@ def test_filters_select_the_matching_transactions(site, query, expected):
         ("since=01/02/2026", "from"),
     ],
 )
-def test_a_wrong_filter_is_named(site, query, field):
+def test_an_invalid_filter_is_named_in_the_error(site, query, field):
     answer = site.browser().get(f"/transactions?{query}")
     assert answer.status_code == 400
     assert f"<h1>{field}" in answer.text
@@ -398,7 +398,7 @@ def acted(number, done="done", **more):
     }
 
 
-def test_an_action_on_all_matches_applies_only_to_those_that_were_shown(site):
+def test_a_bulk_action_applies_only_to_the_transactions_that_were_shown(site):
     site.link.attach()
     site.link.answers["retry"] = [acted(3), acted(2, "refused", code="E_TOO_LATE", message="<b>")]
     browser, answer = send(site, "/acts/new?act=retry&matching=yes&saga=open_books")
@@ -442,7 +442,7 @@ def test_an_action_on_all_matches_applies_only_to_those_that_were_shown(site):
         ),
     ],
 )
-def test_every_action_reaches_the_operator(site, path, action, arguments):
+def test_every_action_is_forwarded_to_the_operator_api(site, path, action, arguments):
     site.link.attach()
     site.link.answers |= {"resolve": acted(2), "cancel": [acted(3)], "pause": True, "resume": False}
     browser, answer = send(site, path, "  by\n hand ")
@@ -486,7 +486,7 @@ def test_actions_and_pauses_are_listed(tmp_path):
     assert re.search(r'data-label="Operator">ann</td><td data-label="Action">pause</td>', text)
 
 
-def test_the_row_of_a_shard_excludes_shards_whose_names_begin_with_its_own(site):
+def test_a_shards_row_excludes_other_shards_that_share_its_name_prefix(site):
     statuses = []
     for name, count in (("shard-1", 3), ("shard-10", 40)):
         metrics = MetricsSnapshot(0)

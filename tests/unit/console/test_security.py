@@ -82,7 +82,7 @@ def test_loopback_hosts_are_accepted(site, host):
     assert site.browser(host).get("/login").status_code == 200
 
 
-def test_beyond_loopback_any_address_and_the_given_names_are_accepted():
+def test_a_non_loopback_console_accepts_any_ip_address_and_the_given_host_names():
     access = Access(any_address=True, names=frozenset({"shop.example"}))
     assert access.is_host("192.0.2.7:8300")
     assert access.is_host("shop.example:8300")
@@ -267,7 +267,7 @@ def test_a_login_redirects_to_this_console_only(guarded, back):
     assert log_in(guarded, back=back)[1].headers["location"] == "/"
 
 
-def test_sessions_expire_however_often_they_are_used(guarded, monkeypatch):
+def test_sessions_expire_even_while_they_are_in_use(guarded, monkeypatch):
     browser, _ = log_in(guarded)
     now_s = int(time.time())
     for later_s, status in ((SESSION_S // 2, 200), (SESSION_S - 60, 200), (SESSION_S + 60, 303)):
@@ -277,7 +277,9 @@ def test_sessions_expire_however_often_they_are_used(guarded, monkeypatch):
         assert browser.get("/parked").status_code == status
 
 
-def test_a_changed_cookie_or_one_from_another_process_is_invalid(guarded, directory, tmp_path):
+def test_a_tampered_cookie_or_a_cookie_from_another_process_is_invalid(
+    guarded, directory, tmp_path
+):
     browser, _ = log_in(guarded)
     cookie = browser.cookies[guarded.access.cookie]
     restarted = ConsoleSite(directory, Access(token=AccessToken(tmp_path / "token")))

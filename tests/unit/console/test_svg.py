@@ -150,7 +150,7 @@ def test_numbers_have_no_exponent(value, labels, summary):
     assert drawn.summary.endswith(f"a {summary}")
 
 
-def test_the_saga_table_takes_linear_work():
+def test_the_cost_of_the_saga_table_grows_linearly():
     def prepare(count):
         def sample(at_ms):
             figures, took_ms = MetricsSnapshot(0), Histogram()

@@ -42,7 +42,7 @@ def directory(tmp_path_factory):
     return found
 
 
-def test_the_backlog_counts_waits_but_not_as_faults(directory):
+def test_the_backlog_lists_waiting_steps_without_treating_them_as_faults(directory):
     with closing(LogReader(directory.read_log())) as log:
         backlog = log.backlog(BEGAN_MS + 3_600_000)
         assert log.verify() == []

@@ -190,7 +190,7 @@ app = App(services=[wallets], sagas=[dues, top_up], opening=opening)
         ("right", "datetime.now(UTC)", ""),
     ],
 )
-def test_both_mistakes_of_the_wrong_flow_are_found_and_the_right_one_passes(
+def test_the_faulty_flows_two_mistakes_are_found_and_the_correct_flow_passes(
     examples: Path, function: str, clock: str, finding: str
 ) -> None:
     (examples / "dues.py").write_text(EXAMPLES["dues"].replace("datetime.now(UTC)", clock))
@@ -240,7 +240,7 @@ def test_an_expense_is_converted_at_the_fetched_rate_and_claimed_once(examples: 
     assert ended.stored("expenses") == {"r-1": Decimal("18.39")}
 
 
-def test_the_pages_of_a_statement_have_each_entry_of_its_owner_in_order(examples: Path) -> None:
+def test_a_paged_statement_lists_all_entries_of_its_owner_in_order(examples: Path) -> None:
     service = importlib.import_module("statements").Statements()
     bench, texts = ServiceBench(service), [f"entry {n}" for n in range(12)]
     for text in texts:

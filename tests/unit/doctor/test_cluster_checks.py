@@ -48,7 +48,7 @@ def test_an_app_that_raises_on_a_node_is_not_reported_as_missing(tmp_path, monke
     assert "--working-dir" not in problem
 
 
-def test_a_supervisor_that_cannot_listen_at_its_nodes_address_is_refused() -> None:
+def test_a_supervisor_is_refused_if_it_cannot_listen_on_the_node_address() -> None:
     check_own_address("127.0.0.1")
     # This address is reserved for documentation, so no machine has it. Binding sends no packets.
     with pytest.raises(DefiniteError, match=r"--address: .* 192\.0\.2\.7"):

@@ -126,7 +126,7 @@ def test_every_file_format_gives_the_same_arrivals(tmp_path, form):
     assert seconds(read_arrivals(save(tmp_path, PER_MINUTE[form]))) == expected
 
 
-def test_a_workbook_has_the_same_arrivals(tmp_path):
+def test_a_workbook_gives_the_same_arrivals_as_a_text_file(tmp_path):
     book = write_workbook(
         tmp_path / "a.xlsx",
         Log=[["minute", "requests"], *map(list, zip(MINUTES, COUNTS, strict=True))],
@@ -310,7 +310,7 @@ def test_the_first_column_is_the_default_time_column_and_the_choice_is_reported(
         "Kunde,Zeit",
     ],
 )
-def test_another_column_that_may_be_the_time_is_named(tmp_path, header):
+def test_a_note_names_any_other_column_that_may_hold_the_time(tmp_path, header):
     found = read_arrivals(save(tmp_path, f"{header}\n3,0.5\n7,1.5\n"))
     assert f"--column time={header.partition(',')[2]}" in found.notes[0]
 
@@ -370,7 +370,7 @@ def test_an_explicit_time_column_is_not_reported_as_a_guess(tmp_path):
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
-def test_quotes_that_fit_only_one_separator_do_not_make_the_file_invalid(tmp_path, separator):
+def test_quotes_that_parse_with_only_one_separator_do_not_invalidate_the_file(tmp_path, separator):
     text = 'second~requests\n0.5~1\n600.5~1\n"1200.5"~1\n"1800.5"~1\n'.replace("~", separator)
     assert len(seconds(read_arrivals(save(tmp_path, text)))) == 4
 

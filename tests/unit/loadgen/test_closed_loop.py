@@ -88,7 +88,7 @@ def run(client, load, concurrency=4, patience_s=60.0, **options):
     ).run(), feed
 
 
-def test_a_client_that_answers_at_once_does_not_recurse():
+def test_a_client_that_answers_immediately_causes_no_recursion():
     tally, feed = run(ImmediateClient(), workload(5_000))
     assert tally.orders.outcomes == {Answer.COMMITTED: 5_000}
     assert set(feed.outcomes) == {Answer.COMMITTED}
@@ -119,7 +119,7 @@ def test_an_unknown_outcome_is_retried_with_the_same_key():
     assert tally.repeats == 2
 
 
-def test_refusals_do_not_cause_more_than_two_reports_a_second():
+def test_refusals_cause_at_most_two_progress_reports_per_second():
     """Each refusal wakes the retry thread, but its reports and samples follow the clock."""
 
     class Refusing(ThreadClient):
@@ -149,7 +149,7 @@ def test_a_refusal_with_a_shorter_retry_delay_is_retried_first():
     assert client.submitted == ["run-1-0", "run-1-1", "run-1-1", "run-1-0"]
 
 
-def test_an_overloaded_deployment_gets_the_delay_that_it_asks_for():
+def test_the_retry_delay_of_an_overloaded_deployment_is_honoured():
     client = ImmediateClient({"run-1-0": [OverloadedError("full", 1)]})
     tally, _ = run(client, workload(1))
     assert client.submitted == ["run-1-0", "run-1-0"]

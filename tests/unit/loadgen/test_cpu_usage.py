@@ -135,7 +135,7 @@ def test_a_failed_status_request_is_reported_to_the_sampler(start):
         meter.stop()
 
 
-def test_the_clients_cpu_measurement_can_end_before_the_others(start):
+def test_cpu_measurement_can_stop_for_the_clients_while_it_continues_for_the_actors(start):
     """After the last outcome, the actors' CPU time counts, but this waiting process's does not."""
     process = start()
     meter = Meter(lambda: [status("shard-0", process.pid)])

@@ -69,7 +69,7 @@ def test_operations_are_closed_by_their_reported_outcomes(path):
         (Done(error=IndefiniteError(ErrorCode.PENDING, "waiting")), Answer.UNKNOWN, "E_PENDING"),
     ],
 )
-def test_a_handle_closes_its_operation(path, handle, answer, code):
+def test_the_outcome_of_a_handle_completes_its_recorded_operation(path, handle, answer, code):
     with HistoryWriter(path, "driver") as writer:
         writer.done(writer.invoke("k"), handle)
     (operation,) = read_history([path]).operations
@@ -99,7 +99,7 @@ def test_reads_and_notes_are_kept(path):
 
 
 @pytest.mark.parametrize("cut", range(1, 40))
-def test_a_torn_last_line_is_unknown_and_the_next_process_appends(path, cut):
+def test_a_torn_last_line_counts_as_unknown_and_the_next_process_can_append(path, cut):
     with HistoryWriter(path, "first") as writer:
         number = writer.invoke("a")
         writer.ok(number, "0" * 32)

@@ -31,7 +31,7 @@ def test_each_row_is_an_arrival_timed_from_the_first_row(tmp_path):
     assert found.expected >= 4
 
 
-def test_times_may_be_iso_with_any_number_of_decimals_and_further_columns_are_ignored(tmp_path):
+def test_iso_times_may_have_any_number_of_decimals_and_extra_columns_are_ignored(tmp_path):
     text = (
         "TIMESTAMP,ContextTokens\n"
         "2023-11-16 18:15:46.6805900,374\n2023-11-16 18:15:50.9951690,396\n"
@@ -76,21 +76,21 @@ def test_a_trace_keeps_its_shape_at_another_duration_or_rate(tmp_path):
     assert sum(t < 0.1 for t in times) > 5 * sum(0.1 <= t < 0.2 for t in times)
 
 
-def test_multiplied_arrivals_keep_their_times_and_add_others_before_the_next(tmp_path):
+def test_a_higher_rate_keeps_the_recorded_arrivals_and_adds_more_between_them(tmp_path):
     path = trace(tmp_path, "time\n0\n1\n2\n")
     times = seconds(read_arrivals(path, rate_per_s=4.5))
     assert [t for t in times if t in {0.0, 1.0, 2.0}][:3] == [0.0, 1.0, 2.0]
     assert len(times) == 9
 
 
-def test_a_lower_rate_selects_arrivals_by_the_seed(tmp_path):
+def test_a_lower_rate_selects_a_subset_of_the_arrivals_using_the_seed(tmp_path):
     path = trace(tmp_path, "time\n" + "".join(f"{n / 100}\n" for n in range(1_001)))
     times = seconds(read_arrivals(path, rate_per_s=20.0))
     assert 150 < len(times) < 250
     assert times == seconds(read_arrivals(path, rate_per_s=20.0))
 
 
-def test_processes_share_a_trace_and_a_rate(tmp_path):
+def test_a_trace_and_a_rate_are_split_among_the_processes(tmp_path):
     found = read_arrivals(trace(tmp_path, "second,count\n0,50\n1,50\n"))
     parts = [found.share(index, 3) for index in range(3)]
     assert sorted(at for part in parts for at in part.offsets()) == list(found.offsets())
@@ -129,7 +129,7 @@ def test_a_malformed_arrival_file_is_refused(tmp_path, text, message):
     assert caught.value.code == "E_INVALID_INPUT"
 
 
-def test_a_file_without_arrivals_is_refused_by_name_at_any_rate(tmp_path):
+def test_a_file_without_arrivals_is_refused_and_named_whatever_the_rate(tmp_path):
     path = trace(tmp_path, "t,count\n0,0\n1,0\n")
     with pytest.raises(DefiniteError, match=f"--arrivals: {path}: it has no arrivals"):
         read_arrivals(path, rate_per_s=10.0)
@@ -154,7 +154,7 @@ def test_a_missing_file_is_refused(tmp_path):
         read_arrivals(tmp_path / "none.csv")
 
 
-def test_options_make_a_schedule(tmp_path):
+def test_the_options_are_parsed_into_an_arrival_schedule(tmp_path):
     path = trace(tmp_path, "time\n0\n1\n2\n")
     assert parse_arrivals(None, None, 1) is None
     # A duration without a rate means a closed loop.

@@ -145,7 +145,7 @@ def test_a_latency_bound_that_no_rate_meets_is_refused():
         search(Deployment(1_000), bound=5.0)
 
 
-def test_a_rate_that_passed_only_once_is_not_reported():
+def test_a_rate_that_passed_only_once_is_not_reported_as_the_capacity():
     steps = len(search(Deployment(4)).steps)
     deployment = Deployment(4, worse_after=steps)
     deployment.slower = 0.1

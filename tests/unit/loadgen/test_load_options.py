@@ -90,7 +90,7 @@ def test_a_trace_is_cut_or_repeated_to_the_requested_number_of_orders(tmp_path):
     assert prepare(plan(trace=trace, orders=7)).workload.demand.units == 14
 
 
-def test_a_rate_makes_an_open_loop():
+def test_the_rate_option_selects_an_open_loop():
     assert parse_arrivals(None, None, 1) is None
     assert parse_arrivals(50.0, None, 3) == Arrivals(50.0, 10.0, 3)
     # A duration without a rate means a closed loop.
@@ -153,7 +153,7 @@ def test_a_result_says_how_many_orders_were_asked_for(values, orders):
     assert plan(**values).to_json()["orders"] == orders
 
 
-def test_search_options_need_a_search_and_a_zero_warm_up_means_none():
+def test_search_options_require_a_search_and_a_warm_up_of_zero_is_respected():
     assert parse_search(None, None, find=False) == (None, 0.0)
     assert parse_search(None, 3.0, find=False) == (None, 3.0)
     assert parse_search(None, None, find=True) == (100.0, 1.0)

@@ -122,7 +122,7 @@ def test_a_result_fits_the_schema_and_includes_every_second():
         assert part.model_extra == {}
 
 
-def test_injected_faults_replace_the_deaths_that_they_cause():
+def test_a_death_caused_by_an_injected_fault_is_marked_only_as_that_fault():
     assert marks_of(usage(), BEGIN_NS, [(BEGIN_NS + NS, "kill shard-0")]) == [
         {"at_s": 1.0, "what": "kill shard-0"}
     ]
@@ -485,13 +485,13 @@ def test_commands_compare_and_plot_saved_results(tmp_path):
 
 
 @pytest.mark.parametrize("code", ["PAY_$5_OR_$10", r"$\frac$", r"A\$B", "在庫切れ", "<b>&"])
-def test_a_code_stays_text_in_a_plot(code):
+def test_an_error_code_is_not_interpreted_as_markup_in_a_plot(code):
     found = result().model_copy(update={"aborted_by_code": {code: 1}})
     with mpl.rc_context({"text.usetex": True}):
         assert f">{html.escape(code)}</text>" in _svg(_reasons, found)
 
 
-def test_the_plot_of_reasons_has_one_bar_for_each_and_sums_up_the_rarest():
+def test_the_plot_has_one_bar_per_abort_reason_and_groups_the_rarest_reasons():
     aborted = {"E_UNAVAILABLE": 900, "LONG\n" * 100: 800} | {f"NO_{at}": 2 for at in range(500)}
     found = result().model_copy(
         update={"aborted_by_code": aborted, "rejected_by_code": {"E_UNAVAILABLE": 700}}
@@ -508,7 +508,7 @@ def test_the_axis_of_a_capacity_search_has_plain_numbers():
     assert "$" not in _svg(_capacity, result())
 
 
-def test_codes_and_settings_stay_text_in_a_terminal():
+def test_codes_and_settings_are_not_interpreted_as_markup_in_a_terminal():
     found = summary()
     next(iter(found.tally.by_saga.values())).aborted_by_code["[/red]"] = 1
     other = result().model_copy(update={"settings": {"trace": "[/old].csv"}, "orders_per_s": 2e6})

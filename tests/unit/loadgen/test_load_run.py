@@ -108,7 +108,7 @@ def test_a_run_places_the_requested_orders_and_is_checked(run):
     assert summary.to_json()["committed"] == 20
 
 
-def test_samples_of_a_custom_saga_continue_even_if_most_were_refused(run):
+def test_the_next_run_uses_new_samples_even_if_most_earlier_samples_were_refused(run):
     own = {"workload": "actors.orders:place_order", "orders": 40}
     run.at = dict.fromkeys(range(9, 41), raises(DefiniteError("E_TOO_LARGE", "refused")))
     assert run.load(**own).to_json()["rejected"] == 32

@@ -63,7 +63,7 @@ def test_transfers_are_valid_have_unique_keys_and_are_funded_in_any_commit_order
     assert {work.saga for work in works(source, min(orders, 4))} <= source.orders_are
 
 
-def test_a_shortage_of_money_is_a_share_of_the_payments():
+def test_a_stock_share_funds_the_accounts_with_that_fraction_of_their_payments():
     whole, half = (
         Transfers(orders=1_000, run="run", seed=1, share=share) for share in (None, Decimal("0.5"))
     )
@@ -91,7 +91,7 @@ def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
 
 
 @pytest.mark.parametrize("workload", ["retail", "bank"])
-def test_in_an_open_loop_a_share_refers_to_the_arrivals(workload, tmp_path):
+def test_in_an_open_loop_the_stock_share_is_based_on_the_actual_arrivals(workload, tmp_path):
     path = tmp_path / "arrivals.csv"
     path.write_text("second,count\n" + "".join(f"{second},1\n" for second in range(100)))
     for arrivals in (
@@ -125,7 +125,7 @@ def test_an_opening_that_does_not_commit_ends_the_run():
         ("actors.bank:transfer_back", None, "raytx.actors.bank:app"),
     ],
 )
-def test_the_app_follows_from_the_workload(workload, app, found, tmp_path):
+def test_the_workload_determines_the_default_app(workload, app, found, tmp_path):
     assert app_for(workload, tmp_path / "none", app) == found
 
 
@@ -190,7 +190,7 @@ def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
     sys.modules.pop(name)
 
 
-def test_uniform_orders_cover_all_skus_and_hot_orders_share_one():
+def test_uniform_orders_cover_all_skus_and_hot_orders_use_a_single_sku():
     uniform = make_baskets(3_000, 1, profile=OrderProfile.UNIFORM)
     lines = [line for number in range(len(uniform)) for line in uniform[number].lines]
     by_sku = Counter(line.sku for line in lines)
@@ -265,7 +265,7 @@ def test_processes_place_different_orders_at_the_same_shop(workload, skus):
     assert len({tuple(part[number].customer for number in range(20)) for part in parts}) == 4
 
 
-def test_samples_are_distributed_one_by_one():
+def test_samples_are_distributed_round_robin_among_the_processes():
     whole = plan(app="actors.bank:app", workload="actors.bank:transfer", orders=4, processes=2)
     ids = [
         work.input["transfer_id"]
@@ -306,14 +306,14 @@ def test_samples_are_used_once_even_if_their_run_left_nothing_in_the_log(tmp_pat
         take_samples(tmp_path, 1)
 
 
-def test_a_directory_without_a_sample_counter_continues_after_its_log(tmp_path):
+def test_without_a_counter_file_the_next_sample_is_derived_from_the_log(tmp_path):
     shop = Shop(tmp_path, bank)
     shop.submit("key", "transfer", bank.saga("transfer").sample(1).model_dump())
     shop.close()
     assert take_samples(tmp_path, 1) >= 2
 
 
-def test_a_trace_is_distributed_order_by_order(tmp_path):
+def test_the_orders_of_a_trace_are_distributed_round_robin(tmp_path):
     path = tmp_path / "trace.csv"
     path.write_text(
         "InvoiceNo,StockCode,Quantity,UnitPrice,CustomerID\n"

@@ -99,13 +99,13 @@ def test_the_first_orders_have_the_same_returns_as_in_the_whole_file(tmp_path):
     assert part.workload.matched[:5] == whole.workload.matched[:5]
 
 
-def test_an_open_loop_reads_the_orders_that_may_arrive(tmp_path):
+def test_an_open_loop_reads_as_many_orders_as_may_arrive(tmp_path):
     arrivals = Arrivals(10.0, 2.0)
     trace = prepare(plan_for(save(tmp_path, text(ROWS)), arrivals=arrivals)).trace
     assert arrivals.expected <= len(trace.baskets) <= arrivals.expected + ORDERS_AHEAD
 
 
-def test_processes_share_one_reading_of_the_first_orders(tmp_path):
+def test_the_first_orders_are_read_once_for_all_processes(tmp_path):
     path = save(tmp_path, text(ROWS))
     plan = plan_for(path, orders=200, processes=3)
     baskets = prepare(plan).trace.baskets
@@ -172,7 +172,7 @@ def cost(read, path):
         pytest.param(read_arrivals, arrivals_text, id="arrivals"),
     ],
 )
-def test_ten_times_the_rows_take_ten_times_the_work_and_little_memory(
+def test_reading_time_grows_linearly_with_the_rows_and_memory_stays_small(
     tmp_path, monkeypatch, read, write
 ):
     # Otherwise detecting the format from the first lines would cost more than reading all the

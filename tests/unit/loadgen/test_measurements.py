@@ -124,7 +124,7 @@ def test_tallies_add_up_across_processes():
         assert whole.seconds[0].latencies_us.total() == 6
 
 
-def test_progress_is_a_copy_because_the_clients_thread_keeps_counting():
+def test_progress_reports_get_a_copy_of_the_counts():
     made = tally()
     shown = made.for_progress()
     made.by_saga["place_order"].add(Answer.ABORTED, "NEW", 1)
@@ -165,7 +165,7 @@ def test_a_closed_loop_ends_in_time_and_measures_after_its_warm_up(clock):
     assert sum(second.outcomes.total() for second in made.seconds.values()) == 45
 
 
-def test_an_open_loop_measures_what_arrives_after_its_warm_up():
+def test_an_open_loop_measures_only_the_orders_that_arrive_after_the_warm_up():
     arrivals, ends_ns = Arrivals(200, 1.0), []
     loop = OpenLoop(
         Slow(),

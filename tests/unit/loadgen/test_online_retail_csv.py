@@ -99,7 +99,7 @@ def test_rows_that_are_not_order_lines_are_counted_by_reason(tmp_path, odd, reas
         ({"text": '"a"b'}, "not CSV"),
     ],
 )
-def test_a_broken_row_is_refused_by_number_and_column(tmp_path, broken, message):
+def test_the_error_for_a_broken_row_names_its_number_and_column(tmp_path, broken, message):
     path = write(tmp_path, GOOD, GOOD, row(**broken), GOOD)
     with pytest.raises(DefiniteError, match=rf"row 3 \(line 4 of the file\), {message}") as caught:
         read_trace(path)
@@ -119,7 +119,7 @@ def test_skip_bad_continues_after_a_row_that_is_not_csv(tmp_path):
     assert demand_of(trace.baskets, 1).lines == 2
 
 
-def test_two_customers_on_one_invoice_are_a_broken_row(tmp_path):
+def test_a_row_that_gives_an_invoice_a_second_customer_counts_as_broken(tmp_path):
     with pytest.raises(DefiniteError, match=r"row 2 .* column CustomerID"):
         read_trace(write(tmp_path, GOOD, row(customer="13047")))
 
@@ -155,7 +155,7 @@ def test_missing_and_empty_files_are_refused(tmp_path):
         read_trace(tmp_path / "empty.csv")
 
 
-def test_prices_are_rounded_half_to_even_pence_without_floats(tmp_path):
+def test_prices_are_rounded_to_whole_pence_half_to_even_without_floats(tmp_path):
     trace = read_trace(
         write(
             tmp_path, row(price="0.025"), row(price="0.035"), row(price="649.5"), row(price="1.005")

@@ -173,7 +173,7 @@ def test_a_refusal_raised_by_submit_is_counted_as_well():
     assert set(tally.orders.outcomes) == {Answer.REJECTED}
 
 
-def test_an_outcome_counts_in_its_own_second_however_late_it_is_noticed():
+def test_an_outcome_counts_in_the_second_of_its_arrival_even_if_noticed_later():
     """The thread is blocked from 0.5 s to 1.2 s; outcomes count in the second they arrived."""
     client = Client(lambda number: None)
     submit, timers = client.submit, []

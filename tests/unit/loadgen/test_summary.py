@@ -250,7 +250,7 @@ def test_the_tables_show_outcomes_and_the_audit(changes, text):
     assert "OUT_OF_STOCK" in out.getvalue()
 
 
-def test_only_an_overload_refusal_does_not_fail_the_run():
+def test_a_refusal_fails_the_run_unless_it_is_due_to_overload():
     tally = Tally(wall_s=1.0)
     tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
     assert summary(tally=tally).ok

@@ -266,7 +266,7 @@ def typed(row):
     return [row[0] if row[0][0] == "C" else int(row[0]), row[1], row[2], *numbers, row[7]]
 
 
-def test_a_workbook_has_the_same_orders(tmp_path, expected):
+def test_a_workbook_gives_the_same_orders_as_a_text_file(tmp_path, expected):
     book = write_workbook(
         tmp_path / "orders.xlsx",
         Notes=[["made by hand"]],
@@ -290,7 +290,7 @@ def test_a_workbook_may_hold_numbers_as_text(tmp_path, expected):
     assert "'1.2340' is not an amount" in trace.bad[0]
 
 
-def test_a_sheet_must_be_named_if_two_have_orders(tmp_path, expected):
+def test_a_sheet_must_be_chosen_if_two_sheets_have_orders(tmp_path, expected):
     sheets = {"Year 1": [HEADER, *map(typed, ROWS)], "Year 2": [HEADER, typed(ROWS[0])]}
     book = write_workbook(tmp_path / "orders.xlsx", **sheets)
     with pytest.raises(DefiniteError, match=r"sheet 'Year 1' and sheet 'Year 2'.*--sheet"):
@@ -389,7 +389,7 @@ def test_an_unknown_encoding_is_refused(tmp_path):
         '"700010","22326","LUNCH BOX","1","2011-03-16 12:00:00","4.95","14002","Norway"',
     ],
 )
-def test_an_unclosed_quote_loses_only_its_own_row(tmp_path, opened, last):
+def test_an_unclosed_quote_affects_only_its_own_row(tmp_path, opened, last):
     path = save(tmp_path, f"{text()}{opened}\n{text(ROWS * 20, ROWS[0])}{last}\n")
     trace = read_trace(path, skip_bad=True)
     assert trace.skipped[Skipped.BAD_ROW] == 1

@@ -153,7 +153,7 @@ def test_a_return_of_an_order_that_did_not_commit_is_skipped(answer):
     assert feed.skipped == 2
 
 
-def test_a_feeds_memory_grows_with_the_placed_orders_and_not_the_planned_ones():
+def test_a_feeds_memory_grows_with_placed_orders_rather_than_planned_orders():
     feed = OrderFeed(workload(10**15, returns=[Return("C1", 1, 0, (TRAY,))]))
     for _ in range(10):
         work = feed.take()

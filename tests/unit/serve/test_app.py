@@ -82,7 +82,7 @@ async def test_a_transaction_still_open_after_the_wait_gets_202(client):
     assert (found.status_code, found.json()["status"]) == (200, "OPEN")
 
 
-async def test_another_input_is_not_accepted_for_a_key_that_is_open(client):
+async def test_a_different_input_is_refused_for_the_key_of_an_open_transaction(client):
     client.answer = None
     headers = {"Idempotency-Key": "open-1"}
     answer = asyncio.create_task(

@@ -58,7 +58,7 @@ async def test_a_flow_waits_and_is_approved(http: Any, market: Market) -> None:
     assert found["value"] == {"totalFee": "1.50"}
 
 
-async def test_an_answered_request_leaves_no_poll_behind(http: Any, market: Market) -> None:
+async def test_polling_stops_once_a_request_is_answered(http: Any, market: Market) -> None:
     location = (await http.post(PLACE, json={}, headers=KEY)).headers["location"]
     await http.get(location)
     market.run(6_000)

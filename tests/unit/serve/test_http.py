@@ -56,7 +56,7 @@ async def test_an_ambiguous_key_is_refused(client, method, path, query, says):
     assert says in answer.json()["detail"]
 
 
-async def test_only_a_cancel_refuses_other_parameters(client):
+async def test_only_a_cancel_refuses_unknown_url_parameters(client):
     assert (await caller(client).post("/v1/transactions/cancel?key=a&b=c")).status_code == 400
     assert (await caller(client).get("/v1/transactions?key=a&_=17")).status_code == 200
 

@@ -20,7 +20,7 @@ def test_without_ray_serve_the_error_says_what_to_install(monkeypatch):
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, 1_000), ({"max_ongoing_requests": 7}, 7)])
-def test_a_replica_takes_many_requests_at_once(monkeypatch, given, expected):
+def test_a_replica_accepts_many_concurrent_requests(monkeypatch, given, expected):
     serve = MagicMock()
     monkeypatch.setattr("ray.serve", serve, raising=False)
     ray_serve_app("shop-data", deployment=given)

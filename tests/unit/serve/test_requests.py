@@ -27,7 +27,7 @@ async def refused(client, method="POST", path=ORDERS, **request):
     return answer.status_code, {"field": "", "code": ""} | answer.json()
 
 
-async def test_a_missing_key_says_what_to_send(client):
+async def test_the_error_for_a_missing_key_says_what_to_send(client):
     status, problem = await refused(client, json=order())
     assert (status, problem["code"], problem["field"]) == (400, "E_INVALID_KEY", "Idempotency-Key")
     assert "such as the order's number" in problem["detail"]
@@ -103,7 +103,7 @@ async def test_a_long_body_is_not_read_to_its_end(client, monkeypatch, declared)
         ("text", ""),
     ],
 )
-async def test_a_wrong_input_names_the_field(client, data, field):
+async def test_the_error_for_an_invalid_input_names_the_field(client, data, field):
     status, problem = await refused(client, json=data, headers=KEY)
     assert (status, problem["code"]) == (422, "E_INVALID_INPUT")
     assert problem["field"] == field

@@ -75,7 +75,9 @@ async def http(monkeypatch):
 
 
 @pytest.mark.parametrize(("body", "number"), [('["a", "b"]', "a b"), ("null", "none")])
-async def test_a_query_takes_a_root_model_and_its_answer_fits_the_document(http, body, number):
+async def test_a_query_accepts_a_root_model_and_its_answer_matches_the_openapi_document(
+    http, body, number
+):
     answer = (await http.post(LABEL, content=body, headers=JSON)).json()
     assert answer == {
         "trackingNumber": number,
@@ -91,7 +93,7 @@ async def test_a_query_takes_a_root_model_and_its_answer_fits_the_document(http,
     )
 
 
-async def test_an_event_takes_a_root_model_and_an_unambiguous_item(http):
+async def test_an_event_accepts_a_root_model_but_not_an_ambiguously_encoded_item(http):
     await http.post("/v1/sagas/ship/transactions", json={}, headers={"Idempotency-Key": "k"})
     for item in ("ann+%C3%A9%20@shop", "ann%2B%E9%20@shop", "100%"):
         refused = await http.post(SIGNAL + item, json=["a"])

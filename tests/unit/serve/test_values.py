@@ -29,18 +29,18 @@ async def pay(client, body):
 
 @pytest.mark.parametrize("padding", [0, INLINE_BYTES_MAX])
 @pytest.mark.parametrize("amount", ["1.234567890123456789", "99999999999999.99", "19.90"])
-async def test_numbers_keep_their_digits_and_results_have_their_json_form(amount, padding):
+async def test_numbers_keep_their_precision_and_results_use_their_models_json_form(amount, padding):
     answer = await pay(till.Client(), f'{{"amount": {amount}}}{" " * padding}')
     assert answer.json()["results"] == {"step": {"paidAmount": amount, "lasts": 60.0}}
 
 
 @pytest.mark.parametrize("count", ["20000000000000000000", "1.0000000000000000001"])
-async def test_a_number_that_cannot_be_kept_is_refused_with_its_field(count):
+async def test_a_number_that_would_lose_precision_is_refused_and_its_field_is_named(count):
     answer = await pay(till.Client(), f'{{"amount": 1, "count": {count}}}')
     assert (answer.status_code, answer.json()["field"]) == (422, "count")
 
 
-async def test_a_key_that_an_earlier_release_stored_without_trailing_zeros_gets_its_outcome():
+async def test_an_input_stored_without_trailing_zeros_by_an_old_release_still_matches():
     client = till.Client()
     client.submit("pay", {"amount": 19.9}, key="k")
     assert (await pay(client, '{"amount": 19.90}')).status_code == 201
@@ -56,7 +56,7 @@ async def test_a_lookup_formats_the_result_with_the_model_of_its_saga(client):
 
 
 @pytest.mark.parametrize("stored", [{"amount": "5", "lasts": "PT60S", "removed": 1}, {"sum": 5}])
-def test_a_result_of_an_edited_model_loses_nothing(stored):
+def test_a_result_loses_no_data_after_its_model_has_been_edited(stored):
     assert json_value([till.Paid], encode_plain(stored)) == stored
 
 
@@ -86,7 +86,7 @@ def failure() -> str:
     "code", [ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.TIMEOUT, ErrorCode.BUILDER_FAILED]
 )
 @pytest.mark.parametrize("message", [failure(), "OSError: no such file: '/srv/wholesale.py'"])
-async def test_an_outcome_has_no_path_and_no_source_line(client, code, message):
+async def test_an_outcome_reveals_no_server_path_or_source_line(client, code, message):
     assert "wholesale" in message
     client.answer = Outcome(ID, "k", OutcomeKind.ABORTED, str(code), message)
     answer = await caller(client).get(f"/v1/transactions/{ID}")
@@ -124,7 +124,7 @@ async def test_paths_and_source_lines_go_to_the_log_and_not_into_the_response(
     "error",
     [DefiniteError(ErrorCode.STORE_REFUSED, "unable to open"), OSError(errno.EMFILE, "too many")],
 )
-async def test_a_failed_read_of_the_log_is_never_definite(
+async def test_a_failed_read_of_the_log_never_gives_a_definite_error(
     client, monkeypatch, path, answers, error
 ):
     def read_log(_):

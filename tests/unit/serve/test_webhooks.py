@@ -146,7 +146,7 @@ async def nothing_waits(log):
             await asyncio.sleep(0.002)
 
 
-async def test_outcomes_are_sent_beginning_with_the_first_start(log, receiver):
+async def test_only_outcomes_decided_after_the_first_start_are_sent(log, receiver):
     log.decide(0)
     async with sender(log, {"*": receiver.url}):
         while not (log.directory.path / "webhooks.json").exists():
@@ -180,7 +180,7 @@ async def test_an_outcome_is_resent_until_it_is_accepted(log, receiver, caplog):
     assert "attempt 1: status 500" in caplog.text
 
 
-async def test_a_restart_loses_nothing(log, receiver):
+async def test_a_restart_loses_no_outcome(log, receiver):
     receiver.statuses = [500] * 10_000
     async with sender(log, {"*": receiver.url}) as webhooks:
         while not webhooks._log:
@@ -230,7 +230,7 @@ async def test_each_saga_may_have_its_own_url(log, receiver):
     assert receiver.transactions() == [transaction_id(2)]
 
 
-async def test_one_process_sends_and_the_next_takes_over(log, receiver):
+async def test_only_one_process_sends_webhooks_until_another_takes_over(log, receiver):
     async with sender(log, {"*": receiver.url}) as second:
         while not second._log:
             await asyncio.sleep(0.002)
@@ -316,7 +316,9 @@ async def test_a_receiver_that_hangs_delays_no_other_saga(log, receiver, monkeyp
     assert sorted(receiver.transactions()) == ids(*range(1, 21))
 
 
-async def test_outcomes_that_wait_for_a_service_delay_no_others(log, receiver, monkeypatch):
+async def test_outcomes_that_wait_for_a_service_do_not_delay_other_outcomes(
+    log, receiver, monkeypatch
+):
     monkeypatch.setattr(module, "WAITING_MAX", 4)
     monkeypatch.setattr(module, "SENDING_MAX", 1)
     client = Client(log.directory)
@@ -350,7 +352,7 @@ async def test_retry_after_pauses_all_requests_to_the_url(log, receiver, monkeyp
     assert all(270 < pause_s <= 300 for pause_s in pauses_s)
 
 
-async def test_410_disables_a_url_and_keeps_its_outcomes(log, receiver, caplog):
+async def test_a_410_response_disables_a_url_and_keeps_its_outcomes(log, receiver, caplog):
     receiver.statuses = [410]
     gone = receiver.url.replace("//", "//ann:hunter2@")
     async with sender(log, {"open_books": gone, "*": receiver.url}):
@@ -370,7 +372,7 @@ async def test_410_disables_a_url_and_keeps_its_outcomes(log, receiver, caplog):
     assert sorted(receiver.transactions()[2:]) == ids(1, 2)
 
 
-async def test_the_webhook_id_differs_where_the_outcome_differs(log, receiver):
+async def test_different_outcomes_get_different_webhook_ids(log, receiver):
     client, transaction = Client(log.directory), transaction_id(1)
     receiver.statuses = [500] * 10_000
     async with Webhooks(client, {"*": receiver.url}, SECRET):

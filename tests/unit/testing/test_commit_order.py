@@ -51,25 +51,25 @@ class AlsoPerformed(Numbered):
 BILLS = {"bill": [{"customer": "ann"}, {"customer": "bob"}]}
 
 
-def test_a_query_that_shows_the_order_of_commits_is_a_finding() -> None:
+def test_a_query_that_reveals_the_order_of_commits_is_reported() -> None:
     (finding,) = check_service(Numbered(), BILLS, cases=0).findings
     assert (finding.rule, finding.operation) == (Rule.COMMUTES, "bill")
     assert "['ann', 'bob']} or {'customers': ['bob', 'ann']" in finding.told
 
 
-def test_the_order_of_a_commit_and_a_perform_counts_too() -> None:
+def test_a_query_that_reveals_the_order_of_a_commit_and_a_perform_is_reported() -> None:
     requests = {name: [{"customer": "ann"}] for name in ("bill", "fine")}
     (finding,) = check_service(AlsoPerformed(), requests, cases=0).findings
     assert "before or after fine" in finding.told
 
 
-def test_an_order_that_no_sample_query_shows_is_a_note() -> None:
+def test_a_dependence_on_commit_order_that_no_query_reveals_is_only_a_note() -> None:
     report = check_service(Sorted(), BILLS, cases=0)
     assert report.ok
     assert report.notes[0].startswith("state['invoices'] depends on the order")
 
 
-def test_a_service_without_queries_and_ignored_keys_are_exempt() -> None:
+def test_the_order_check_skips_ignored_keys_and_services_without_queries() -> None:
     for report in (
         check_service(Books(), BILLS, cases=0),
         check_service(Numbered(), BILLS, cases=0, ignore_keys=["invoices"]),

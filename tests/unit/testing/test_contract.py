@@ -147,7 +147,7 @@ def test_a_correct_service_has_no_finding():
         ),
     ],
 )
-def test_a_wrong_service_is_found(service, rules, says):
+def test_a_faulty_service_is_detected(service, rules, says):
     requests = (
         {**SAMPLES, "tell": [{"quantity": 1}]} if issubclass(service, wrong.Courier) else SAMPLES
     )
@@ -206,7 +206,7 @@ def test_a_finding_shows_the_state_and_the_messages():
     ]
 
 
-def test_random_cases_find_bugs_that_one_pair_misses_and_each_can_be_replayed():
+def test_random_cases_find_reproducible_bugs_that_pairs_of_requests_miss():
     report = check(wrong.RestoresASnapshot(), requests={"take": [{"quantity": 3}]}, cases=15)
     finding = next((f for f in report.findings if f.rule is Rule.OWN_SHARE), None)
     assert finding is not None
@@ -275,7 +275,7 @@ def test_explicit_requests_and_an_opening_are_used():
     assert "receive: the sample request is invalid: receive: lines: " in str(report)
 
 
-def test_an_operation_that_no_example_reaches_is_a_finding():
+def test_an_operation_that_no_example_reaches_is_reported():
     (report,) = check_app(
         App(app.services, [s for s in app.sagas if s.name != "return_items"], app.opening),
         services=["inventory"],

@@ -283,7 +283,7 @@ def test_the_sweep_refuses_each_step_and_varies_each_event() -> None:
     assert all(any(what == "crashed" for _, what, _ in one.trace) for one in results)
 
 
-def test_the_sweep_refuses_locking_steps_and_adds_a_rival() -> None:
+def test_the_sweep_refuses_locking_steps_and_adds_a_competing_transaction() -> None:
     assert [(str(one.base.trial), one.base.violation) for one in sweeps_of(parcels.locking)] == [
         ("no faults", None),
         ("example 1 runs at the same time", None),

@@ -59,7 +59,7 @@ def test_a_synced_write_is_never_lost() -> None:
         assert read(disk) == b"new"
 
 
-def test_unsynced_writes_survive_in_any_subset() -> None:
+def test_any_subset_of_the_unsynced_writes_may_survive() -> None:
     found = set()
     for seed in range(200):
         disk = durable_file(seed, bytes(1024))
@@ -211,7 +211,7 @@ def test_after_a_loss_of_power_every_call_of_the_owner_raises_crashed() -> None:
     OwnedDatabase(PATH, "shop", "run", files=disk.files).close()
 
 
-def test_a_crash_during_a_call_ends_the_call() -> None:
+def test_a_crash_interrupts_the_running_call() -> None:
     disk, owned = database()
     seen: list[tuple[str, str]] = []
 

@@ -114,13 +114,13 @@ def test_amounts_are_positive_integers(amount):
         ("opened", "the ledger's rows add up to 1000"),
     ],
 )
-def test_the_audit_sees_a_penny_too_many(bench, what, told):
+def test_the_audit_detects_a_surplus_of_one_penny(bench, what, told):
     account = bench.state["account/ada"]
     bench.state["account/ada"] = account | {f"{what}_minor": account[f"{what}_minor"] + 1}
     assert any(told in text for text in bench.audit().violations)
 
 
-def test_the_audit_sees_an_overdraft_and_an_account_that_is_gone(bench):
+def test_the_audit_detects_an_overdraft_and_a_missing_account(bench):
     account = bench.state["account/ada"]
     bench.state["account/ada"] = account | {"balance_minor": -1, "sent_minor": 1_001}
     assert (
@@ -133,7 +133,7 @@ def test_the_audit_sees_an_overdraft_and_an_account_that_is_gone(bench):
     ]
 
 
-def test_samples_cause_each_refusal_and_otherwise_commit():
+def test_the_sample_transfers_cover_every_refusal_and_the_rest_commit():
     numbers = range(16)
     odd = [
         n

@@ -158,7 +158,9 @@ async def test_an_unanswered_prepare_is_retried_or_undone(
     assert {p["status"] for p in shop.provider.payments.values()} == {left}
 
 
-async def test_a_stored_500_is_marked_and_its_payment_is_never_confirmed(shop: Shop) -> None:
+async def test_a_payment_is_marked_and_never_confirmed_after_the_provider_stores_a_500(
+    shop: Shop,
+) -> None:
     shop.faults = ["500"]
     with pytest.raises(UnknownEffectError, match=r"answered 500$"):
         await shop.rollback(call())
@@ -168,7 +170,9 @@ async def test_a_stored_500_is_marked_and_its_payment_is_never_confirmed(shop: S
     assert shop.provider.held_minor == 0
 
 
-async def test_a_rollback_continues_after_a_500_that_is_not_stored(shop: Shop) -> None:
+async def test_a_rollback_continues_after_a_500_that_the_provider_does_not_store(
+    shop: Shop,
+) -> None:
     await shop.prepare(call())
     shop.faults, shop.provider.search_lags = ["down"], True
     with pytest.raises(UnknownEffectError, match="answered 500"):
@@ -192,7 +196,7 @@ async def test_without_the_providers_headers_a_search_finds_the_payment() -> Non
     assert paths == ["", "/search", "/pi_1/cancel"]
 
 
-async def test_the_provider_says_when_to_try_again(shop: Shop) -> None:
+async def test_the_providers_retry_delay_is_honoured(shop: Shop) -> None:
     shop.faults = ["busy"]
     with pytest.raises(UnknownEffectError) as raised:
         await shop.prepare(call())
@@ -230,7 +234,7 @@ async def test_a_refund_with_an_unknown_status_is_not_paid(shop: Shop) -> None:
         await shop.pay_back(call(2), await paid(shop), 30)
 
 
-async def test_a_refund_behind_a_stored_500_is_found(shop: Shop) -> None:
+async def test_a_refund_that_succeeded_despite_a_500_is_found_on_retry(shop: Shop) -> None:
     payment = await paid(shop)
     shop.faults = [NO_FAULT, "500"]
     with pytest.raises(UnknownEffectError):
@@ -254,7 +258,7 @@ async def test_lists_and_searches_are_read_to_their_last_page(shop: Shop) -> Non
     assert (provider.refunded_minor, provider.held_minor) == (130, 0)
 
 
-async def test_the_accounts_default_api_version_would_refuse_a_payment(
+async def test_a_payment_would_be_refused_under_the_accounts_default_api_version(
     shop: Shop, monkeypatch
 ) -> None:
     monkeypatch.setattr(payment_intents, "API_VERSION", VERSIONS[-1])
@@ -276,7 +280,9 @@ async def test_a_confirmation_that_comes_after_the_cancel_holds_nothing(shop: Sh
     assert shop.provider.held_minor == 0
 
 
-async def test_a_payment_older_than_its_idempotency_key_is_found_by_search(shop: Shop) -> None:
+async def test_a_payment_is_found_by_search_after_its_idempotency_key_has_expired(
+    shop: Shop,
+) -> None:
     old = call(age_ms=KEYS_KEPT_MS + 1)
     held = await shop.prepare(old)
     shop.provider.forget_keys()
@@ -311,13 +317,13 @@ async def test_a_wrong_api_key_is_an_error_and_not_a_refusal(shop: Shop) -> None
         ("https://pay.example.org", "sk\r\nHost: x", "must be a single word"),
     ],
 )
-def test_wrong_settings_are_named(url: str, key: str, problem: str) -> None:
+def test_invalid_settings_are_named_in_the_error(url: str, key: str, problem: str) -> None:
     with pytest.raises(DefiniteError, match=problem) as raised:
         CardPayment(PaymentIntents(url, SecretStr(key))).check_settings()
     assert raised.value.code == "E_CONFIG"
 
 
-def test_a_return_is_claimed_from_the_payment_of_its_order() -> None:
+def test_a_refund_is_taken_from_the_payment_of_its_order() -> None:
     bench = ServiceBench(CardPayment(PaymentIntents("", SecretStr(""))))
     payment = {"order_id": "o", "account": "ann", "amount_minor": 100, "currency": "GBP"}
     refund = {"order_id": "o", "return_id": "r", "account": "ann", "amount_minor": 60}
@@ -349,7 +355,9 @@ def test_a_return_is_claimed_from_the_payment_of_its_order() -> None:
         (400, {"param": "currency"}, True),
     ],
 )
-async def test_only_a_payment_that_cannot_exist_needs_no_cancel(status, error, is_undone) -> None:
+async def test_the_cancel_is_skipped_only_if_the_payment_cannot_exist(
+    status, error, is_undone
+) -> None:
     body = {"error": {"type": "invalid_request_error", **error}}
     transport = httpx2.MockTransport(lambda _: httpx2.Response(status, json=body))
     provider = PaymentIntents("https://cards", SecretStr("key"), transport)

@@ -123,7 +123,7 @@ async def test_a_server_without_encryption_gets_nothing() -> None:
         ("smtp://user:hidden@mail.example.org", "orders", "set RAYTX_SMTP_FROM"),
     ],
 )
-def test_wrong_settings_are_named(url: str, sender: str, problem: str) -> None:
+def test_invalid_settings_are_named_in_the_error(url: str, sender: str, problem: str) -> None:
     with pytest.raises(DefiniteError, match=problem) as raised:
         service(url, sender)
     assert "hidden" not in str(raised.value)

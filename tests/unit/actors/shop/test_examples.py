@@ -33,7 +33,7 @@ def test_an_example_can_be_plain_data_or_a_model() -> None:
         (saga(example=lambda n: 1 // 0), "its example 5 raised ZeroDivisionError"),
     ],
 )
-def test_a_wrong_example_is_reported_at_first_use(made: Saga, says: str) -> None:
+def test_an_invalid_example_is_reported_at_first_use(made: Saga, says: str) -> None:
     with pytest.raises(DefiniteError, match=says) as caught:
         made.sample(5)
     assert caught.value.code == "E_SAGA_DEFINITION"
@@ -53,7 +53,7 @@ def test_a_wrong_example_is_reported_at_first_use(made: Saga, says: str) -> None
         ([{"stock": []}], r"opening transaction 0: write \(saga name, input\)"),
     ],
 )
-def test_wrong_opening_books_are_reported_at_first_use(opening, says: str) -> None:
+def test_invalid_opening_transactions_are_reported_at_first_use(opening, says: str) -> None:
     made = App(app.services, app.sagas, opening)
     with pytest.raises(DefiniteError, match=says) as caught:
         made.opening_inputs()

@@ -36,7 +36,7 @@ def test_a_reservation_holds_at_prepare_and_sells_at_commit(bench):
     assert bench.audit().violations == []
 
 
-def test_release_makes_the_units_available_and_the_order_id_free(bench):
+def test_a_release_frees_both_the_units_and_the_order_id(bench):
     bench.prepare("t1", "reserve", reserve("o1", ("A", 10)))
     bench.rollback("t1", "reserve")
     assert bench.state["sku/A"] == [10, 0, 0, 0, 10]
@@ -64,7 +64,7 @@ def test_held_stock_is_not_available_to_another_order(bench):
     assert bench.prepare("t2", "reserve", reserve("o2", ("A", 3))).code == RefusalCode.OUT_OF_STOCK
 
 
-def test_an_unknown_sku_is_named_before_shortages(bench):
+def test_an_unknown_sku_is_reported_in_preference_to_a_shortage(bench):
     refused = bench.prepare("t1", "reserve", reserve("o1", ("A", 99), ("X", 1)))
     assert refused == Refused(RefusalCode.UNKNOWN_SKU, "never received into stock: X")
 
@@ -150,7 +150,7 @@ def test_a_rolled_back_return_leaves_no_claim_on_the_order(bench):
     assert bench.state.snapshot() == before
 
 
-def test_a_return_waits_for_the_sale_and_needs_the_order(bench):
+def test_a_return_needs_a_known_order_and_waits_until_the_sale_commits(bench):
     bench.prepare("t1", "reserve", reserve("o1", ("A", 1)))
     assert isinstance(bench.prepare("t2", "restock", restock("o1", "r1", ("A", 1))), NotYet)
     assert (

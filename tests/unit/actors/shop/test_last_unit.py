@@ -48,7 +48,7 @@ class Seats(Service):
         state["left"] += 1
 
 
-def test_the_synchronous_handler_decides_on_the_current_state(
+def test_the_handler_sees_the_state_as_it_is_after_the_external_call(
     occurred: Callable[..., None],
 ) -> None:
     store = Store(MemoryServiceTables(Journal("seats")))

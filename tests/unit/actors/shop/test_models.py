@@ -216,7 +216,7 @@ def test_bytes_that_are_not_an_order_are_refused(payload):
 
 
 @pytest.mark.parametrize("data", [{}, {"stock": [], "accounts": []}])
-def test_opening_books_need_a_line(data):
+def test_opening_books_need_at_least_one_line(data):
     refused(open_books, data, "give at least one line of stock or accounts")
 
 
@@ -258,7 +258,7 @@ RESULTS = {
         ),
     ],
 )
-def test_a_builder_always_makes_the_same_valid_request(saga, data, step, model):
+def test_a_request_builder_always_makes_the_same_valid_request(saga, data, step, model):
     build = saga.by_name[step].request
     payloads = [
         encode_plain(build(Context("0" * 32, saga.decode_input(saga.encode_input(data)), RESULTS)))

@@ -73,7 +73,7 @@ def test_a_void_leaves_no_trace(bench):
     assert bench.state.snapshot() == before
 
 
-def test_the_authorization_code_follows_from_the_order(bench):
+def test_the_authorization_code_is_derived_from_the_order(bench):
     first = bench.prepare("t1", "authorize", authorize("o1", 1))
     bench.rollback("t1", "authorize")
     assert bench.prepare("t2", "authorize", authorize("o1", 1)) == first
@@ -149,7 +149,7 @@ def test_a_deposit_opens_and_credits_the_account_at_commit(bench):
     assert bench.audit().violations == []
 
 
-def test_a_deposit_that_rolls_back_leaves_no_account_unless_another_opens_it(bench):
+def test_a_rolled_back_deposit_leaves_no_account_unless_another_deposit_opened_it(bench):
     before = bench.state.snapshot()
     bench.prepare("t1", "deposit", deposit(("eve", 70)))
     bench.prepare("t2", "deposit", deposit(("eve", 70)))
@@ -276,7 +276,7 @@ def test_the_audit_finds_an_order_captured_twice(books):
     )
 
 
-def test_the_audit_finds_a_claim_beyond_the_payment(books):
+def test_the_audit_finds_refunds_that_exceed_the_payment(books):
     books.state["payment/o1"] = {**books.state["payment/o1"], "claimed_minor": 301}
     assert (
         "payment/o1: amount claimed back: 301 is not between 0 and 300" in books.audit().violations

@@ -234,7 +234,7 @@ def test_a_return_refunds_at_most_the_price_of_its_line(shop, given, amount, ret
         ), (number, line)
 
 
-def test_a_refund_needs_no_goods_and_broken_goods_are_not_restocked(shop):
+def test_a_refund_may_have_no_goods_and_damaged_goods_are_not_restocked(shop):
     opened(shop, "PEN")
     assert placed(shop, "place_order", order("o", ("PEN", 3, 100))) == "COMMITTED"
     assert placed(shop, "return_items", back("r1", "o", amount=50)) == "COMMITTED"

@@ -54,7 +54,7 @@ def test_all_shop_variants_give_the_same_results_and_totals(app, ordinary):
     [(shop.app, "ABORTED"), (serializable.app, "COMMITTED")],
     ids=["holds", "locks"],
 )
-def test_an_order_that_aborts_takes_the_last_stock_only_in_the_ordinary_shop(app, status):
+def test_only_in_the_ordinary_shop_can_an_aborting_order_block_the_last_unit(app, status):
     vase = sample_order(3)
     undeliverable = vase | {"order_id": "other", "address": sample_order(11)["address"]}
     scenario = given(app).submitted("place_order", undeliverable, key="first")

@@ -86,7 +86,7 @@ def injector_on(data, load):
     return FaultInjector(Targets(data), load, lambda: None, lambda _: None)
 
 
-def test_an_actor_is_the_youngest_process_that_has_its_log_open(tmp_path):
+def test_an_actor_is_identified_as_the_newest_process_with_its_log_file_open(tmp_path):
     targets = Targets(tmp_path)
     (tmp_path / "logs").mkdir()
     # This pid now belongs to an unrelated process.
@@ -169,7 +169,7 @@ def test_healing_resumes_stopped_processes(tmp_path):
         assert not send(log, signal.SIGKILL)
 
 
-def test_recovery_skips_after_commit_services(tmp_path):
+def test_recovery_is_not_measured_for_services_that_act_only_after_the_commit(tmp_path):
     injector, load = injector_on(tmp_path, Load()), Load()
     with actor(tmp_path, "notification"):
         faults = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("notification",)))

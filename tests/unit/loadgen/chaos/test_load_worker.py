@@ -252,7 +252,7 @@ ASKED = {
         ({"nodes": 4, "minutes": 2}, KilledNodes),
     ],
 )
-def test_a_run_prints_the_command_that_repeats_it(more, kind):
+def test_a_run_prints_the_command_to_reproduce_it(more, kind):
     chosen = choose_fault(ChaosOptions(**ASKED | more))
     assert isinstance(chosen, kind)
     words = chosen.options.replay().split()
@@ -283,7 +283,7 @@ def test_incompatible_options_are_refused(more):
         choose_fault(ChaosOptions(**ASKED | more))
 
 
-def test_the_command_that_repeats_a_run_has_its_workload():
+def test_the_command_to_reproduce_a_run_includes_the_workload():
     options = ChaosOptions(workload="append", flow=True, lines=None)
     assert options.replay() == (
         "raytx chaos --minutes 1 --seed 1 --workload append --flow --shards 2 --concurrency 128"

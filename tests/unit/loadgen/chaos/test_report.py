@@ -60,7 +60,7 @@ def test_a_good_run_is_accepted():
     assert plain["orders_per_s"] == 10.0
 
 
-def test_the_time_to_end_includes_the_wait_for_an_unknown_effect():
+def test_the_time_allowed_to_finish_includes_the_wait_for_an_unknown_effect():
     assert terminal_s_max(load_app("raytx.actors.shop:app")) == 10
     allowed_s = terminal_s_max(with_providers.app)
     assert replace(GOOD, terminal_s=30.0, terminal_s_max=allowed_s).ok
@@ -121,7 +121,7 @@ def key_of_shard(shard):
         ("notification", "any", True, False),
     ],
 )
-def test_only_outcomes_that_need_the_actor_prove_its_recovery(actor, key, committed, proves):
+def test_only_outcomes_that_involve_the_actor_prove_its_recovery(actor, key, committed, proves):
     resolved = []
     recoveries = RecoveryTimer(2, lambda mark, took_ms: resolved.append((mark.number, took_ms)))
     recoveries.add(Kill(1, actor, 1_000_000))

@@ -487,7 +487,7 @@ def test_a_bad_run_is_rejected(run, found, name):
 
 
 @pytest.mark.parametrize("name", [name for name in BAD if not name.startswith("answers: ")])
-def test_a_violation_of_an_earlier_run_is_found_after_a_later_one(run, found, name):
+def test_a_violation_from_an_earlier_run_is_still_found_after_a_later_run(run, found, name):
     letter, message, spoil = BAD[name]
     spoil(run)
     run.history.operations.clear()
@@ -551,13 +551,13 @@ def test_transactions_of_a_shard_with_a_slow_clock_are_checked_like_others(run, 
     assert any(one == letter and message in text for one, text in found), found
 
 
-def test_a_resolved_step_may_be_acknowledged_after_the_end(run):
+def test_a_resolved_step_may_be_acknowledged_after_its_transaction_has_ended(run):
     resolved(run, "k-0", "reserve", Decision.COMMIT)
     run.log.append(Parked(run.id_of["k-0"], "reserve", "", "", 0))
     assert run.check().ok
 
 
-def test_each_invariant_has_a_bad_run():
+def test_every_invariant_is_tested_with_a_run_that_breaks_it():
     # These invariants are covered in test_check, test_thresholds, test_isolation and
     # test_serializability.
     elsewhere = {

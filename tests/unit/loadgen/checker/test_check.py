@@ -54,7 +54,7 @@ def test_a_good_run_is_accepted(made):
     assert run.check().findings == {}
 
 
-def test_any_result_that_unknown_outcomes_allow_is_accepted(run):
+def test_any_result_that_is_consistent_with_unknown_outcomes_is_accepted(run):
     for one in run.history.operations:
         one.outcome, one.transaction, one.code = Answer.UNKNOWN, "", ""
     run.ask("never-arrived", Answer.UNKNOWN)
@@ -91,7 +91,7 @@ def test_a_transaction_that_never_ends_violates_liveness(run):
     assert run.check().counts["open"] == 1
 
 
-def test_open_transactions_are_given_the_benefit_of_the_doubt(tmp_path):
+def test_open_transactions_are_not_reported_as_violations(tmp_path):
     shop = Shop(tmp_path / "data")
     shop.submit(
         "books",

@@ -28,7 +28,7 @@ def anomaly_in(*paths):
 
 
 @pytest.mark.parametrize(("values", "text"), [([1], ""), ([], "lost write")])
-def test_a_read_after_an_outcome_must_see_it(tmp_path, values, text):
+def test_a_read_must_see_every_commit_that_was_reported_before_it(tmp_path, values, text):
     with HistoryWriter(tmp_path / "h", "driver") as history:
         history.ok(history.invoke("a", data=APPEND), "a", {})
         read(history, "b", values)

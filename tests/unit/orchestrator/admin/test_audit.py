@@ -367,7 +367,9 @@ def test_a_row_of_an_unknown_transaction_is_found(history: History, number: int)
     assert report.examples[0].transaction == id_of(number)
 
 
-def test_an_unknown_transaction_below_the_watermark_was_purged(history: History) -> None:
+def test_an_unknown_transaction_below_the_watermark_is_assumed_to_be_purged(
+    history: History,
+) -> None:
     history.log.watermark_ms = BEGAN_MS + 1
     history.ledgers["bank"].stored.insert(
         0, LedgerRow(id_of(0), "charge", "charge", "COMMITTED", {}, {}, "", "", 1, 0, 0)
@@ -377,7 +379,7 @@ def test_an_unknown_transaction_below_the_watermark_was_purged(history: History)
     assert any("1 rows older than the retention period" in text for text in report.left_out)
 
 
-def test_rows_below_the_watermark_may_be_gone_but_not_those_of_open_transactions(
+def test_rows_below_the_watermark_may_be_missing_unless_their_transaction_is_open(
     history: History,
 ) -> None:
     history.begin(9, "committed")

@@ -219,7 +219,7 @@ def test_a_lock_row_without_a_transaction_is_found() -> None:
     ("saga", "state", "rows"),
     [("transfer", "aborted", "north:take=OLD"), ("ship", "committed", f"south:add=OLD {SHIPPED}")],
 )
-def test_an_ownerless_lock_row_is_a_violation_once_inquiries_have_had_time(
+def test_an_ownerless_lock_row_is_a_violation_once_an_inquiry_should_have_removed_it(
     saga: str, state: str, rows: str
 ) -> None:
     case = Case(saga, state, rows)
@@ -255,7 +255,7 @@ def test_a_sleeper_that_was_purged_while_the_audit_started_is_not_a_violation() 
     assert found(case.audit()) == {"orphan_hold": 1}
 
 
-def test_a_flow_is_checked_without_its_version() -> None:
+def test_a_flow_is_audited_even_if_its_version_is_not_deployed() -> None:
     case = Case("ship", "committed", "van:book.2=COMMITTED north:add=COMMITTED")
     case.app = App(services=SERVICES, sagas=[SEND])
     report = case.audit()

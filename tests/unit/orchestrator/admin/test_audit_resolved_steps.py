@@ -47,7 +47,7 @@ def test_a_resolution_does_not_excuse_a_row_that_contradicts_the_decision(
     assert report.asserted == 1
 
 
-def test_a_row_that_was_lost_is_found_after_the_retention_period_too() -> None:
+def test_a_lost_row_is_found_even_after_the_retention_period() -> None:
     history = History()
     history.begin(90, "committed", saga="give")
     assert_resolved(history, 90, "charge", Decision.COMMIT)

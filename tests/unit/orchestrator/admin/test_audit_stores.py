@@ -219,7 +219,7 @@ def test_a_missing_database_is_refused_unless_it_was_never_created(shop: Shop) -
     assert "service 'notification': it has no database yet" in audit(shop.path, app).left_out
 
 
-def test_the_timeline_of_a_committed_order(shop: Shop) -> None:
+def test_the_timeline_describes_a_committed_order(shop: Shop) -> None:
     outcome = shop.outcomes["k-0"]
     assert outcome.status is OutcomeStatus.COMMITTED
     view = timeline(shop.path, app, outcome.transaction)
@@ -235,7 +235,7 @@ def test_the_timeline_of_a_committed_order(shop: Shop) -> None:
     assert "tok_canary" not in json.dumps(view.to_json())
 
 
-def test_the_timeline_of_a_refused_order(shop: Shop) -> None:
+def test_the_timeline_describes_a_refused_order(shop: Shop) -> None:
     outcome = shop.outcomes["k-3"]
     assert (outcome.status, outcome.code) == (OutcomeStatus.ABORTED, "OUT_OF_STOCK")
     view = timeline(shop.path, app, outcome.transaction)
@@ -253,7 +253,7 @@ def test_the_timeline_of_a_refused_order(shop: Shop) -> None:
     }
 
 
-def test_a_timeline_without_one_of_the_ledgers_says_so(shop: Shop) -> None:
+def test_the_timeline_says_if_a_ledger_is_missing(shop: Shop) -> None:
     shop.close()
     DataDirectory(shop.path).service_path("shipping").unlink()
     view = timeline(shop.path, app, shop.outcomes["k-0"].transaction)

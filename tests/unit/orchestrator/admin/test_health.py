@@ -223,7 +223,7 @@ def test_old_refusals_and_caller_errors_cause_no_advice() -> None:
     assert told(actors=[actor("shard-0", refusals=refusals)]) == []
 
 
-def test_every_built_in_code_that_parks_has_its_own_remedy() -> None:
+def test_every_built_in_reason_for_parking_has_its_own_remedy() -> None:
     remedies = {
         told(backlog=Backlog(parked={("s", code): 1}))[0][2]
         for code in (
@@ -251,7 +251,7 @@ def test_reports_from_several_shards_give_one_line_per_service() -> None:
     )
 
 
-def test_no_single_actor_is_blamed_when_none_answers() -> None:
+def test_no_single_actor_is_blamed_when_all_actors_are_silent() -> None:
     silent = [actor(name, state="unreachable") for name in ("log", "shard-0", "service-payment")]
     ((severity, what, do),) = told(actors=silent)
     assert (severity, what) == ("bad", "no actor answers")

@@ -67,7 +67,7 @@ def test_a_long_message_is_printed_below_its_event_at_full_width(message: str) -
     assert " ".join(" ".join(below).split()) == f"E_SERVICE_ERROR {' '.join(message.split())}"
 
 
-def test_a_short_message_is_beside_its_event_and_not_repeated() -> None:
+def test_a_short_message_is_printed_once_beside_its_event() -> None:
     event = TimelineEvent(
         NOW + 30, "stock", "take: REFUSED", "take", "stock", 1, "SHORT", "2 are missing"
     )

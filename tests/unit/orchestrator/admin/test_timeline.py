@@ -308,7 +308,7 @@ def test_an_unknown_transaction_is_an_error() -> None:
     assert caught.value.code == ErrorCode.UNKNOWN
 
 
-def test_for_a_transaction_that_is_only_in_a_ledger_the_error_suggests_the_audit() -> None:
+def test_the_error_suggests_an_audit_if_a_transaction_is_only_in_a_ledger() -> None:
     with pytest.raises(DefiniteError, match="ledgers of stock do: run `raytx audit`") as caught:
         join_timeline(
             APP,

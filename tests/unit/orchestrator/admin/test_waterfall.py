@@ -102,7 +102,7 @@ def drawn(found: Timeline, width: int = 80, encoding: str = "utf-8") -> str:
     return "\n".join(line.rstrip() for line in sheet.read().splitlines())
 
 
-def test_the_waterfall_of_a_commit() -> None:
+def test_the_waterfall_shows_a_commit() -> None:
     assert spans(view(HOLD, SHIP, TELL)) == {
         "hold": [("PREPARE", 0, 10), ("HELD", 10, 40), ("COMMIT", 40, 50)],
         "ship": [("WAIT", 0, 10), ("PREPARE", 10, 30), ("HELD", 30, 40), ("COMMIT", 40, 60)],
@@ -110,7 +110,7 @@ def test_the_waterfall_of_a_commit() -> None:
     }
 
 
-def test_the_waterfall_of_an_abort_with_a_refusal_a_rollback_and_a_tombstone() -> None:
+def test_the_waterfall_shows_an_abort_with_a_refusal_a_rollback_and_a_tombstone() -> None:
     refused = StepView(
         "hold",
         "stock",
@@ -149,7 +149,7 @@ def test_the_waterfall_of_an_abort_with_a_refusal_a_rollback_and_a_tombstone() -
     }
 
 
-def test_a_step_after_a_refused_one_was_never_sent() -> None:
+def test_a_step_after_a_refused_step_is_shown_as_never_sent() -> None:
     refused = StepView(
         "hold",
         "stock",
@@ -165,7 +165,7 @@ def test_a_step_after_a_refused_one_was_never_sent() -> None:
     assert spans(view(refused, behind, decision="ABORT"))["ship"] == [("WAIT", 0, 40)]
 
 
-def test_unfinished_spans_end_now() -> None:
+def test_unfinished_spans_extend_to_the_current_time() -> None:
     held = StepView("hold", "stock", "hold", "PREPARED", 1, request={}, prepared_ms=BEGAN + 10)
     asked = StepView("pay", "bank", "pay")
     waits = StepView("ship", "post", "ship", after=["pay"])

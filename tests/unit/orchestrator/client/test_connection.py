@@ -93,7 +93,7 @@ def test_a_shard_that_is_full_for_one_saga_still_gets_other_sagas(talk) -> None:
     assert connection.refusal("k", "t") is None
 
 
-def test_a_shard_that_reports_a_service_as_down_gets_no_sagas_that_need_it(talk) -> None:
+def test_a_shard_that_reports_a_service_as_down_gets_no_sagas_using_that_service(talk) -> None:
     shard = Shard(
         lambda submit: OutcomeMessage(
             submit.number,
@@ -203,7 +203,7 @@ def patient(connection: Connection, key: str, wait_ms: int, saga: str = "s") -> 
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_submits_that_may_wait_are_all_placed_once(talk, shards) -> None:
+def test_submits_that_wait_for_capacity_are_each_placed_exactly_once(talk, shards) -> None:
     small = [SmallShard(room=7) for _ in range(shards)]
     connection = talk(*small, waiting_max=20)
     handles = [patient(connection, f"k{number}", 60_000) for number in range(500)]
@@ -338,15 +338,15 @@ def after_a_first_copy(
         ("E_DISK_FULL", 0),
     ],
 )
-def test_the_refusal_of_one_of_two_copies_is_not_definite(talk, fate, code, retry_after_ms) -> None:
+def test_a_refusal_is_not_definite_if_the_submit_was_sent_twice(
+    talk, fate, code, retry_after_ms
+) -> None:
     connection = after_a_first_copy(talk, fate, refused(code, retry_after_ms))
     with pytest.raises(IndefiniteError, match=f"E_UNREACHABLE.*{code}.*same key"):
         submit(connection, "k").outcome(10)
 
 
-def test_a_wait_for_capacity_that_times_out_after_two_copies_is_not_definite(
-    talk, monkeypatch
-) -> None:
+def test_a_capacity_timeout_is_not_definite_if_the_submit_was_sent_twice(talk, monkeypatch) -> None:
     clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr(connection_module, "time", clock)
     connection = after_a_first_copy(talk, "moved", full())
@@ -361,12 +361,12 @@ def test_a_wait_for_capacity_that_times_out_after_two_copies_is_not_definite(
 
 
 @pytest.mark.parametrize("code", ["E_KEY_CONFLICT", "E_INVALID_INPUT"])
-def test_a_refusal_that_every_copy_gets_stays_definite(talk, code) -> None:
+def test_a_refusal_stays_definite_if_every_copy_of_the_submit_would_get_it(talk, code) -> None:
     with pytest.raises(DefiniteError, match=code):
         submit(after_a_first_copy(talk, "broken", refused(code)), "k").outcome(10)
 
 
-def test_a_refusal_is_definite_if_the_shard_returned_the_first_copy(talk) -> None:
+def test_a_refusal_is_definite_if_the_shard_rejected_the_earlier_copy_of_the_submit(talk) -> None:
     with pytest.raises(OverloadedError):
         submit(after_a_first_copy(talk, "returned", full()), "k").outcome(10)
 

@@ -33,7 +33,7 @@ KNOWN = {
 }
 
 
-def test_new_settings_are_stored_separately_from_those_that_earlier_clients_read(
+def test_new_settings_are_stored_apart_from_the_settings_that_old_clients_read(
     tmp_path: Path,
 ) -> None:
     settings = Settings(apply_wait_ms=7, retention_ms=9_000)

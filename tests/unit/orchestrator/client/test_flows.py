@@ -40,7 +40,7 @@ def asleep(market: Market, key: str = "k", **order: int) -> Any:
     return handle
 
 
-def test_an_order_is_accepted_waits_and_is_approved(market: Market) -> None:
+def test_a_flow_is_accepted_then_sleeps_and_commits_after_its_approval(market: Market) -> None:
     handle = market.client.submit(place_order, Order(), key="k", deadline_ms=timedelta(minutes=1))
     transaction = market.wait(handle.accepted())
     assert handle.transaction == transaction
@@ -82,7 +82,7 @@ def test_a_saga_is_accepted_before_its_outcome(market: Market) -> None:
 
 
 @pytest.mark.parametrize("method", ["accepted", "waiting", "applied"])
-def test_every_method_of_a_refused_submits_handle_raises(market: Market, method: str) -> None:
+def test_every_handle_method_raises_if_the_submit_was_refused(market: Market, method: str) -> None:
     asleep(market)
     handle = market.client.submit(place_order, Order(amount=2), key="k")
     for _ in ("before the refusal", "after it"):
@@ -120,7 +120,7 @@ def test_applied_waits_for_a_service_that_misses_the_commit(market: Market) -> N
     assert (outcome.applied, outcome.key, type(outcome.value)) == (True, "k", Placed)
 
 
-def test_idle_handles_of_sleepers_cost_nothing(market: Market) -> None:
+def test_idle_handles_of_sleeping_flows_cause_no_requests(market: Market) -> None:
     handles = [asleep(market, f"k{number}") for number in range(20)]
     market.run(1_000)
     before = market.sent.copy()
@@ -182,7 +182,7 @@ def test_a_sleeper_can_be_cancelled(market: Market) -> None:
     assert market.wait(handle.cancel()).code == market.wait(handle).code == "E_CANCELLED"
 
 
-def test_a_handle_outlasts_weeks_of_sleep_and_crashes(market: Market) -> None:
+def test_a_handle_survives_weeks_of_sleep_and_several_crashes(market: Market) -> None:
     handle = asleep(market)
     handle.add_done_callback(lambda _: None)
     market.cluster.jumped_ms += 21 * DAY_MS

@@ -116,7 +116,7 @@ def test_one_program_starts_the_deployment_and_all_use_it(
     assert deployment.directory.running() is None
 
 
-def test_a_program_that_loses_the_race_to_up_uses_that_deployment_and_leaves_it_running(
+def test_a_program_that_loses_the_race_to_raytx_up_uses_that_deployment(
     supervisors: Supervisors, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
@@ -126,7 +126,7 @@ def test_a_program_that_loses_the_race_to_up_uses_that_deployment_and_leaves_it_
         assert (client.deployment.owned, client.deployment.serves()) == (False, True)
 
 
-def test_a_program_that_loses_the_race_to_another_app_gets_that_apps_name(
+def test_a_program_that_loses_the_race_to_another_app_gets_an_error_naming_that_app(
     supervisors: Supervisors, tmp_path: Path
 ) -> None:
     with ExitStack() as stack:
@@ -158,7 +158,7 @@ def test_a_program_starts_the_deployment_itself_if_the_winner_dies_while_startin
             assert places_an_order(client)
 
 
-def test_the_winner_restarts_the_deployment_if_the_loser_stops_it_before_it_connects(
+def test_a_program_restarts_its_deployment_if_another_program_stops_it_first(
     supervisors: Supervisors, tmp_path: Path
 ) -> None:
     def comes_and_goes() -> None:

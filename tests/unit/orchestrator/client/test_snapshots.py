@@ -41,7 +41,7 @@ def test_a_transfer_is_seen_completely_or_not_at_all(market: Market) -> None:
     assert len(set(balances)) > 3
 
 
-def test_a_snapshot_has_every_reported_commit_and_no_hold(market: Market) -> None:
+def test_a_snapshot_shows_every_reported_commit_and_no_holds(market: Market) -> None:
     market.wait(market.client.submit(place_order, Order(amount=100)).waiting())
     market.wait(market.client.submit(transfer, Change(amount=5)))
     assert market.wait(market.client.snapshot(BOTH)) == {"n": {"balance": -5}, "s": {"balance": 5}}
@@ -62,7 +62,7 @@ def test_a_snapshot_waits_for_a_restart(market: Market, role: str) -> None:
     assert market.wait(handle)["s"] == {"balance": 1}
 
 
-def test_a_snapshot_in_parts_has_one_state(market: Market, monkeypatch) -> None:
+def test_all_parts_of_a_snapshot_see_the_same_state(market: Market, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 1)
     monkeypatch.setattr(views, "UNDO_MS", 20)
     queries = {str(n): ("south", "balance") for n in range(100)}
@@ -100,6 +100,6 @@ def test_a_timeout_names_the_service_that_did_not_answer(market: Market) -> None
         ({"a": ("north", "balance", {"account": 1})}, "query 'a': balance: account: "),
     ],
 )
-def test_a_wrong_query_is_named(market: Market, queries: Any, message: str) -> None:
+def test_an_invalid_query_is_named_in_the_error(market: Market, queries: Any, message: str) -> None:
     with pytest.raises(DefiniteError, match=f"E_INVALID_INPUT: .*{message}"):
         market.wait(market.client.snapshot(queries))

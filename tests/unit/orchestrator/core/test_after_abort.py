@@ -115,7 +115,7 @@ def test_a_deadline_may_be_a_timedelta() -> None:
     assert saga(deadline_ms=timedelta(microseconds=1)).deadline_ms == 1
 
 
-def test_a_lookup_that_waits_for_acceptance_is_answered_when_begun_is_durable() -> None:
+def test_a_lookup_for_acceptance_is_answered_once_the_begun_record_is_durable() -> None:
     bench, mine = CoreBench(), fingerprint_of("sample", encode_plain({}))
     submitted = bench.submit()
     for number, fingerprint in ((2, mine), (3, b"another")):

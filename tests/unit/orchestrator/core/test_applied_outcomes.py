@@ -55,7 +55,7 @@ def test_an_abort_is_reported_when_the_steps_that_were_sent_are_rolled_back() ->
     assert reported(bench.acknowledged(aborted)) == [("ABORTED", True)]
 
 
-def test_the_wait_for_the_ledgers_times_out_and_later_lookups_report_when_they_agree() -> None:
+def test_a_lookup_reports_applied_later_if_the_wait_for_the_ledgers_timed_out() -> None:
     bench = CoreBench(ORDER, apply_wait_ms=300)
     a, b, _mail = commands(bench.committed())
     assert bench.core.next_due_ms == bench.now_ms + 300
@@ -76,14 +76,14 @@ def test_the_wait_for_the_ledgers_outlasts_the_retries_of_a_commit() -> None:
     ]
 
 
-def test_a_parked_commit_ends_the_wait_and_a_parked_perform_does_not() -> None:
+def test_a_parked_commit_ends_the_callers_wait_but_a_parked_perform_does_not() -> None:
     bench = CoreBench(ORDER)
     a, _b, mail = commands(bench.committed())
     assert reported(bench.reply(mail, Status.NO, "NO_ADDRESS")) == []
     assert reported(bench.reply(a, Status.VIOLATION)) == [("COMMITTED", False)]
 
 
-def test_without_a_wait_the_outcome_comes_with_the_decision_and_commits_are_deferred() -> None:
+def test_without_an_apply_wait_the_outcome_is_reported_at_the_decision() -> None:
     decided = CoreBench(ORDER, apply_wait_ms=0).committed()
     assert (reported(decided), decided.urgent) == ([("COMMITTED", False)], set())
 

@@ -102,7 +102,7 @@ def test_acknowledged_commits_do_not_offset_failing_prepares() -> None:
     assert watched.is_open
 
 
-def test_good_answers_before_the_first_failure_do_not_delay_the_opening() -> None:
+def test_earlier_successes_do_not_delay_the_opening_of_the_breaker() -> None:
     watched = Watched()
     for now_ms in range(0, 100_000, 10):
         watched.breaker.on_good_answer(now_ms)
@@ -181,7 +181,7 @@ def test_any_answer_closes_the_breaker_of_a_silent_service(word: str) -> None:
     assert not watched.breaker.has_failures
 
 
-def test_consecutive_good_answers_close_a_failing_breaker_but_acknowledgements_do_not() -> None:
+def test_a_breaker_is_closed_by_consecutive_good_answers_but_not_by_acknowledgements() -> None:
     watched = Watched()
     watched.errors()
     for _ in range(10):
@@ -202,7 +202,7 @@ def test_a_silent_service_that_answers_not_serving_counts_as_failing() -> None:
     assert (watched.is_open, watched.breaker.cause) == (True, Cause.FAILING)
 
 
-def test_a_new_transaction_begins_only_if_no_message_can_be_the_probe() -> None:
+def test_a_new_transaction_serves_as_a_probe_only_if_no_pending_message_can() -> None:
     watched = Watched()
     watched.silence()
     assert not watched.breaker.may_begin(5_000)

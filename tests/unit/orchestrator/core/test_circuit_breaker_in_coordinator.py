@@ -27,7 +27,7 @@ def down(
 
 
 @pytest.mark.parametrize("answer", [None, Status.NOT_SERVING])
-def test_a_service_that_is_down_opens_its_breaker_and_closes_it_when_it_is_back(
+def test_a_breaker_opens_while_its_service_is_down_and_closes_when_it_is_back(
     answer: Status | None,
 ) -> None:
     world = down(answer)
@@ -111,7 +111,7 @@ def test_a_repeated_submit_is_answered_while_the_breaker_is_open() -> None:
     assert world.outcomes[repeat].status is OutcomeStatus.COMMITTED
 
 
-def test_a_failed_service_with_only_performs_causes_no_refusal() -> None:
+def test_a_failed_service_that_only_performs_does_not_block_new_transactions() -> None:
     world = down(saga="told", service="mail")
     assert world.core.breakers["mail"].state != "closed"
     assert all(world.committed("told", second) >= 0.98 * OFFERED for second in range(1, 21))
@@ -132,7 +132,7 @@ def test_errors_about_one_transaction_do_not_open_the_breaker(answer: Status) ->
     assert "E_UNAVAILABLE" not in world.codes
 
 
-def test_transactions_whose_handler_always_raises_fail_alone() -> None:
+def test_a_handler_that_always_raises_fails_only_its_own_transactions() -> None:
     world = Deployment()
     healthy = Deployment.answer
     bad: set[str] = set()

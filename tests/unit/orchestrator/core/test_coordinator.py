@@ -122,7 +122,7 @@ def test_a_full_shard_refuses_with_a_retry_delay() -> None:
     assert outcome.retry_after_ms == core.full_ms["sample"] > 0
 
 
-def test_nothing_is_sent_before_begun_is_durable() -> None:
+def test_nothing_is_sent_before_the_begun_record_is_durable() -> None:
     core = core_of()
     effects = submit(core)
     (begun,) = effects.records
@@ -145,7 +145,7 @@ def test_the_traceparent_is_durable_and_not_part_of_the_fingerprint() -> None:
     assert core.open_count == 1
 
 
-def test_the_same_key_joins_and_another_input_conflicts() -> None:
+def test_a_repeated_key_shares_the_transaction_unless_its_input_differs() -> None:
     core = core_of()
     (begun,) = submit(core).records
     assert not submit(core, number=2).outcomes
@@ -192,7 +192,7 @@ def done(effects: Effects, core: Coordinator, now_ms: int = 1_001) -> Effects:
     return core.appended([(r, AppendResult(AppendStatus.STORED)) for r in effects.records], now_ms)
 
 
-def test_suspects_are_tried_one_at_a_time_and_harmless_ones_continue(occurred) -> None:
+def test_suspects_are_tried_one_at_a_time_and_harmless_suspects_continue(occurred) -> None:
     core = core_of(quarantine_after=2)
     effects = core.take_partitions(
         {5: 2}, [stored(1, recoveries=2), stored(2, recoveries=2), stored(3, recoveries=1)], 1_000
@@ -259,7 +259,7 @@ def test_a_repeat_of_an_accepted_submit_is_never_refused() -> None:
     assert (outcome.status, outcome.code) == (OutcomeStatus.ABORTED, "OUT_OF_STOCK")
 
 
-def test_after_a_conflict_the_other_callers_get_the_outcome_of_the_key() -> None:
+def test_a_key_conflict_for_one_caller_does_not_affect_the_other_callers() -> None:
     core = core_of()
     (rival,) = submit(core, number=1, input=encode_plain({"amount": 2})).records
     submit(core, number=2)
@@ -337,7 +337,7 @@ def test_a_commit_that_is_parked_does_not_keep_its_caller_waiting() -> None:
     assert outcome.status is OutcomeStatus.COMMITTED
 
 
-def test_cancel_of_an_undeployed_saga_does_not_end_it() -> None:
+def test_a_cancel_does_not_end_a_transaction_whose_saga_is_not_deployed() -> None:
     core = core_of()
     begun = msgspec.structs.replace(stored(1).begun, version=99)
     core.take_partitions({5: 2}, [StoredTransaction(begun, TransactionState.PREPARING)], 1_000)
@@ -378,7 +378,7 @@ def test_ids_contain_time_partition_epoch_and_counter() -> None:
 
 @pytest.mark.parametrize("state", list(TransactionState))
 @pytest.mark.parametrize("event", list(StateEvent))
-def test_every_cell_of_the_transition_table_gives_its_state(
+def test_every_entry_of_the_transition_table_gives_the_expected_state(
     state: TransactionState, event: StateEvent
 ) -> None:
     begun = Begun(make_id(1, 2, 1, 1), "k", b"", "sample", 1, b"", 1, 2, 3)

@@ -98,7 +98,7 @@ def test_a_key_bound_to_another_transaction_gets_that_transactions_outcome() -> 
     assert bench.core.open_count == 0
 
 
-def test_a_second_answer_to_begun_changes_nothing() -> None:
+def test_a_duplicate_answer_to_the_begun_record_changes_nothing() -> None:
     bench = CoreBench()
     begun = bench.submit()
     assert sent(bench.stored(begun)) == [("a", "PREPARE", 1)]
@@ -171,7 +171,7 @@ def test_a_cancel_by_key_binds_an_unknown_key() -> None:
     assert not bench.stored(effects).outcomes
 
 
-def test_a_cancel_by_key_applies_to_the_transaction_that_the_log_has() -> None:
+def test_a_cancel_by_key_applies_to_the_transaction_found_in_the_log() -> None:
     bench = CoreBench(adopted=[])
     (record,) = bench.core.cancel(CALLER, "q1", "", NOW_MS).records
     effects = bench.core.appended(
@@ -198,7 +198,7 @@ def test_a_cancel_by_id_applies_to_an_open_transaction() -> None:
     ]
 
 
-def test_a_cancel_before_begun_is_durable_gets_the_outcome() -> None:
+def test_a_cancel_gets_the_outcome_even_if_the_begun_record_is_not_durable_yet() -> None:
     bench = CoreBench()
     begun = bench.submit()
     bench.core.lookup(SECOND, "k", "", NOW_MS)
@@ -289,7 +289,7 @@ def test_ids_follow_the_wall_clock_and_stay_above_the_watermark() -> None:
     assert {epoch_of(i) for i in seen} == {1}
 
 
-def test_begun_has_the_deadline_and_the_fingerprint() -> None:
+def test_the_begun_record_has_the_deadline_and_the_fingerprint() -> None:
     bench = CoreBench(
         saga(deadline_ms=7_000, business_key=lambda data: "b" * 300 + str(data.amount))
     )
@@ -322,7 +322,7 @@ def test_the_next_due_time_is_that_of_the_earliest_timer() -> None:
     assert timers.next_ms is None
 
 
-def test_forgetting_a_transaction_keeps_a_key_that_another_one_has() -> None:
+def test_forgetting_a_transaction_keeps_its_key_if_another_transaction_uses_it() -> None:
     table = OpenTransactions()
     first, second = (Transaction(stored_transaction(n).begun, None, 1) for n in (1, 2))
     second.begun = first.begun.__class__(second.id, first.begun.key, b"", "sample", 1, b"", 1, 2, 3)
@@ -425,7 +425,7 @@ def test_new_transactions_run_the_highest_version() -> None:
     assert admission.newest([one, two]) == {"sample": two}
 
 
-def test_a_validator_that_raises_anything_means_invalid_input() -> None:
+def test_any_exception_in_a_validator_counts_as_invalid_input() -> None:
     class Odd(Input):
         def __init__(self, **data: object) -> None:
             super().__init__(**data)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unit.orchestrator.core.coordinator_bench import CoreBench, answers
 
 
-def test_a_new_key_is_sent_back_and_an_open_one_joins_its_transaction() -> None:
+def test_without_a_database_a_new_key_must_retry_but_an_open_key_is_accepted() -> None:
     bench = CoreBench()
     bench.submit(1, "open")
     bench.core.log_waits_for = "the database"

@@ -47,7 +47,7 @@ def test_a_repeated_submit_is_answered() -> None:
     assert answers(bench.core.loaded(lookup, stored, bench.now_ms)) == [(1, "ABORTED", "E_TIMEOUT")]
 
 
-def test_open_transactions_end_and_can_be_joined() -> None:
+def test_open_transactions_finish_and_still_accept_repeated_submits() -> None:
     bench = CoreBench()
     prepared = bench.begun(key="k")
     bench.core.drain_until_ms = bench.now_ms + 1_000

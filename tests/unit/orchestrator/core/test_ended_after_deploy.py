@@ -128,5 +128,5 @@ def test_a_repeated_submit_matches_after_its_model_has_gained_a_default():
 
 
 @pytest.mark.parametrize("data", [WithNote(amount=4), WithNote(amount=3, note="gift")])
-def test_another_input_is_still_a_conflict(data):
+def test_a_different_input_is_still_a_conflict(data):
     assert repeated(data).code == "E_KEY_CONFLICT"

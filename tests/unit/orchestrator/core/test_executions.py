@@ -93,7 +93,7 @@ def test_an_abort_rolls_back_all_executions() -> None:
     assert executions(aborted) == [(name, "ROLLBACK", ALL_EXECUTIONS) for name in "ab"]
 
 
-def test_waiting_uses_neither_attempts_nor_the_retry_budget() -> None:
+def test_waiting_for_a_lock_uses_neither_attempts_nor_the_retry_budget() -> None:
     bench = bench_of(saga(step("a", prepare_retry=RetryPolicy(attempts_max=1))))
     (prepare,) = commands(bench.begun())
     budget = bench.core.service_limits.services["A"].budget
@@ -108,14 +108,14 @@ def test_waiting_uses_neither_attempts_nor_the_retry_budget() -> None:
     assert bench.core.service_limits.services["A"].answer_ms == 0
 
 
-def test_a_waiter_whose_service_falls_silent_uses_attempts_again() -> None:
+def test_a_lock_wait_uses_up_attempts_again_if_the_service_falls_silent() -> None:
     bench = bench_of(saga(step("a", prepare_retry=RetryPolicy(attempts_max=2))))
     wait(bench, *commands(bench.begun()))
     assert [sent(bench.tick(1_000)) for _ in range(2)] == [[("a", "PREPARE", n)] for n in (1, 2)]
     assert codes(bench.tick(1_000)) == [("Decided", "E_SERVICE_UNAVAILABLE")]
 
 
-def test_waiters_are_reported_and_fill_the_bulkhead_of_their_operation() -> None:
+def test_waiting_steps_are_reported_and_count_towards_their_operations_limit() -> None:
     bench = bench_of(saga(step("a")), open_max=8)
     prepares = [commands(bench.begun(key=key))[0] for key in "xy"]
     for prepare in prepares:
@@ -178,7 +178,7 @@ def test_a_reply_of_an_earlier_execution_does_not_settle_a_command() -> None:
     assert ServiceChannel.settles(replace(vote, execution=FIRST + 1), prepare)
 
 
-def test_a_lost_rollback_is_repeated_and_a_cancel_replaces_it() -> None:
+def test_a_lost_rollback_is_resent_until_a_cancel_replaces_it() -> None:
     bench = bench_of()
     _, _, released = deadlocked(bench)
     bench.reply(commands(released)[0], Status.ACK)
@@ -275,14 +275,14 @@ def test_a_lock_row_of_an_ended_transaction_follows_the_decided_execution(
     assert (command.kind.name, command.execution) == expected
 
 
-def test_only_a_lock_row_of_a_purged_transaction_is_rolled_back() -> None:
+def test_for_a_purged_transaction_only_lock_rows_are_rolled_back() -> None:
     core, asked = bench_of().core, Inquiry(stored_transaction().begun.transaction, "a", 1, FIRST)
     assert core.answer_loaded(asked, None, 901).kind is Kind.ROLLBACK
     assert core.answer_loaded(asked, None, 900) is None
     assert core.answer_loaded(replace(asked, execution=0), None, 901) is None
 
 
-def test_a_deadline_names_the_key_and_its_holder() -> None:
+def test_a_deadline_error_names_the_locked_key_and_its_holder() -> None:
     bench = bench_of(saga(step("c"), step("a"), deadline_ms=500))
     wait(bench, commands(bench.begun())[1])
     (decided,) = bench.tick(500).records
@@ -316,7 +316,7 @@ def test_the_lock_time_limit_also_applies_to_locks_from_before_a_crash() -> None
 
 
 @pytest.mark.parametrize("version", [1, 7])
-def test_a_commit_that_waits_for_its_turn_after_a_restart_keeps_its_locks(version: int) -> None:
+def test_a_commit_that_is_queued_after_a_restart_keeps_its_locks(version: int) -> None:
     stored = [stored_transaction(n, Decision.COMMIT, version=version) for n in range(200)]
     bench = bench_of(adopted=stored)
     asked = Inquiry(stored[-1].begun.transaction, "a", 2, FIRST, wound=True)

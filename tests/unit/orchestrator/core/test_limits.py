@@ -166,7 +166,7 @@ def test_an_invalid_step_name_is_refused(step: object) -> None:
     assert check_act("ada", "why", "x" * 64 + ".1024") is None
 
 
-def test_an_unknown_saga_is_not_echoed_at_length() -> None:
+def test_a_long_unknown_saga_name_is_truncated_in_the_error() -> None:
     bench = CoreBench()
     effects = bench.core.submit(
         [(CALLER, SubmitRequest(1, "k", "x" * 10_000, b"", 0))], bench.now_ms

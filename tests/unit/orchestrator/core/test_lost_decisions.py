@@ -53,12 +53,12 @@ def test_a_possibly_decided_transaction_stays_parked_past_its_deadline(recoverie
         assert (codes(effects), sent(effects), answers(effects)) == ([], [], [])
 
 
-def test_a_perform_is_an_external_step() -> None:
+def test_a_perform_counts_as_an_external_step() -> None:
     mailing = saga(step("a"), step("mail", after_commit=True))
     assert codes(CoreBench(mailing, [stored_transaction(predates_loss=True)]).adopted) == [PARKED]
 
 
-def test_other_transactions_continue() -> None:
+def test_unaffected_transactions_continue() -> None:
     internal = CoreBench(saga(), [stored_transaction(predates_loss=True)])
     for bench in (internal, recovered(predates_loss=False)):
         assert (codes(bench.adopted), sent(bench.adopted)) == ([], [("a", "PREPARE", 1)])
@@ -72,7 +72,7 @@ def test_the_stored_mark_alone_keeps_a_transaction_parked() -> None:
     assert sent(act(bench, ActKind.RETRY)) == [("a", "PREPARE", 1)]
 
 
-def test_an_operator_can_let_it_commit_after_its_deadline() -> None:
+def test_an_operator_can_let_a_parked_transaction_commit_after_its_deadline() -> None:
     bench = recovered()
     bench.core.cancel(CALLER, "q1", "", bench.now_ms)
     bench.tick(HOUR_MS)

@@ -85,7 +85,7 @@ def test_an_error_ends_the_wait_but_a_restart_of_the_service_does_not():
     assert waits(bench.reply(poll, Status.ERROR, "E_SERVICE_ERROR")) == [("a", "", bench.now_ms)]
 
 
-def test_the_deadline_names_the_reason_and_ends_the_wait():
+def test_a_timeout_ends_the_wait_and_reports_the_reason_for_waiting():
     bench = CoreBench()
     not_yet(bench, commands(bench.begun())[0], after_ms=HOUR_MS)
     effects = bench.tick(30_000)
@@ -122,7 +122,7 @@ def test_the_trial_of_a_suspect_ends_when_it_waits():
     assert codes(bench.tick(INTERVAL_MS)) == [("Parked", ""), ("Parked", "E_SUSPECT")]
 
 
-def test_waiting_orders_leave_room_for_others_and_for_their_approvals():
+def test_waiting_orders_leave_capacity_for_other_orders_and_for_approvals():
     order, approve = saga(), Saga(name="approve", input=Input, steps=[step("a")])
     bench = CoreBench()
     bench.core = Coordinator({("sample", 1): order, ("approve", 1): approve}, open_max=10)

@@ -170,7 +170,7 @@ def test_an_operator_action_needs_a_valid_id(transaction: str, kind: ActKind) ->
     assert not effects.records
 
 
-def test_an_ended_transaction_that_waits_for_a_ledger_is_not_open() -> None:
+def test_an_ended_transaction_that_awaits_a_ledger_is_not_open() -> None:
     """A drain compares the open counts of the shards and the log, so they must agree."""
     shard, transaction = parked_commit()
     shard.resolve(transaction, "hold")
@@ -191,7 +191,7 @@ def test_a_resolved_perform_is_not_sent_again() -> None:
     assert shard.withdrawn == [("mail", transaction, "tell")]
 
 
-def test_a_resolved_commit_is_sent_until_its_ledger_agrees() -> None:
+def test_a_resolved_commit_is_resent_until_the_ledger_confirms_it() -> None:
     shard, transaction = parked_commit()
     shard.resolve(transaction, "hold")
     assert shard.withdrawn == []

@@ -79,7 +79,7 @@ def test_a_retried_step_stays_parked_until_it_succeeds() -> None:
     assert codes(bench.reply(once_more, Status.ACK)) == [("Parked", ""), ("Ended", "")]
 
 
-def test_a_violation_is_retried_once_for_each_request() -> None:
+def test_a_step_parked_for_a_violation_is_retried_once_per_operator_request() -> None:
     bench = CoreBench(saga(step("a")), [stored_transaction(1, Decision.COMMIT)])
     (commit,) = commands(bench.adopted)
     bench.stored(bench.reply(commit, Status.VIOLATION))
@@ -113,7 +113,7 @@ def test_the_cancel_of_a_decided_transaction_leaves_no_record() -> None:
 @pytest.mark.parametrize(
     ("decision", "kind"), [(Decision.ABORT, "ROLLBACK"), (Decision.COMMIT, "COMMIT")]
 )
-def test_a_resolved_step_counts_as_acknowledged_and_is_repeated_until_its_ledger_agrees(
+def test_a_resolved_step_counts_as_acknowledged_but_is_resent_until_confirmed(
     decision: Decision, kind: str
 ) -> None:
     bench, txn = parked("a", decision=decision)
@@ -156,7 +156,7 @@ def test_a_resolution_survives_a_restart() -> None:
     assert codes(bench.reply(again, Status.ACK)) == [("Parked", "")]
 
 
-def test_an_ended_transaction_is_recovered_until_its_ledger_agrees() -> None:
+def test_an_ended_transaction_is_recovered_until_the_ledger_confirms_its_resolution() -> None:
     resolved = Resolved(
         stored_transaction(1).begun.transaction, "a", Decision.COMMIT, "ann", "why", 0
     )
@@ -268,7 +268,7 @@ def test_a_shard_that_lost_the_partition_asks_the_operator_to_retry(fenced: bool
     assert answers(effects) == [(9, "RETRY", ErrorCode.NOT_READY)]
 
 
-def test_an_action_on_a_transaction_that_is_not_open_looks_it_up() -> None:
+def test_an_action_on_a_transaction_that_is_not_open_triggers_a_log_lookup() -> None:
     effects = act(CoreBench(), ActKind.RETRY, stored_transaction(7).begun.transaction)
     assert [lookup.transaction for lookup in effects.lookups] == [
         stored_transaction(7).begun.transaction
@@ -276,7 +276,7 @@ def test_an_action_on_a_transaction_that_is_not_open_looks_it_up() -> None:
 
 
 @pytest.mark.parametrize(("who", "reason"), [("", "why"), ("x" * 257, "why"), ("ann", "x" * 1_001)])
-def test_author_and_reason_of_an_action_are_limited(who: str, reason: str) -> None:
+def test_the_author_and_reason_of_an_action_are_limited_in_length(who: str, reason: str) -> None:
     bench, txn = parked("a")
     assert answers(act(bench, ActKind.RETRY, txn, who=who, reason=reason)) == [
         (9, "REJECTED", ErrorCode.INVALID_INPUT)
@@ -331,7 +331,7 @@ def test_a_pause_of_another_saga_or_service_changes_nothing() -> None:
     assert codes(bench.submit()) == [("Begun", "")]
 
 
-def test_an_older_version_of_the_pauses_is_ignored() -> None:
+def test_an_outdated_list_of_pauses_is_ignored() -> None:
     bench = CoreBench()
     bench.core.pause(Pauses(2, []), NOW_MS)
     bench.core.pause(pause(("sample", "")), NOW_MS)
@@ -355,7 +355,7 @@ def test_a_paused_service_gets_commits_and_rollbacks_only() -> None:
     assert ("n", "PERFORM", 1) in sent(bench.tick(1_000))
 
 
-def test_an_abort_because_of_a_pause_names_it() -> None:
+def test_an_abort_caused_by_a_pause_names_the_pause() -> None:
     bench = CoreBench(saga(step("a"), step("b", "a")))
     (first,) = commands(bench.begun(duration_ms=5_000))
     bench.core.pause(pause(("", "B")), NOW_MS)
@@ -365,7 +365,7 @@ def test_an_abort_because_of_a_pause_names_it() -> None:
     assert "paused" in effects.records[0].message
 
 
-def test_parked_transactions_do_not_block_new_ones() -> None:
+def test_parked_transactions_do_not_block_new_transactions() -> None:
     bench = CoreBench(
         saga(step("a", finish_retry=IMPATIENT)),
         [stored_transaction(n, Decision.COMMIT) for n in range(1, 11)],
@@ -461,7 +461,7 @@ def test_a_resolution_after_the_acknowledgement_changes_nothing() -> None:
     assert bench.core.open_count == 1
 
 
-def test_an_action_before_begun_is_durable_is_asked_to_retry() -> None:
+def test_an_action_must_be_retried_if_the_begun_record_is_not_durable_yet() -> None:
     bench = CoreBench()
     (begun,) = bench.submit().records
     assert answers(act(bench, ActKind.CANCEL, begun.transaction)) == [(9, "RETRY", "E_NOT_READY")]

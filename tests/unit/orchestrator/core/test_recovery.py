@@ -62,7 +62,7 @@ def test_a_caller_of_another_shards_transaction_is_asked_to_retry() -> None:
     assert bench.core.open_count == 0
 
 
-def test_a_caller_with_another_input_is_refused() -> None:
+def test_a_caller_with_a_different_input_is_refused() -> None:
     bench = CoreBench()
     for stored in (stored_transaction(1), stored_transaction(1, Decision.ABORT, ended=True)):
         assert answers(asked(bench, stored, fingerprint=b"y")) == [
@@ -139,7 +139,7 @@ def test_an_undecided_transaction_past_its_deadline_is_aborted() -> None:
     assert sent(bench.stored(bench.adopted)) == [("a", "ROLLBACK", 1)]
 
 
-def test_the_time_left_is_at_most_the_whole_duration() -> None:
+def test_a_recovered_deadline_is_capped_at_the_transactions_full_duration() -> None:
     far = stored_transaction(1)
     far = msgspec.structs.replace(
         far, begun=msgspec.structs.replace(far.begun, deadline_ms=NOW_MS + 10**9)
@@ -155,7 +155,7 @@ def test_the_time_left_is_at_most_the_whole_duration() -> None:
     assert codes(bench.tick(20)) == [("Decided", "E_TIMEOUT")]
 
 
-def test_an_input_that_no_longer_fits_aborts_undecided_transactions_only() -> None:
+def test_an_input_that_no_longer_validates_aborts_only_undecided_transactions() -> None:
     bad = encode_plain({"amount": "much"})
     bench = CoreBench(
         adopted=[
@@ -207,7 +207,7 @@ def suspects(*numbers: int, **more) -> CoreBench:
     )
 
 
-def test_below_the_limit_of_recoveries_nothing_is_suspect() -> None:
+def test_no_transaction_is_a_suspect_below_the_recovery_limit() -> None:
     assert sent(
         CoreBench(adopted=[stored_transaction(1, recoveries=1)], quarantine_after=2).adopted
     ) == [("a", "PREPARE", 1)]
@@ -282,7 +282,7 @@ def test_each_builder_of_a_suspect_runs_only_during_its_trial() -> None:
         assert (codes(effects), sent(effects)) == ([("Parked", "")], [(name, "PERFORM", 1)])
 
 
-def test_a_suspect_whose_partition_returned_ignores_its_earlier_trial_mark() -> None:
+def test_a_suspect_ignores_its_old_trial_mark_when_its_partition_is_taken_again() -> None:
     bench = suspects(1, 2)
     bench.stored(bench.adopted)
     bench.core.drop_partitions([5], NOW_MS)
@@ -297,7 +297,7 @@ def test_a_trial_that_a_deploy_interrupted_is_repeated() -> None:
     assert sent(bench.stored(bench.adopted)) == [("a", "PREPARE", 1)]
 
 
-def test_other_marks_do_not_begin_a_trial() -> None:
+def test_unrelated_marks_do_not_begin_a_trial() -> None:
     bench = suspects(1)
     (mark,) = bench.adopted.records
     for other in (
@@ -323,7 +323,7 @@ def test_suspects_that_moved_to_another_shard_are_skipped() -> None:
     assert [r.transaction for r in effects.records] == [third.begun.transaction]
 
 
-def test_a_suspect_that_a_caller_asks_for_waits_for_its_trial() -> None:
+def test_a_suspect_waits_for_its_trial_even_if_a_caller_asks_for_it() -> None:
     bench = CoreBench(quarantine_after=2)
     effects = asked(bench, stored_transaction(1, recoveries=2))
     assert (codes(effects), effects.commands) == ([("Parked", "E_SUSPECT")], {})
@@ -354,7 +354,7 @@ def test_a_resolved_step_is_not_repeated_after_its_saga_is_removed() -> None:
     assert [command.resolved for command in commands] == [True, False]
 
 
-def test_a_transaction_of_an_undeployed_saga_is_not_tried() -> None:
+def test_a_transaction_of_an_undeployed_saga_gets_no_trial() -> None:
     assert codes(suspects(1, version=9).adopted) == [("Parked", "E_UNKNOWN_SAGA")]
 
 

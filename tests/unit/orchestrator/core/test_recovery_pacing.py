@@ -148,7 +148,7 @@ def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:
     assert max(second) <= min(third)
 
 
-def test_active_recoveries_are_limited_and_a_stalled_one_frees_its_slot() -> None:
+def test_concurrent_recoveries_are_limited_and_a_stalled_recovery_frees_its_slot() -> None:
     world = Deployment(down=frozenset({"t"}))
     world.adopt([stored(n) for n in range(3 * ACTIVE_MAX)])
     while world.now_ms < NOW_MS + ACTIVE_MS:

@@ -51,7 +51,7 @@ def settled(core: Coordinator, transaction: str, name: str) -> list[tuple[str, K
     return [(command.step, command.kind) for command in commands]
 
 
-def test_an_inquiry_does_not_roll_a_step_back_before_its_turn() -> None:
+def test_an_inquiry_does_not_roll_a_step_back_out_of_order() -> None:
     core, transaction, effects = aborting()
     assert {command.step for command in effects.commands["s"]} == {"b", "c"}
     assert settled(core, transaction, "b") == [("b", Kind.ROLLBACK)]

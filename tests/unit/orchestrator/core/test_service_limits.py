@@ -129,7 +129,7 @@ def test_transactions_that_do_not_need_a_stopped_service_continue(occurred) -> N
     occurred("slow_service")
 
 
-def test_a_refusal_because_of_a_service_names_it() -> None:
+def test_a_refusal_caused_by_a_service_names_that_service() -> None:
     world = Deployment(open_max=4)
     world.ill = {"pay"}
     world.submit("order", 3)

@@ -121,7 +121,7 @@ def test_a_hanging_call_is_retried_once_after_its_timeout(name: str, again_ms: i
     assert shard.told[1].status is OutcomeStatus.COMMITTED
 
 
-def test_an_abort_counts_the_calls_and_not_the_messages() -> None:
+def test_an_abort_reports_the_number_of_calls_rather_than_messages() -> None:
     shard = Shard()
     shard.submit("call", duration_ms=30_000)
     # The service is slow to report that it is working on the step.
@@ -153,7 +153,7 @@ def test_a_step_with_one_attempt_waits_until_its_call_times_out() -> None:
     assert shard.told[1].code == "E_SERVICE_UNAVAILABLE"
 
 
-def test_slow_calls_block_only_the_sagas_that_make_them() -> None:
+def test_slow_external_calls_block_only_the_sagas_that_use_them() -> None:
     shard = Shard()
     for _ in range(OUTSIDE_MAX):
         shard.submit("call")
@@ -241,7 +241,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
     assert shard.core.full_ms == {}
 
 
-def test_failing_calls_block_only_the_sagas_that_make_them() -> None:
+def test_failing_external_calls_block_only_the_sagas_that_use_them() -> None:
     """Failing steps are retried until their deadline, and their rollbacks after that."""
     shard = Shard()
     for kind in (Kind.PREPARE, Kind.ROLLBACK):

@@ -32,7 +32,7 @@ def _boom(_: object) -> str:
     raise RuntimeError("boom")
 
 
-def test_a_cancel_before_begun_is_durable_aborts_with_nothing_sent() -> None:
+def test_a_cancel_before_the_begun_record_is_durable_aborts_without_sending_a_step() -> None:
     bench = CoreBench()
     begun = bench.submit()
     bench.core.cancel(CALLER._replace(number=2), "k", "", NOW_MS)
@@ -61,7 +61,7 @@ def test_a_cancel_changes_nothing_while_a_decision_is_on_its_way() -> None:
     assert answers(late) == [(3, "COMMITTED", "")]
 
 
-def test_a_stored_decision_applies_once_and_a_different_one_is_an_error() -> None:
+def test_a_stored_decision_is_applied_once_and_a_conflicting_decision_is_an_error() -> None:
     bench = CoreBench(saga(step("a"), step("b")))
     (first, second) = commands(bench.begun())
     bench.reply(first, Status.YES)
@@ -100,7 +100,7 @@ def test_a_reply_for_an_unknown_step_is_logged_and_changes_nothing() -> None:
     assert (notice.event, notice.step, effects.records) == ("unknown_step", "z", [])
 
 
-def test_the_deadline_names_the_step_that_did_not_answer() -> None:
+def test_a_deadline_error_names_the_step_that_did_not_answer() -> None:
     bench = CoreBench(saga(step("a"), step("b", "a")))
     (prepare,) = commands(bench.begun(duration_ms=5_000))
     bench.reply(prepare, Status.YES)
@@ -119,7 +119,7 @@ def test_the_deadline_names_the_step_that_did_not_answer() -> None:
     assert bench.core.next_due_ms is None or not bench.tick(60_000).commands
 
 
-def test_at_the_deadline_a_failing_service_is_the_reason() -> None:
+def test_a_deadline_error_gives_a_failing_service_as_the_reason() -> None:
     bench = CoreBench(saga(step("a"), step("b")))
     (_, failing) = commands(bench.begun(duration_ms=5_000))
     bench.reply(failing, Status.ERROR, "E_SERVICE_ERROR", message="boom")
@@ -307,7 +307,7 @@ def test_a_commit_without_retry_budget_is_postponed() -> None:
     assert sooner - {c.transaction for c in commands(first)}
 
 
-def test_a_commit_is_repeated_until_acknowledged_and_parked_without_an_answer() -> None:
+def test_a_commit_is_resent_until_acknowledged_and_parked_if_never_answered() -> None:
     bench = CoreBench(saga(step("a", finish_retry=PATIENT)))
     (commit,) = commands(bench.committed())
     # The commit omits the request, because the ledger row has it.
@@ -331,7 +331,7 @@ def test_a_commit_is_repeated_until_acknowledged_and_parked_without_an_answer() 
     assert bench.core.open_count == 0
 
 
-def test_transient_answers_to_a_commit_delay_it_and_park_it_with_their_code() -> None:
+def test_a_commit_with_transient_errors_is_delayed_and_then_parked_with_their_code() -> None:
     bench = CoreBench(saga(step("a", finish_retry=PATIENT)))
     (commit,) = commands(bench.committed())
     effects = bench.reply(commit, Status.ERROR, "E_SERVICE_ERROR", message="boom")
@@ -358,7 +358,7 @@ def test_a_silent_step_is_parked_with_the_code_of_its_last_answer() -> None:
     assert (record.code, record.message) == ("E_SERVICE_ERROR", "boom")
 
 
-def test_a_violation_parks_at_once_and_is_not_repeated() -> None:
+def test_a_step_with_a_violation_is_parked_at_once_and_not_retried() -> None:
     bench = CoreBench()
     (commit,) = commands(bench.committed())
     effects = bench.reply(commit, Status.VIOLATION, "E_VIOLATION", message="met a row ROLLED_BACK")
@@ -377,7 +377,7 @@ def test_a_violation_parks_at_once_and_is_not_repeated() -> None:
     assert not bench.tick(3_600_000).commands
 
 
-def test_a_repeated_acknowledgement_or_one_of_another_kind_is_ignored() -> None:
+def test_duplicate_and_mismatched_acknowledgements_are_ignored() -> None:
     bench = CoreBench(saga(step("a"), step("b")))
     (first, second) = commands(bench.committed())
     assert not bench.reply(first, Status.ACK, kind=Kind.ROLLBACK).records
@@ -413,7 +413,7 @@ def test_after_a_recovery_performs_wait_for_acknowledgements_with_the_results() 
     assert (perform.kind, perform.request, perform.epoch) == (Kind.PERFORM, encode_plain([1, 2]), 2)
 
 
-def test_a_perform_repeats_its_request_and_a_refusal_parks_it() -> None:
+def test_a_perform_is_retried_with_the_same_request_and_parked_if_refused() -> None:
     bench = CoreBench(saga(step("a"), step("t", "a", after_commit=True, finish_retry=PATIENT)))
     (commit, perform) = commands(bench.committed())
     (_, again) = commands(bench.tick(1_020))
@@ -488,7 +488,7 @@ def test_a_reversed_rollback_skips_steps_that_were_never_sent() -> None:
     assert sent(recovered.adopted) == [("b", "ROLLBACK", 1)]
 
 
-def test_in_a_reversed_rollback_a_parked_step_delays_no_other() -> None:
+def test_in_a_reversed_rollback_a_parked_step_delays_no_other_step() -> None:
     bench = CoreBench(saga(step("a"), step("b", "a"), rollback_order=REVERSED))
     (a,) = commands(bench.begun())
     (b,) = commands(bench.reply(a, Status.YES))
@@ -500,7 +500,7 @@ def test_in_a_reversed_rollback_a_parked_step_delays_no_other() -> None:
     assert bench.core.open_count == 1
 
 
-def test_a_parked_rollback_delays_no_parallel_one() -> None:
+def test_a_parked_rollback_does_not_delay_parallel_rollbacks() -> None:
     bench = CoreBench(saga(step("a"), step("b")), [stored_transaction(1, Decision.ABORT)])
     (a, b) = commands(bench.adopted)
     effects = bench.reply(a, Status.VIOLATION, "E_VIOLATION")
@@ -509,7 +509,7 @@ def test_a_parked_rollback_delays_no_parallel_one() -> None:
     assert bench.core.open_count == 1
 
 
-def test_an_ended_transaction_opens_again_for_its_results_without_new_records() -> None:
+def test_an_ended_transaction_is_reopened_to_fetch_its_results_without_new_records() -> None:
     bench = CoreBench(saga(step("a"), step("t", "a", after_commit=True)))
     (lookup,) = bench.core.lookup(CALLER, "q1", "", NOW_MS).lookups
     effects = bench.core.loaded(lookup, stored_transaction(1, Decision.COMMIT, ended=True), NOW_MS)

@@ -100,14 +100,16 @@ def test_an_app_module_may_run_an_event_loop(write_app, call, importer):
 
 
 @pytest.mark.parametrize("call", BLOCKING)
-def test_a_constructor_may_run_a_loop_in_a_plain_import(write_app, call):
+def test_a_service_constructor_may_run_an_event_loop_while_the_app_is_imported(write_app, call):
     write_app(init=call)
     assert found_by(IMPORTS["plain import"]) == [None, "fetched"]
 
 
 @pytest.mark.parametrize("importer", IMPORTS)
 @pytest.mark.parametrize("ask", ["asyncio.get_event_loop()", "asyncio.get_running_loop()"])
-async def test_clients_bind_to_the_loop_of_the_handlers_after_asyncio_run(write_app, ask, importer):
+async def test_clients_bind_to_the_handlers_event_loop_even_after_asyncio_run(
+    write_app, ask, importer
+):
     write_app(module="asyncio.run(fetch())", init=ask)
     _, bound = found_by(IMPORTS[importer])
 
@@ -121,7 +123,7 @@ async def test_clients_bind_to_the_loop_of_the_handlers_after_asyncio_run(write_
         thread.close()
 
 
-async def test_handlers_get_another_loop_if_the_app_runs_its_own_in_a_thread(write_app):
+async def test_handlers_get_a_separate_event_loop_if_the_app_runs_its_loop_in_a_thread(write_app):
     write_app(module="asyncio.get_event_loop()")
     loop, _ = found_by(load)
     own, thread = threading.Thread(target=loop.run_forever), CallThread("calls")
@@ -136,7 +138,7 @@ async def test_handlers_get_another_loop_if_the_app_runs_its_own_in_a_thread(wri
         loop.close()
 
 
-def test_the_program_keeps_its_current_loop(write_app):
+def test_importing_an_app_leaves_the_programs_event_loop_unchanged(write_app):
     write_app()
 
     def is_kept():

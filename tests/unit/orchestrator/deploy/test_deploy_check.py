@@ -176,7 +176,7 @@ def test_an_edit_that_would_change_an_open_transaction_is_refused(
     assert "raytx list --state open --saga stay" in refusal
 
 
-def test_with_nothing_open_every_edit_is_accepted(hostel: Hostel) -> None:
+def test_every_edit_is_accepted_if_no_transaction_is_open(hostel: Hostel) -> None:
     hostel.run("ends")
     for edits in HARMFUL.values():
         hostel.check(*edits)
@@ -319,7 +319,9 @@ def test_the_step_lists_and_code_copy_of_an_earlier_release_are_used(hostel: Hos
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_data_of_earlier_releases_passes_only_with_its_own_app(name: str, tmp_path: Path) -> None:
+def test_data_of_earlier_releases_passes_the_check_only_with_the_matching_app(
+    name: str, tmp_path: Path
+) -> None:
     place = place_at(unpack(name, tmp_path))
     path = APPS.get(name) or place.record().app
     app = load_app(path)
@@ -390,7 +392,9 @@ def test_a_start_that_fails_keeps_the_previous_definitions(hostel: Hostel, monke
     assert stored_definitions(hostel.place) == before.definitions
 
 
-def test_backups_and_copies_have_the_definitions(hostel: Hostel, tmp_path, postgres_url) -> None:
+def test_backups_and_copies_include_the_saga_definitions(
+    hostel: Hostel, tmp_path, postgres_url
+) -> None:
     hostel.run("waits")
     first, database = hostel.place, place_at(postgres_url)
     copy_deployment(first, database, hostel.load(), lambda _: None)

@@ -179,7 +179,7 @@ def test_a_flow_is_replayed_past_its_locking_steps(inn: Hostel) -> None:
     assert "different request for take" in inn.refusal(other)
 
 
-def test_the_function_of_a_decided_flow_may_change_but_not_its_performs(inn: Hostel) -> None:
+def test_a_decided_flows_function_may_change_but_its_performs_may_not(inn: Hostel) -> None:
     inn.run("ends", lost="mail")
     inn.check(DEARER, OTHER_BED, ("Welcome", "Goodbye"), ("Sorry", "Pardon"))
     assert "step 'send' does not fit its model: subject" in inn.refusal(*LONGER_LETTER)
@@ -211,7 +211,7 @@ def test_only_the_oldest_sleepers_of_each_version_are_replayed(inn: Hostel, monk
         assert {one.id for one in unfinished_in(log)} == {*old[:2], new}
 
 
-def test_the_start_check_names_the_line_on_postgresql(inn: Hostel, postgres_url) -> None:
+def test_the_startup_check_on_postgresql_names_the_failing_line(inn: Hostel, postgres_url) -> None:
     inn.place = place_at(postgres_url)
     inn.run("waits")
     inn.load(DEARER)
@@ -221,7 +221,7 @@ def test_the_start_check_names_the_line_on_postgresql(inn: Hostel, postgres_url)
     assert "'till' is now a SerializableService" in inn.refusal(*TILL_LOCKS)
 
 
-def test_a_saga_keeps_its_kind_and_its_after_abort_steps(inn: Hostel) -> None:
+def test_changing_a_sagas_kind_or_its_after_abort_steps_is_refused(inn: Hostel) -> None:
     inn.run("ends", edits=(AS_SAGA,), lost="door")
     app = inn.load(AS_SAGA, COMMENT)
     check_app(inn.place, app, definitions_of(app, APP, ""))
@@ -244,7 +244,7 @@ def test_a_service_changes_its_kind_only_without_open_steps(inn: Hostel) -> None
     assert "raytx pause --service till" in refusal
 
 
-def test_a_lock_row_counts_after_its_transaction_has_ended(inn: Hostel) -> None:
+def test_a_lock_row_is_still_checked_after_its_transaction_has_ended(inn: Hostel) -> None:
     (orphan,) = inn.run("ends", edits=(AS_SAGA,), lost="door")
     store(inn, Decided(orphan, Decision.ABORT, START_MS), Ended(orphan, START_MS))
     inn.load(*BEDS_COMPENSATE)
@@ -252,7 +252,7 @@ def test_a_lock_row_counts_after_its_transaction_has_ended(inn: Hostel) -> None:
         check_deploy(inn.place, APP, None, [str(inn.folder)])
 
 
-def test_definitions_that_were_stored_without_operations_still_compare(hostel: Hostel) -> None:  # noqa: F811
+def test_definitions_stored_without_operations_can_still_be_compared(hostel: Hostel) -> None:  # noqa: F811
     hostel.run("waits")
     record = hostel.place.path / "deployment.json"
     stored = record.read_text()
@@ -263,7 +263,7 @@ def test_definitions_that_were_stored_without_operations_still_compare(hostel: H
 
 
 @pytest.mark.parametrize("edited", ["booking", "verdicts"])
-def test_the_modules_of_a_function_and_of_events_are_part_of_the_code(
+def test_the_modules_of_flow_functions_and_events_count_as_app_code(
     inn: Hostel, edited: str, monkeypatch
 ) -> None:
     modules = {

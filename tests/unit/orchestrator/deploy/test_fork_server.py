@@ -69,7 +69,9 @@ def start_worker(head: Path, **environment: str) -> dict[str, Any]:
     return found
 
 
-def test_a_forked_worker_matches_one_that_ray_started(server: ForkServer, tmp_path: Path) -> None:
+def test_a_forked_worker_matches_a_worker_that_ray_started(
+    server: ForkServer, tmp_path: Path
+) -> None:
     for job in ("1", "2"):
         assert start_worker(tmp_path, RAY_JOB_ID=job) == {
             "parent": server.pid,

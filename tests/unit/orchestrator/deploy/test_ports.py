@@ -39,7 +39,7 @@ def test_two_heads_that_start_at_once_get_two_ports_for_their_dashboards(ports):
     assert ports.reserve_from(first) == first
 
 
-def test_a_dashboard_avoids_a_port_in_use_and_takes_it_once_it_is_free(ports):
+def test_a_dashboard_skips_a_port_in_use_and_takes_that_port_once_it_is_free(ports):
     port = ports.reserve_from(PREFERRED)
     with socket.create_server(("127.0.0.1", port)) as server:
         ports.release()

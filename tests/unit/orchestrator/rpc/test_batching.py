@@ -130,7 +130,7 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
     await caller.close()
 
 
-async def test_a_full_batch_is_sent_at_once_beside_the_current_call(monkeypatch) -> None:
+async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
     port, delivered = Port(), []
@@ -225,7 +225,7 @@ async def test_long_results_are_fetched_in_several_calls(monkeypatch) -> None:
     assert await responder.collect("peer") == [Op("y"), Op("z")]
 
 
-async def test_a_newer_call_makes_an_idle_server_answer_the_older_one() -> None:
+async def test_a_newer_call_makes_an_idle_server_answer_the_older_call() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("slow")])
@@ -239,7 +239,7 @@ async def test_a_newer_call_makes_an_idle_server_answer_the_older_one() -> None:
     await caller.close()
 
 
-async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_one() -> None:
+async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_attempt() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a", 1)])
@@ -329,7 +329,7 @@ async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     await caller.close()
 
 
-async def test_a_successor_that_answers_a_new_operation_also_gets_the_earlier_ones() -> None:
+async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_operation() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
@@ -357,9 +357,7 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
     await caller.close()
 
 
-async def test_an_operation_is_sent_again_if_an_abandoned_call_takes_its_result(
-    monkeypatch,
-) -> None:
+async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "HOLD_S_MAX", 0.01)
     port, delivered, lost = Port(), [], []
     caller = caller_of(port, delivered, lost)

@@ -177,7 +177,7 @@ async def test_a_slow_call_does_not_delay_others(meeting):
 @pytest.mark.parametrize(
     ("method", "text"), [("refuse", "that is no batch"), ("fail", "ZeroDivisionError: by nothing")]
 )
-async def test_an_exception_in_a_method_is_an_unknown_outcome_as_it_is_over_ray(
+async def test_an_exception_in_a_method_gives_an_unknown_outcome_just_as_over_ray(
     meeting, method, text
 ):
     _, _, plane = meeting
@@ -186,7 +186,7 @@ async def test_an_exception_in_a_method_is_an_unknown_outcome_as_it_is_over_ray(
     assert await plane("log", "echo").call(b"on") == b"on"
 
 
-async def test_a_broken_connection_makes_all_calls_unknown_and_the_next_call_reconnects(meeting):
+async def test_a_broken_connection_gives_unknown_outcomes_and_the_next_call_reconnects(meeting):
     actor, ray, plane = meeting
     calls = [asyncio.ensure_future(plane("log", "hold").call(b"")) for _ in range(5)]
     while actor.held < 5:
@@ -212,7 +212,7 @@ async def test_a_caller_that_times_out_asks_ray_for_the_current_address(meeting)
     assert ray.calls == ["endpoint"] * 2
 
 
-async def test_all_waiting_calls_are_unknown_if_ray_cannot_reach_the_actor(meeting):
+async def test_waiting_calls_get_unknown_outcomes_if_ray_cannot_reach_the_actor(meeting):
     _, ray, plane = meeting
     ray.reachable = False
     found = await asyncio.gather(
@@ -292,7 +292,9 @@ async def test_a_request_too_long_for_a_frame_goes_through_ray(meeting, monkeypa
     assert ray.calls == ["echo"]
 
 
-async def test_after_an_answer_too_long_for_a_frame_ray_carries_the_next_one(meeting, monkeypatch):
+async def test_a_call_whose_answer_is_too_long_for_a_frame_is_retried_through_ray(
+    meeting, monkeypatch
+):
     actor, ray, plane = meeting
     actor.endpoint.frame_bytes_max = 10_000
     long = plane("log", "long")

@@ -110,7 +110,7 @@ async def test_an_empty_inquiry_makes_no_call():
     assert await asked(Deployment("log"), []) == []
 
 
-async def test_an_actor_is_looked_up_once_for_all_calls_that_wait(monkeypatch):
+async def test_concurrent_calls_share_one_lookup_of_the_actor(monkeypatch):
     looked_up = []
 
     class Answer:

@@ -30,7 +30,7 @@ class Impostor(Wallet):
     name = "stock"
 
 
-def test_locking_steps_need_no_compensation_and_may_lie_between_compensating_ones() -> None:
+def test_locking_steps_need_no_compensation_and_may_come_between_compensating_steps() -> None:
     app = app_of(compensating("a"), locking("b", "a"), locking("c"), compensating("d", "b"))
     assert app.serializable == {"wallet"}
     App([Stock(), Wallet()], [flow_of(nothing, services=[stock, wallet])])

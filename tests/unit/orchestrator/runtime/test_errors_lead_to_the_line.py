@@ -318,7 +318,7 @@ MESSAGES = {
 
 
 @pytest.mark.parametrize(("broken", "asks", "functions", "error"), BUGS)
-async def test_a_services_bug_is_in_its_reply_in_the_log_and_in_show(
+async def test_a_services_bug_appears_in_its_reply_the_log_and_raytx_show(
     monkeypatch, tmp_path, *, broken, asks, functions, error
 ):
     path = path_of(monkeypatch, app_of(Purse(broken, asks)))
@@ -388,7 +388,7 @@ OPENING = [("sample", {})]
         (lambda: app_of(Purse(), missing, opening=OPENING), "simulator", 2, "missing"),
     ],
 )
-def test_each_part_of_raytx_test_and_the_opening_end_with_the_traceback(
+def test_every_phase_of_raytx_test_prints_the_traceback_at_the_end(
     monkeypatch, make, only, exit_code, first
 ):
     ended = raytx_test(path_of(monkeypatch, make()), "--only", only)
@@ -506,7 +506,7 @@ def test_sockets_work_again_after_a_simulation():
         ("app = {}['x']", "KeyError: 'x'"),
     ],
 )
-def test_an_app_that_fails_when_it_is_imported_names_the_line(tmp_path, monkeypatch, text, told):
+def test_an_import_error_in_the_app_is_reported_with_its_line(tmp_path, monkeypatch, text, told):
     (tmp_path / "broken_app.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     for load in (load_app, lambda path: run_all(CheckPlan(path))):
@@ -518,7 +518,7 @@ def test_an_app_that_fails_when_it_is_imported_names_the_line(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize("path", ["nowhere_at_all:app", "json:app", "json", ":app"])
-def test_a_missing_app_gets_advice_on_how_to_name_it(path):
+def test_the_error_for_a_missing_app_explains_how_to_specify_the_app(path):
     with pytest.raises(DefiniteError, match=r"write package\.module:"):
         load_app(path)
 

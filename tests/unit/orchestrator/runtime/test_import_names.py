@@ -69,7 +69,7 @@ OLD_NAMES = {
 
 
 @pytest.mark.parametrize("elsewhere", [True, False], ids=["beside nothing", "in a checkout"])
-def test_an_old_name_is_the_same_module(elsewhere: bool, tmp_path: Path) -> None:
+def test_an_old_import_name_gives_the_same_module(elsewhere: bool, tmp_path: Path) -> None:
     codes = [
         f"""
 import sys

@@ -36,7 +36,9 @@ def endless() -> int:
         pass
 
 
-def test_a_call_that_never_returns_is_interrupted_and_the_next_one_is_not(limit: TimeLimit) -> None:
+def test_a_call_that_never_returns_is_interrupted_without_affecting_the_next_call(
+    limit: TimeLimit,
+) -> None:
     for number in range(1, 20):
         assert limit.run(endless) is None
         assert limit.run(lambda number=number: number) in {number, None}
@@ -106,7 +108,9 @@ def gives_up() -> int:
 
 
 @pytest.mark.parametrize("work", [catches_everything, catches_everything_twice, gives_up])
-def test_catching_the_interruption_does_not_help(limit: TimeLimit, work) -> None:
+def test_a_call_cannot_escape_the_time_limit_by_catching_the_interruption(
+    limit: TimeLimit, work
+) -> None:
     tracer = sys.gettrace()
     assert limit.run(work) is None
     assert (sys.gettrace(), sys.exception()) == (tracer, None)

@@ -99,7 +99,7 @@ async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
     assert {item.epoch for r in log.requests for item in r.records} == {7}
 
 
-async def test_an_unknown_outcome_repeats_the_same_records_under_a_new_sequence() -> None:
+async def test_records_are_resent_under_a_new_sequence_number_after_an_unknown_outcome() -> None:
     log, told = Log(), []
     log.fail, log.drop = 2, 1
     log_append = appender_of(log, told)
@@ -111,7 +111,7 @@ async def test_an_unknown_outcome_repeats_the_same_records_under_a_new_sequence(
     assert [r.sequence for r in log.requests] == [1, 2, 3, 4]
 
 
-async def test_a_lazy_record_waits_for_others_but_not_forever() -> None:
+async def test_a_lazy_record_waits_a_limited_time_for_other_records() -> None:
     log, told = Log(), []
     log_append = appender_of(log, told)
     log_append.add([Ended(txn(1), 5)])

@@ -299,7 +299,7 @@ class Undecided(Sampler):
         return "undecided"
 
 
-def test_a_roots_sampling_is_decided_once(exporter) -> None:
+def test_the_sampling_decision_for_a_root_span_is_made_once(exporter) -> None:
     life = Life(exporter, sampler=Undecided())
     life.take()
     life.submit()
@@ -323,7 +323,7 @@ def test_an_unsampled_transaction_makes_no_spans(
     assert not life.spans.open
 
 
-def test_retries_and_parked_steps_are_events(exporter) -> None:
+def test_retries_and_parked_steps_are_recorded_as_span_events(exporter) -> None:
     life = Life(exporter)
     life.take()
     life.submit(PARENT)

@@ -25,7 +25,7 @@ async def reviewed(tx, _) -> None:
     await take(tx, name="ship")
 
 
-def test_a_sleeper_keeps_no_span_in_memory_and_has_one_whole_trace() -> None:
+def test_a_sleeper_keeps_no_span_in_memory_but_still_has_a_complete_trace() -> None:
     exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     bench = FlowBench(reviewed)
@@ -46,7 +46,7 @@ def test_a_sleeper_keeps_no_span_in_memory_and_has_one_whole_trace() -> None:
 
 
 @pytest.mark.parametrize(("knows_waiting", "status"), [(True, "WAITING"), (False, "RETRY")])
-async def test_only_a_client_that_supports_waiting_replies_gets_them(
+async def test_waiting_replies_are_sent_only_to_clients_that_support_them(
     knows_waiting: bool, status: str
 ) -> None:
     bench, shard = FlowBench(reviewed), Shard.__new__(Shard)

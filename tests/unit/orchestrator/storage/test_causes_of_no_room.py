@@ -147,7 +147,7 @@ def test_a_transient_write_failure_does_not_cause_a_copy() -> None:
     assert count(opened(disk)) == 1
 
 
-def test_a_file_that_rejects_writes_while_others_accept_them_is_broken() -> None:
+def test_a_file_counts_as_broken_if_only_that_file_rejects_writes() -> None:
     disk = quota_disk()
     database = opened(disk)
     disk.fail("write", errno.EIO, path="-wal", times=100, applied=False)
@@ -167,7 +167,7 @@ def test_a_file_that_rejects_writes_while_others_accept_them_is_broken() -> None
 @pytest.mark.parametrize(
     ("operation", "file"), [("sync", "-wal"), ("sync", ".mark"), ("sync_directory", "")]
 )
-def test_a_sync_that_fails_for_lack_of_space_is_a_failed_sync(
+def test_a_sync_that_runs_out_of_space_counts_as_a_failed_sync(
     error: int, operation: str, file: str
 ) -> None:
     """A thin volume may have less space than it promised; the kernel marks the pages clean."""

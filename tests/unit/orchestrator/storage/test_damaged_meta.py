@@ -40,7 +40,7 @@ def test_every_flipped_byte_in_the_metadata_is_refused_or_harmless() -> None:
     assert refused > AROUND // 2
 
 
-def test_a_value_that_a_scan_finds_and_a_look_up_does_not_is_refused(tmp_path) -> None:
+def test_a_database_is_refused_if_a_scan_and_a_lookup_disagree_on_its_metadata(tmp_path) -> None:
     path = tmp_path / "shop.sqlite"
     create_database(path, "", "shop")
     database = OwnedDatabase(path, "shop", "run")

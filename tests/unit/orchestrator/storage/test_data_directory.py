@@ -80,7 +80,7 @@ def test_only_one_deployment_can_use_a_directory_at_a_time(directory, occurred):
     occurred("competing_deployments")
 
 
-def test_the_lock_of_a_killed_process_is_free(directory):
+def test_the_lock_is_released_when_its_process_is_killed(directory):
     script = f"""
 import os, signal
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -270,7 +270,7 @@ def test_the_import_path_omits_installed_packages(monkeypatch, tmp_path):
     assert import_path() == [str(tmp_path)]
 
 
-def test_a_lock_that_is_passed_on_is_held_without_a_gap(directory):
+def test_a_lock_stays_held_while_it_is_handed_to_another_process(directory):
     lock = directory.lock()
     fd = lock.pass_on()
     assert os.get_inheritable(fd)

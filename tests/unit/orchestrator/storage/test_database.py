@@ -64,7 +64,7 @@ def refusal(path: Path, **expected: str) -> str:
     return caught.value.message
 
 
-def test_creating_again_finds_the_same_database(path: Path) -> None:
+def test_creating_a_database_again_returns_the_existing_database(path: Path) -> None:
     database = OwnedDatabase(path, "shop", "run")
     put(database, "pen")
     database.close()
@@ -97,7 +97,9 @@ def test_a_lost_database_is_never_created_again(path: Path, occurred) -> None:
     occurred("database_lost_or_older", "disk_lost")
 
 
-def test_a_lost_database_with_its_write_ahead_log_is_never_created_again(tmp_path: Path) -> None:
+def test_a_lost_database_is_never_recreated_even_if_its_write_ahead_log_remains(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "shop.sqlite-wal").write_bytes(b"frames")
     with pytest.raises(DefiniteError, match=r"E_STORE_REFUSED.*shop\.sqlite-wal is still there"):
         create_database(tmp_path / "shop.sqlite", SCHEMA, "shop")
@@ -125,7 +127,7 @@ def test_every_opening_raises_the_epoch_and_counts_as_a_restart_within_its_run(p
     assert seen == [(1, 0), (2, 1), (3, 0)]
 
 
-def test_the_sequence_counts_commits_and_the_mark_follows(path: Path) -> None:
+def test_the_sequence_counts_commits_and_the_high_water_mark_follows_it(path: Path) -> None:
     database = OwnedDatabase(path, "shop", "run")
     before = database.sequence
     put(database, "pen")
@@ -190,7 +192,7 @@ def holder(path: Path) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-def test_a_live_holder_is_killed_and_its_uncommitted_work_is_gone(
+def test_a_live_lock_holder_is_killed_and_its_uncommitted_work_is_discarded(
     path: Path, holder: subprocess.Popen[str]
 ) -> None:
     database = OwnedDatabase(path, "shop", "run")
@@ -254,12 +256,12 @@ def test_an_older_copy_is_refused(path: Path, tmp_path: Path, occurred) -> None:
     occurred("database_lost_or_older")
 
 
-def test_a_database_without_its_mark_is_refused(path: Path) -> None:
+def test_a_database_without_its_high_water_mark_is_refused(path: Path) -> None:
     mark_path(path).unlink()
     assert "mark shop.sqlite.mark is missing" in refusal(path)
 
 
-def test_a_mark_without_a_valid_slot_is_refused(path: Path) -> None:
+def test_a_high_water_mark_without_a_valid_slot_is_refused(path: Path) -> None:
     mark_path(path).write_bytes(b"\0" * 8192)
     assert "neither slot" in refusal(path)
 
@@ -270,7 +272,7 @@ def test_a_substituted_database_is_refused(path: Path, tmp_path: Path) -> None:
     assert "from the one that its mark belongs to" in refusal(path)
 
 
-def test_a_uuid_that_differs_from_the_deployments_is_refused(path: Path) -> None:
+def test_a_database_is_refused_if_its_uuid_does_not_match_the_deployment(path: Path) -> None:
     assert "a different database" in refusal(path, expected_uuid="f" * 32)
 
 
@@ -317,6 +319,6 @@ def test_a_torn_slot_sets_the_high_water_mark_back_by_one_step(tmp_path: Path) -
     assert read_mark(tmp_path / "mark") == ("a" * 32, 1)
 
 
-def test_a_refused_opening_leaves_the_lock_free(path: Path) -> None:
+def test_the_lock_is_released_if_opening_the_database_is_refused(path: Path) -> None:
     refusal(path, expected_uuid="f" * 32)
     OwnedDatabase(path, "shop", "run").close()

@@ -102,7 +102,7 @@ def refusal(path: Path, files: Odd, **more: Any) -> str:
     return caught.value.message
 
 
-def test_a_holder_that_cannot_be_killed_is_named(path: Path) -> None:
+def test_the_error_names_a_lock_holder_that_cannot_be_killed(path: Path) -> None:
     assert "another process owns it: pid 7" in refusal(path, Odd(lock=HeldError("pid 7")))
 
 
@@ -298,7 +298,7 @@ def test_records_of_purged_transactions_may_remain_after_the_base_position(log: 
         ),
     ],
 )
-def test_a_record_before_its_begun_is_found(
+def test_a_record_that_precedes_its_begun_record_is_detected(
     log: Path, place: int, record: Any, row: str, problem: str
 ) -> None:
     found = changed(

@@ -80,7 +80,7 @@ def test_commits_after_a_failed_sync_survive_a_power_loss(seed: int) -> None:
     ]
 
 
-def test_the_mark_is_copied_and_never_lowered() -> None:
+def test_the_high_water_mark_is_copied_and_never_lowered() -> None:
     disk = new_disk()
     failed_at_commit(disk)
     before = read_mark(mark_path(PATH), disk.files)
@@ -185,7 +185,7 @@ def test_on_a_full_disk_the_copy_waits_and_nothing_is_lost() -> None:
     assert "pen" in items(PATH, disk.files)
 
 
-def test_readers_do_not_write_to_a_failed_file_and_wait_for_its_copy() -> None:
+def test_readers_wait_for_the_copy_of_a_failed_file_instead_of_writing_to_it() -> None:
     disk = new_disk()
     failed_at_commit(disk)
     assert "pen" in items(PATH, disk.files)
@@ -219,7 +219,7 @@ def test_an_unsynced_directory_is_detected_although_sqlite_misses_it(seed: int, 
         (sqlite3.OperationalError("without a code"), False),
     ],
 )
-def test_only_certain_errors_require_a_copy(error: Exception, expected: bool) -> None:
+def test_only_certain_errors_require_copying_the_database(error: Exception, expected: bool) -> None:
     assert is_io_error(error) is expected
 
 

@@ -70,7 +70,7 @@ def test_a_group_commit_is_split_when_the_disk_fills_up_halfway(occurred) -> Non
     occurred("partial_group_commit")
 
 
-def test_a_bound_key_is_still_answered() -> None:
+def test_a_submit_with_a_known_key_is_still_answered() -> None:
     disk, shard, txns = full_log()
     fill(disk, shard)
     again = shard.append(begun(txns[3], "k3"), begun(shard.id(), "k3"))
@@ -251,7 +251,7 @@ def test_a_perform_on_a_full_disk_must_be_retried() -> None:
     assert service.run(hold(800, Kind.PERFORM, "tell", 1)) == [(Status.ERROR, "E_DISK_FULL")]
 
 
-def test_the_batch_that_fills_the_disk_keeps_the_epochs_that_it_raised() -> None:
+def test_epochs_raised_by_the_batch_that_fills_the_disk_are_kept() -> None:
     """A failed batch's epochs and watermark are written with the batch that replaces it."""
     service = Service()
     big = [msgspec.structs.replace(hold(number).command, epoch=9) for number in range(2_000, 4_000)]
@@ -270,7 +270,7 @@ def test_the_batch_that_fills_the_disk_keeps_the_epochs_that_it_raised() -> None
     assert service.store.retention == retention
 
 
-def test_when_a_services_reserved_space_is_used_up_too_the_batch_fails() -> None:
+def test_a_batch_fails_if_the_services_reserved_space_is_also_used_up() -> None:
     service = Service(held=4_000)
     service.fill()
     service.disk.capacity = service.disk.used

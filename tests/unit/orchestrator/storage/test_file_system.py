@@ -162,7 +162,7 @@ def on_nfs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("on_nfs")
-def test_an_unsafe_file_system_refuses_a_new_directory_and_warns_about_an_existing_one(
+def test_on_an_unsafe_file_system_new_directories_are_refused_and_old_ones_warn(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(
@@ -175,7 +175,7 @@ def test_an_unsafe_file_system_refuses_a_new_directory_and_warns_about_an_existi
 
 
 @pytest.mark.usefixtures("on_nfs")
-def test_a_directory_that_is_refused_as_new_is_not_created(tmp_path: Path) -> None:
+def test_a_refused_new_directory_is_not_created(tmp_path: Path) -> None:
     """Otherwise the directory would keep the lock file of the refused process."""
     directory = DataDirectory(tmp_path / "data")
     with pytest.raises(DefiniteError, match=r"E_DATA_DIR.*nfs4"):
@@ -210,7 +210,7 @@ def test_a_refused_deployment_creates_no_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("on_nfs")
-def test_the_resource_must_be_on_exactly_one_machine(tmp_path: Path) -> None:
+def test_the_storage_resource_must_be_on_exactly_one_machine(tmp_path: Path) -> None:
     check_nodes(tmp_path, "store", ["a", "a"])
     check_nodes(tmp_path, "store", [])
     with pytest.raises(
@@ -278,7 +278,7 @@ def test_a_database_that_another_machine_has_open_is_not_read_from_here(
     assert RealFiles().held_elsewhere(tmp_path / "missing.lock") == ""
 
 
-def test_the_preflight_check_reports_the_same() -> None:
+def test_the_preflight_check_reports_the_same_file_system_problems() -> None:
     class Reading:
         def file_system(self) -> str:
             return "virtiofs"

@@ -149,7 +149,7 @@ def test_a_migration_that_fails_changes_nothing(old: Path) -> None:
     assert items(old) == [("ink", 7), ("pen", 3)]
 
 
-def test_a_reader_does_not_migrate_and_names_the_command_that_does(old: Path) -> None:
+def test_a_reader_does_not_migrate_but_suggests_the_command_that_migrates(old: Path) -> None:
     with pytest.raises(
         DefiniteError, match=r"its schema 1 is older than this program's 3: `raytx up` brings it"
     ):

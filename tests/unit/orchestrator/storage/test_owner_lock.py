@@ -108,7 +108,7 @@ def test_a_process_that_is_no_longer_the_holder_is_not_killed(
     assert holder.poll() is None
 
 
-def test_a_lock_kept_by_a_dead_holders_child_is_awaited_without_spinning(
+def test_waiting_for_a_lock_inherited_by_a_dead_holders_child_does_not_spin(
     path: Path, holder: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     holder.kill()

@@ -106,7 +106,7 @@ def test_snapshots_without_a_common_point_in_time_are_inconsistent(
     assert not are_of_one_moment(counts(take_snapshots(chain.paths), tmp_path))
 
 
-def test_databases_that_are_written_continuously_are_refused(
+def test_a_snapshot_is_refused_if_the_databases_never_stop_changing(
     chain: Chain, write_between, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "ALIGN_S_MAX", 0.05)

@@ -87,7 +87,7 @@ async def test_a_job_that_is_not_short_always_runs_in_the_thread(rig: Rig) -> No
     assert where == rig.writer.thread != threading.get_ident()
 
 
-async def test_after_a_slow_job_the_next_ones_run_in_the_thread_until_they_are_quick(
+async def test_after_a_slow_job_later_jobs_run_in_the_thread_until_they_are_quick_again(
     rig: Rig,
 ) -> None:
     await rig.trusted()
@@ -96,7 +96,7 @@ async def test_after_a_slow_job_the_next_ones_run_in_the_thread_until_they_are_q
     assert await rig.short() == threading.get_ident()
 
 
-async def test_a_slow_job_in_the_thread_counts_too(rig: Rig) -> None:
+async def test_a_slow_job_in_the_thread_also_keeps_later_jobs_off_the_loop(rig: Rig) -> None:
     await rig.trusted()
     await rig.writer.result(partial(rig.job, "long", 1.0))
     assert await rig.short() != threading.get_ident()

@@ -106,7 +106,7 @@ def test_stderr_line_is_readable(capsys):
     assert line.endswith("INFO    payment retry service=payment attempt=2 message=slow")
 
 
-def test_lines_of_user_code_are_kept_and_redacted(tmp_path):
+def test_log_lines_from_user_code_are_kept_and_redacted(tmp_path):
     event_log.configure_logging("payment", tmp_path, LogLevel.INFO, stderr=False)
     try:
         int(CARD + "x")
@@ -182,7 +182,7 @@ def test_harmless_text_is_not_redacted(harmless):
     assert event_log.redact(harmless) == harmless
 
 
-def test_files_of_dead_processes_are_dropped(tmp_path):
+def test_log_files_of_dead_processes_are_deleted(tmp_path):
     directory = tmp_path / "logs"
     directory.mkdir()
     # This pid is above pid_max, so no process has it.

@@ -53,7 +53,7 @@ def test_codes_beyond_the_limit_share_one_series() -> None:
     assert list(counts.ended) == [("buy", OTHER)]
 
 
-def test_time_never_runs_backwards_in_a_sum() -> None:
+def test_a_negative_duration_adds_zero_to_a_sum() -> None:
     counts = Counts()
     counts.decide("buy", "", -5)
     counts.end("buy", "", -5)

@@ -128,7 +128,7 @@ def test_no_panel_or_alert_mixes_deployments() -> None:
         assert [group for group in groups if DEPLOYMENT not in group] == []
 
 
-def test_every_metric_is_reported_by_an_actor() -> None:
+def test_every_registered_metric_is_reported_by_an_actor() -> None:
     meters = "".join(
         Path(module.__file__).read_text() for module in (shard_meter, log_meter, meter, figures)
     )

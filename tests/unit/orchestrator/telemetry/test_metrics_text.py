@@ -102,7 +102,7 @@ def test_an_agent_that_disconnects_during_its_answer_is_named() -> None:
     assert scraped.result().startswith(f"# no answer from {address}: ")
 
 
-def test_agents_of_a_shared_cluster_give_the_metrics_of_one_deployment() -> None:
+def test_only_one_deployments_metrics_are_read_from_a_shared_clusters_agents() -> None:
     first = status_of_a_shard()
     second = first | {"name": "shard-1"}
     theirs, silent = to_text([first], "raytx-0badcafe-1"), "# no answer from a node\n"

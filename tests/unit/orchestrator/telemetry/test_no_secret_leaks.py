@@ -180,7 +180,7 @@ def test_a_line_that_user_code_writes_in_a_command_is_redacted(
     assert canary_app.TOKEN not in result.output
 
 
-def test_the_test_services_try_every_way_to_leak(tops: dict[str, Path]) -> None:
+def test_the_test_services_try_every_way_to_leak_a_secret(tops: dict[str, Path]) -> None:
     lines = "".join(path.read_text() for path in (tops["data"] / "logs").iterdir())
     for event in ("handler_failed", "aborted", "parked", '"event":"log"'):
         assert event in lines

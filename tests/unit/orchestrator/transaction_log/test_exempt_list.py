@@ -43,7 +43,9 @@ def fail_a_turn(log: Log) -> None:
 
 
 @pytest.mark.parametrize("interruption", [lambda _: None, Log.reopen, fail_a_turn])
-def test_a_delayed_retry_does_not_perform_again_after_the_end(tmp_path, interruption):
+def test_a_delayed_retry_does_not_repeat_a_perform_after_its_transaction_has_ended(
+    tmp_path, interruption
+):
     directory = DataDirectory(tmp_path)
     directory.prepare()
     directory.create_stores(["mail"])

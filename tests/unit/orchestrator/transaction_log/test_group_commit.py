@@ -97,7 +97,7 @@ def make(store: GatedStore | LogStore) -> tuple[LogWriter, list[BaseException], 
     return LogWriter(store, fail), failures, failed  # type: ignore[arg-type]
 
 
-async def test_appends_that_arrive_during_a_commit_share_the_next_one() -> None:
+async def test_appends_that_arrive_during_a_commit_share_the_next_commit() -> None:
     store = GatedStore()
     writer, _, _ = make(store)
     assert writer.thread > 0
@@ -181,7 +181,7 @@ async def test_no_caller_is_answered_if_the_state_cannot_be_reloaded(
     writer.close()
 
 
-async def test_an_error_while_answering_also_has_an_unknown_outcome(
+async def test_an_error_while_answering_callers_counts_as_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = GatedStore()

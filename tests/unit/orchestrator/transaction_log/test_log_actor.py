@@ -99,7 +99,9 @@ async def test_stored_records_can_be_read(log: TransactionLog) -> None:
     assert msgspec.msgpack.decode(await log.load(encode(LoadRequest(["other"], ["f" * 32])))) == []
 
 
-async def test_an_undecided_sleeper_can_be_loaded_as_just_its_id(log: TransactionLog) -> None:
+async def test_only_the_id_is_loaded_for_an_undecided_sleeper_on_request(
+    log: TransactionLog,
+) -> None:
     async def load_after(sequence: int, record: Record) -> StoredTransaction | str:
         await log.append(encode(AppendRequest(1, 0, "first", sequence, [EpochRecord(1, record)])))
         answer = await log.load(encode(LoadRequest([], [TXN], sleepers_by_id=True)))
@@ -115,7 +117,7 @@ async def test_an_undecided_sleeper_can_be_loaded_as_just_its_id(log: Transactio
     assert (await load_after(3, cancel)).decided == cancel
 
 
-async def test_appends_wait_for_one_step_of_a_purge_only(
+async def test_appends_wait_for_at_most_one_step_of_a_purge(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started, gate, limits = threading.Event(), threading.Semaphore(0), []

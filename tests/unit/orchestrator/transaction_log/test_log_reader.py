@@ -189,7 +189,7 @@ def test_a_summary_says_which_steps_are_parked(reader: LogReader) -> None:
     assert found.code == ""
 
 
-def test_a_transaction_that_aborted_and_is_parked_for_one_code_is_found_once(
+def test_a_transaction_that_aborted_and_parked_with_the_same_code_is_listed_once(
     tmp_path: Path,
 ) -> None:
     create_log(tmp_path / "log.sqlite")

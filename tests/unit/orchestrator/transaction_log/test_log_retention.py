@@ -53,7 +53,7 @@ def test_the_watermark_is_held_back_by_the_oldest_open_transaction(log: Log) -> 
     assert sole(log.store.append([log.request()], NOW + 63_000)).watermark_ms == NOW + 53_000
 
 
-def test_a_parked_transaction_is_exempt_and_does_not_hold_the_watermark(log: Log) -> None:
+def test_a_parked_transaction_is_exempt_and_does_not_hold_back_the_watermark(log: Log) -> None:
     log.retention_ms = 10_000
     log.reopen()
     log.take()
@@ -175,7 +175,7 @@ def problems(log: Log) -> list[str]:
     return found
 
 
-def test_a_parked_transaction_keeps_its_own_records_and_no_others(
+def test_only_a_parked_transactions_own_records_are_kept_from_the_purge(
     compacted: tuple[Log, str], occurred
 ) -> None:
     log, parked = compacted

@@ -82,7 +82,7 @@ def test_a_stale_epoch_is_fenced(log: Log) -> None:
     assert statuses(log.append(decided(txn, COMMIT), incarnation="second")) == ["STORED"]
 
 
-def test_a_late_begun_of_an_earlier_epoch_is_fenced(log: Log) -> None:
+def test_a_late_begun_record_from_an_earlier_epoch_is_fenced(log: Log) -> None:
     log.take()
     late = log.id()
     log.take("second")
@@ -101,7 +101,7 @@ def test_an_older_append_of_an_incarnation_is_dropped(log: Log) -> None:
     assert sole(log.store.append([older], NOW)).dropped
 
 
-def test_an_append_that_is_repeated_is_answered_again_under_its_new_sequence(log: Log) -> None:
+def test_a_repeated_append_is_answered_again_under_its_new_sequence_number(log: Log) -> None:
     log.take()
     txn = log.id()
     records = (begun(txn, "k"), decided(txn, COMMIT))
@@ -360,7 +360,9 @@ def test_partitions_move_between_shards(log: Log) -> None:
     assert log.store.owner(8) == (0, 1, "first")
 
 
-def test_a_services_database_may_not_fall_behind_what_it_reported(log: Log, occurred) -> None:
+def test_a_services_database_may_not_fall_behind_the_sequence_it_reported(
+    log: Log, occurred
+) -> None:
     assert log.store.register_store("payment", "u1", 5) == ""
     assert log.store.register_store("payment", "u1", 7) == ""
     log.reopen()
@@ -422,7 +424,7 @@ def test_another_log_is_refused(path: Path) -> None:
         LogStore(SqliteLogTables(path, "run", expected_uuid="f" * 32), "run", DAY)
 
 
-def test_a_transaction_that_a_failover_parked_is_flagged_after_its_retry_too(log: Log) -> None:
+def test_a_transaction_parked_by_a_failover_stays_flagged_after_a_retry(log: Log) -> None:
     # A copy of the data keeps the mark, but not the history of the server that lost commits.
     log.take()
     held, other = log.begin("held"), log.begin("other")

@@ -108,7 +108,7 @@ def test_the_first_resolution_counts_and_the_step_is_never_parked_again(log: Log
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_a_resolved_transaction_is_taken_over_until_its_ledger_agrees(
+def test_a_resolved_transaction_goes_to_each_new_owner_until_the_ledger_confirms_it(
     log: Log, *, ended: bool
 ) -> None:
     txn = aborting(log)
@@ -125,9 +125,7 @@ def test_a_resolved_transaction_is_taken_over_until_its_ledger_agrees(
         assert reader.verify() == []
 
 
-def test_a_resolved_transaction_is_kept_until_settled_without_holding_the_watermark(
-    log: Log,
-) -> None:
+def test_a_resolved_transaction_is_kept_without_holding_back_the_watermark(log: Log) -> None:
     txn = aborting(log)
     log.append(resolve(txn), Ended(txn, NOW))
     later_ms = NOW + 20 * DAY
@@ -144,7 +142,7 @@ def test_a_resolved_transaction_is_kept_until_settled_without_holding_the_waterm
         assert reader.verify() == []
 
 
-def test_a_resolved_perform_waits_for_no_ledger(log: Log) -> None:
+def test_a_resolved_perform_needs_no_confirmation_from_a_ledger(log: Log) -> None:
     txn = log.begin("k")
     log.append(
         decided(txn, COMMIT),
@@ -238,7 +236,7 @@ def test_tampering_is_found(log: Log, damage: str, problem: str) -> None:
         assert any(problem in found for found in reader.verify()), reader.verify()
 
 
-def test_if_one_of_two_ledgers_agrees_the_other_is_still_awaited(log: Log) -> None:
+def test_the_second_ledger_is_still_awaited_after_the_first_ledger_confirms(log: Log) -> None:
     txn = aborting(log)
     log.append(park(txn, "ship"), resolve(txn), resolve(txn, "ship"), Ended(txn, NOW))
     assert statuses(log.append(park(txn, "pay", ""))) == ["STORED"]

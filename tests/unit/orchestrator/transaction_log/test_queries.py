@@ -340,7 +340,7 @@ def id_apart(number: int) -> str:
         (TransactionQuery(until_ms=NOW + 50 * 300, after=id_apart(1_950), limit=1), [50]),
     ],
 )
-def test_the_search_starts_from_the_narrower_of_two_bounds(
+def test_the_search_starts_from_the_narrower_of_its_two_bounds(
     far_apart: Path, query: TransactionQuery, expected: list[int]
 ) -> None:
     steps = [0]

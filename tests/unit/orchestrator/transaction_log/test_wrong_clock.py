@@ -142,7 +142,7 @@ def test_a_shorter_retention_period_applies_at_once(log):
     assert log.store.watermark_ms == machine.real_ms - STEP
 
 
-def test_a_transaction_from_the_future_keeps_no_records_but_its_own(log):
+def test_a_transaction_dated_in_the_future_keeps_only_its_own_records_from_the_purge(log):
     machine = Machine(log, 3_650 * DAY)
     machine.run(STEP)
     machine.set_right(restart=False)

@@ -175,7 +175,7 @@ def test_sets_and_unions_of_dataclasses_keep_their_classes():
     assert carried(talk) == talk
 
 
-def test_a_container_that_pydantic_cannot_build_arrives_as_its_base_class():
+def test_a_container_that_pydantic_cannot_build_is_decoded_as_its_base_class():
     entry = Entry(what=Charge(amount=1), details=defaultdict(list, a=[Decimal(1)]))
     assert carried(entry).details == {"a": [Decimal(1)]}
 
@@ -238,7 +238,7 @@ def test_a_refusal_names_the_field_and_not_its_value(value, told):
     assert "hidden" not in str(caught.value)
 
 
-def test_the_work_for_a_refusal_does_not_explode_with_the_depth():
+def test_the_cost_of_a_refusal_does_not_grow_exponentially_with_nesting_depth():
     calls = []
 
     class Node(BaseModel):
@@ -259,7 +259,7 @@ def test_a_handler_gets_the_original_objects_or_else_their_plain_form():
     assert entry == Entry(**data | {"reference": str(UUID(int=7)), "tags": list("abcd")})
 
 
-def test_another_model_with_the_same_fields_can_be_a_request():
+def test_a_different_model_with_the_same_fields_is_accepted_as_a_request():
     class Order(BaseModel):
         amount: CENTS
         customer: str
@@ -310,12 +310,12 @@ def test_a_reader_without_a_subclass_accepts_it_only_if_no_field_is_lost():
         Notes(fields_set=1),
     ],
 )
-def test_damaged_notes_are_a_validation_error(notes):
+def test_damaged_codec_notes_cause_a_validation_error(notes):
     with pytest.raises(ValidationError, match="its stored type notes"):
         codec_of(Entry).decode(with_notes(encode_plain({"what": {"amount": 1}}), notes))
 
 
-def test_a_fingerprint_ignores_set_fields_but_includes_the_member_of_a_union():
+def test_a_fingerprint_ignores_explicit_defaults_but_distinguishes_union_members():
     unset, explicit, refund = (
         codec_of(Entry).encode(one)[0]
         for one in (
@@ -385,7 +385,7 @@ def test_an_enum_used_as_a_code_or_key_becomes_its_text():
         bench.state[Enum("Colour", "RED").RED] = 1
 
 
-def test_a_resent_event_may_differ_in_its_set_fields_but_not_in_its_classes():
+def test_a_resent_event_may_add_explicit_defaults_but_not_change_its_classes():
     async def run(tx: Tx, entry: Entry) -> None:
         await post(tx, await tx.wait(GO))
 
@@ -400,14 +400,14 @@ def test_a_resent_event_may_differ_in_its_set_fields_but_not_in_its_classes():
     assert ended.signals == ["ACCEPTED", "ACCEPTED", "E_EVENT_CONFLICT"]
 
 
-def test_another_model_with_the_same_fields_can_be_a_return_value():
+def test_a_different_model_with_the_same_fields_is_accepted_as_a_return_value():
     async def run(tx: Tx, entry: Entry) -> list[Charge]:
         return [Refund(amount=5), {"amount": "6"}]
 
     assert scenario(run).run().value() == [Charge(amount=5), Charge(amount=6)]
 
 
-def test_a_request_that_does_not_fit_aborts_a_new_flow_and_parks_one_that_has_waited():
+def test_an_invalid_request_aborts_a_new_flow_but_parks_a_flow_that_has_waited():
     async def at_once(tx: Tx, entry: Entry) -> None:
         await tx.step("books.post", {})
 

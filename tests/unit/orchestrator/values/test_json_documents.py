@@ -99,7 +99,7 @@ def test_line_numbers_match_those_of_an_editor():
         ("[" * 100_000, "nested too deeply"),
     ],
 )
-def test_a_wrong_file_names_line_and_member(text, told):
+def test_the_error_for_an_invalid_file_names_the_line_and_the_member(text, told):
     with pytest.raises(DefiniteError) as caught:
         read(text)
     assert caught.value.code == "E_INVALID_INPUT"

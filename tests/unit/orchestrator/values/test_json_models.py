@@ -93,7 +93,7 @@ def test_other_fields_get_the_value_in_their_own_type(
         (Any, "99999999999999.99", "more digits than a float can hold"),
     ],
 )
-def test_a_number_that_cannot_be_kept_is_refused_with_its_field(
+def test_a_number_that_would_lose_precision_is_refused_and_its_field_is_named(
     kind: Any, number: str, problem: str
 ) -> None:
     with pytest.raises(ValidationError) as caught:
@@ -219,7 +219,7 @@ def test_a_large_document_is_refused_at_its_first_error(document: Any, field: st
     assert describe(caught.value).startswith(f"{field}: ")
 
 
-def test_many_errors_are_described_without_a_python_object_for_each() -> None:
+def test_describing_many_errors_does_not_create_a_python_object_per_error() -> None:
     with pytest.raises(ValidationError) as caught:
         Basket.model_validate(UNKNOWN | {"metadata": {}})
     tracemalloc.start()
@@ -236,14 +236,14 @@ def test_a_large_document_that_fits_is_read_whole() -> None:
     assert [str(line.price) for line in basket.metadata["a"]] == ["1.50"] * MANY
 
 
-def test_a_repeated_member_is_found_among_very_many() -> None:
+def test_a_duplicate_member_is_detected_in_a_very_large_object() -> None:
     # Quadratic work would take minutes
     members = "".join(f'"k{number}": 0, ' for number in range(200_000))
     with pytest.raises(DefiniteError, match='an object has "name" twice'):
         read_document(f'{{{members}"name": 1, "name": 2}}'.encode())
 
 
-def test_a_long_name_is_neither_repeated_nor_copied_for_each_of_its_items() -> None:
+def test_a_long_member_name_is_truncated_in_errors_and_not_copied_for_each_item() -> None:
     text = f'{{"{LONG_NAME}": [{"0, " * MANY}NaN]}}'.encode()
     tracemalloc.start()
     with pytest.raises(DefiniteError, match=rf"characters\)\.{MANY}: NaN") as caught:

@@ -103,7 +103,7 @@ class OldBegun(msgspec.Struct, frozen=True, array_like=True, tag="begun"):
     business_key: str = ""
 
 
-def test_older_readers_skip_the_new_field_and_newer_ones_fill_it_in() -> None:
+def test_old_readers_skip_the_new_field_and_new_readers_supply_its_default() -> None:
     command = Command("t", "s", Kind.PREPARE, 1, 1, "o", b"r", GOOD)
     old = msgspec.msgpack.decode(encode(command), type=OldCommand)
     assert old == OldCommand("t", "s", Kind.PREPARE, 1, 1, "o", b"r")
@@ -115,7 +115,7 @@ def test_older_readers_skip_the_new_field_and_newer_ones_fill_it_in() -> None:
     assert SubmitRequest(1, "k", "s", b"", 0).traceparent == ""
 
 
-def test_another_parent_span_keeps_the_trace() -> None:
+def test_changing_the_parent_span_keeps_the_trace_id() -> None:
     place = parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")
     below = place.under("00f067aa0ba902b7")
     assert str(below) == "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01"

@@ -58,14 +58,14 @@ def rollback_of(bench: FlowBench, step: str):
     return [one for one in bench.sent if (one.step, one.kind) == (step, ROLLBACK)][-1]
 
 
-def test_a_later_step_at_the_same_service_follows_the_rollbacks_and_each_is_sent_once() -> None:
+def test_a_later_step_at_the_same_service_is_sent_once_after_the_rollbacks() -> None:
     bench = FlowBench(same_service)
     assert bench.said(bench.submit()) == COMMITTED
     assert sent(bench)[2:] == ["rollback room", "rollback seat", "prepare again", "commit again"]
     assert bench.stored().state is TransactionState.COMMITTED
 
 
-def test_nothing_is_rolled_back_before_the_stage_that_abandons_it_is_durable() -> None:
+def test_a_step_is_not_rolled_back_before_its_abandonment_is_durable() -> None:
     bench = FlowBench(same_service)
     bench.silent = {"room"}
     bench.submit()
@@ -87,7 +87,7 @@ def test_a_later_step_waits_until_a_known_hold_is_gone(status: Status) -> None:
     assert bench.said(1) == COMMITTED
 
 
-def test_a_step_that_times_out_behind_a_rollback_is_never_prepared() -> None:
+def test_a_step_that_times_out_while_waiting_for_a_rollback_is_never_prepared() -> None:
     async def impatient(tx, _) -> None:
         await seat_without_room(tx)
         with suppress(StepFailed):
@@ -129,7 +129,7 @@ def test_steps_are_rolled_back_before_locking_steps_wait() -> None:
     assert (bench.steps(COMMIT), bench.stored().state) == (["add"], TransactionState.COMMITTED)
 
 
-def test_a_flow_sleeps_without_its_abandoned_holds_and_never_rolls_them_back_again() -> None:
+def test_abandoned_holds_are_rolled_back_exactly_once_when_a_flow_sleeps() -> None:
     bench = with_silent_rollback(then_waits)
     assert bench.said(1) is None
     bench.reply(rollback_of(bench, "seat"), Status.ACK)

@@ -45,7 +45,7 @@ async def test_an_async_generator_is_not_closed_in_the_shards_event_loop(has_fin
 
 
 @pytest.mark.parametrize("is_performed", [False, True])
-def test_a_flow_cannot_use_the_tx_of_another(is_performed: bool) -> None:
+def test_a_flow_cannot_use_the_tx_of_another_flow(is_performed: bool) -> None:
     shared = SimpleNamespace()
 
     async def sharing(tx, order) -> None:
@@ -67,7 +67,7 @@ def test_a_flow_cannot_use_the_tx_of_another(is_performed: bool) -> None:
     assert bench.steps(PERFORM) == ["mail"] * is_performed
 
 
-def test_a_retry_loop_cannot_swallow_a_mistake() -> None:
+def test_a_retry_loop_cannot_swallow_a_programming_error() -> None:
     rounds = []
 
     async def stubborn(tx, _) -> None:
@@ -115,7 +115,7 @@ def test_an_event_item_may_be_a_subclass_of_str() -> None:
     assert bench.answers[bench.submit()].wait.item == "acme"
 
 
-def test_requests_after_the_commit_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_commit_requests_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def mails(tx, _) -> None:
         for _ in range(10):
             tx.after_commit("stock.mail", {"n": 1, "attachment": bytes(200)})
@@ -183,7 +183,7 @@ def test_a_flow_that_never_yields_is_interrupted_and_fails_alone(function, says:
     assert re.search(r"\.py, line \d+", outcome.message)
 
 
-def test_branches_that_catch_their_closing_do_not_outlive_the_flow() -> None:
+def test_branches_that_ignore_being_closed_do_not_outlive_the_flow() -> None:
     async def insists(tx) -> None:
         while True:
             with suppress(BaseException):

@@ -102,7 +102,7 @@ async def with_fallback(tx, _) -> Number:
     return third
 
 
-def test_each_stage_is_logged_with_the_answers_before_it_and_only_successes_commit():
+def test_each_stage_logs_the_previous_answers_and_only_successful_steps_commit():
     run = run_of(with_fallback)
     both = run.start(NOW_MS)
     fast = answer(run, both, 3, 4)
@@ -208,7 +208,7 @@ async def reviewed(tx, _) -> list[str]:
     return [str(began.timestamp()), str(tx.now.timestamp()), str(verdict.n)]
 
 
-def test_a_wait_sleeps_and_its_wake_brings_the_event_and_the_time():
+def test_a_waiting_flow_sleeps_and_wakes_with_the_event_and_the_current_time():
     sleep = run_of(reviewed).start(NOW_MS)
     event = Signalled(ID, "approval", "a", approval.encode({"n": 5}), "", 0)
     woken = Woken(ID, 0, 9_000, by_event=True)
@@ -220,7 +220,7 @@ def test_a_wait_sleeps_and_its_wake_brings_the_event_and_the_time():
     assert run.has_slept
 
 
-def test_a_timeout_is_raised_in_the_function_and_a_timer_counts_from_the_wake():
+def test_a_timeout_is_raised_in_the_flow_and_the_next_timer_starts_at_the_wake_time():
     stages, wakes = [run_of(reviewed).start(NOW_MS).record], [Woken(ID, 0, 9_000)]
     timer = run_of(reviewed, stages=stages, wakes=wakes).start(NOW_MS)
     fail = run_of(reviewed, stages=[*stages, timer.record], wakes=[*wakes, Woken(ID, 1, 0)]).start(
@@ -238,7 +238,7 @@ async def with_locks(tx, _):
     await tx.gather(take(tx, found.n), add(tx))
 
 
-def test_locking_steps_go_first_are_not_logged_and_run_again_after_a_restart():
+def test_locking_steps_run_first_without_being_logged_and_rerun_after_a_restart():
     run = run_of(with_locks)
     answer(run, answer(run, run.start(NOW_MS), 1), 5)
     first = run.restart(NOW_MS)
@@ -255,7 +255,7 @@ def test_locking_steps_go_first_are_not_logged_and_run_again_after_a_restart():
     assert [step.name for step in commit.end.locking] == ["add", "add.2"]
 
 
-def test_a_stage_that_differs_after_locking_steps_rerun_aborts_without_a_fault():
+def test_a_flow_aborts_without_a_fault_if_rerun_locking_steps_change_a_logged_stage():
     run = run_of(with_locks)
     answer(run, answer(run, answer(run, run.start(NOW_MS), 1), 5), 1)
     run.close()
@@ -267,7 +267,7 @@ def test_a_stage_that_differs_after_locking_steps_rerun_aborts_without_a_fault()
 
 
 @pytest.mark.parametrize(("added", "taken"), [("POOR", None), (1, "POOR")])
-def test_a_flow_cannot_continue_without_one_of_its_locking_steps(added, taken):
+def test_a_flow_cannot_continue_after_a_gather_abandons_a_locking_step(added, taken):
     async def function(tx, _):
         try:
             await tx.gather(add(tx), take(tx))
@@ -371,9 +371,7 @@ def calling(call):
         (calling(lambda tx: tx.sleep_until(datetime(2000, 1, 1, tzinfo=UTC))), "90 days"),
     ],
 )
-async def test_a_misuse_is_a_fault_that_names_its_line_and_does_not_touch_the_event_loop(
-    function, says
-):
+async def test_a_misuse_is_reported_with_its_line_and_leaves_the_event_loop_alone(function, says):
     loop, tasks = asyncio.get_running_loop(), asyncio.all_tasks()
 
     fail = to_the_end(function)
@@ -385,7 +383,7 @@ async def test_a_misuse_is_a_fault_that_names_its_line_and_does_not_touch_the_ev
     assert (asyncio.get_running_loop(), asyncio.all_tasks()) == (loop, tasks)
 
 
-def test_an_evicted_function_cannot_use_its_tx():
+def test_a_flow_function_cannot_use_its_tx_after_eviction_from_the_cache():
     seen = []
 
     async def function(tx, _):
@@ -415,7 +413,7 @@ def test_a_flow_without_steps_commits():
         ({"events": [approval, approval]}, "share a name"),
     ],
 )
-def test_a_wrong_definition_says_what_to_write(changes, says):
+def test_the_error_for_an_invalid_definition_says_how_to_fix_it(changes, says):
     with pytest.raises(DefiniteError, match=re.escape(says)) as raised:
         flow_of(**({"function": returns_at_once} | changes))
 

@@ -45,7 +45,7 @@ def kinds(bench: FlowBench) -> list[str]:
     return [type(record).__name__ for record in bench.records]
 
 
-def test_a_commit_names_its_steps_and_rolls_back_the_one_that_refused() -> None:
+def test_a_commit_lists_its_steps_and_rolls_back_the_refused_step() -> None:
     bench = FlowBench(with_fallback)
     outcome = bench.answers[bench.submit(n=-1)]
     assert kinds(bench) == ["Begun", "Staged", "Staged", "Staged", "Decided", "Ended"]
@@ -57,7 +57,7 @@ def test_a_commit_names_its_steps_and_rolls_back_the_one_that_refused() -> None:
     assert list(bench.core.service_limits.services["stock"].prepared) == ["take"]
 
 
-def test_the_outcome_of_an_ended_flow_comes_from_the_log_whatever_is_deployed() -> None:
+def test_an_ended_flows_outcome_comes_from_the_log_regardless_of_the_deployed_code() -> None:
     bench = FlowBench(with_fallback)
     first, sent = bench.answers[bench.submit()], len(bench.sent)
     bench.restart(flow_of(with_fallback, version=2))
@@ -75,7 +75,7 @@ def test_a_flow_without_steps_commits() -> None:
     assert bench.stored().state is TransactionState.COMMITTED
 
 
-def test_no_step_is_sent_before_its_stage_is_durable_and_a_cancel_rolls_that_stage_back() -> None:
+def test_steps_wait_until_their_stage_is_durable_and_a_cancel_rolls_the_stage_back() -> None:
     bench = FlowBench(with_fallback)
     bench.silent = {"b"}
     number = bench.submit()
@@ -119,7 +119,7 @@ def test_an_abandoned_step_is_parked_and_resolved_as_rolled_back() -> None:
     assert (bench.steps(PERFORM), bench.stored().resolved) == ([], [])
 
 
-def test_a_step_whose_attempts_run_out_fails_alone() -> None:
+def test_a_step_that_runs_out_of_attempts_fails_without_aborting_the_flow() -> None:
     async def impatient(tx, _) -> str:
         try:
             await take(tx, prepare_retry=RetryPolicy(attempts_max=2))
@@ -134,7 +134,7 @@ def test_a_step_whose_attempts_run_out_fails_alone() -> None:
     assert decode_plain(bench.answers[number].value) == "E_SERVICE_UNAVAILABLE"
 
 
-def test_the_deadline_cannot_be_caught() -> None:
+def test_a_flow_cannot_catch_the_expiry_of_its_deadline() -> None:
     bench = FlowBench(flow_of(with_fallback, deadline_ms=timedelta(seconds=2)))
     bench.silent = {"fast"}
     number = bench.submit()
@@ -152,7 +152,7 @@ def test_a_successor_sends_only_the_last_stage_again() -> None:
     assert kinds(bench).count("Staged") == 2
 
 
-def test_a_successor_finishes_a_commit_without_the_function() -> None:
+def test_a_successor_finishes_a_commit_without_running_the_flow_function() -> None:
     bench = FlowBench(with_fallback)
     bench.silent = {"a", "mail"}
     bench.submit(n=-1)
@@ -290,9 +290,7 @@ def test_an_open_breaker_does_not_refuse_a_flow() -> None:
 
 
 @pytest.mark.parametrize("is_decided", [False, True])
-def test_the_after_abort_step_of_a_flow_without_stages_waits_for_its_version(
-    is_decided: bool,
-) -> None:
+def test_an_after_abort_step_waits_until_its_flows_version_is_deployed(is_decided: bool) -> None:
     async def locks_only(tx, order) -> None:
         await add(tx, order.n)
 
@@ -328,7 +326,7 @@ def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: 
     assert (bench.stored().state, bench.stored().resolved) == (TransactionState.ABORTED, [])
 
 
-def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_one() -> None:
+def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_step() -> None:
     async def depends(tx, _) -> None:
         if (await add(tx, name="read")).n > 1:
             await add(tx, name="reserve")

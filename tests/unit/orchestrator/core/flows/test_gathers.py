@@ -87,7 +87,7 @@ def test_a_fallback_runs_while_a_sibling_polls_and_the_replay_agrees() -> None:
 
 
 @pytest.mark.parametrize("has_locks", [False, True])
-def test_a_branch_that_catches_its_refusal_keeps_in_lockstep_with_a_slow_one(has_locks) -> None:
+def test_branches_resume_in_a_fixed_order_even_if_a_refusal_arrives_first(has_locks) -> None:
     async def function(tx, _) -> list[str]:
         order = []
 
@@ -136,7 +136,7 @@ def test_an_exception_group_of_aborts_is_an_abort(error, code) -> None:
 
 
 @pytest.mark.parametrize("first", [ship, take])
-def test_timeouts_that_the_branches_catch_do_not_each_replay_the_flow(first) -> None:
+def test_timeouts_caught_in_branches_do_not_each_cause_a_replay(first) -> None:
     runs = []
 
     async def function(tx, _) -> None:

@@ -49,7 +49,7 @@ def remind(bench: FlowBench) -> None:
     bench.tick(100)
 
 
-def test_a_timely_event_counts_however_late_the_wake_is() -> None:
+def test_an_event_sent_in_time_counts_even_if_the_flow_wakes_late() -> None:
     bench = reminding(0)
     bench.now_ms += DAY_MS
     bench.core.drain_until_ms = bench.now_ms + DAY_MS

@@ -70,7 +70,7 @@ def test_a_long_flow_is_replayed_only_after_a_restart(order) -> None:
     STARTS.clear()
 
 
-def test_flows_beyond_the_cache_are_replayed_and_a_cancel_closes_one(monkeypatch) -> None:
+def test_flows_evicted_from_the_cache_are_replayed_and_can_be_cancelled(monkeypatch) -> None:
     monkeypatch.setattr(resident_flows, "FLOWS_MAX", 1)
     bench = FlowBench(collects)
     for key in "ab":

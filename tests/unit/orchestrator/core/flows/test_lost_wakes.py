@@ -67,7 +67,7 @@ def test_a_flow_that_was_due_at_the_failover_waits_for_an_operator() -> None:
     assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
 
 
-def test_an_event_that_is_sent_again_commits_the_flow_again() -> None:
+def test_resending_an_event_that_a_failover_lost_commits_the_flow() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.signal()
     assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
@@ -87,7 +87,7 @@ def retried_and_asleep_again() -> FlowBench:
     [lambda bench: bench.wait(3 * DAY_MS), lambda bench: bench.signal(-1)],
     ids=["timeout", "refusal"],
 )
-def test_a_retry_that_sleeps_and_then_fails_is_parked_again(wake) -> None:
+def test_a_retried_flow_that_sleeps_and_then_fails_is_parked_again(wake) -> None:
     bench = retried_and_asleep_again()
     wake(bench)
     assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
@@ -95,13 +95,13 @@ def test_a_retry_that_sleeps_and_then_fails_is_parked_again(wake) -> None:
     assert "pay" in bench.steps(Kind.ROLLBACK)
 
 
-def test_a_retry_that_sleeps_commits_without_another_retry() -> None:
+def test_a_retried_flow_that_sleeps_commits_without_a_second_retry() -> None:
     bench = retried_and_asleep_again()
     bench.signal()
     assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay", "ship"], [])
 
 
-def test_an_operator_cancels_a_retry_that_sleeps() -> None:
+def test_an_operator_can_cancel_a_retried_flow_while_it_sleeps() -> None:
     bench = retried_and_asleep_again()
     bench.act(ActKind.CANCEL)
     assert (bench.steps(Kind.ROLLBACK), bench.marks()) == (["pay"], [])

@@ -42,7 +42,7 @@ def paid(step, **options) -> FlowBench:
 
 @pytest.mark.parametrize("options", LIMITS)
 @pytest.mark.parametrize("step", [take, add])
-def test_a_raising_handler_parks_the_flow_without_its_locks_until_it_is_fixed(step, options):
+def test_a_flow_releases_its_locks_and_stays_parked_until_its_handler_is_fixed(step, options):
     bench = paid(step, **options)
     bench.failing = {"bad"}
     bench.signal()
@@ -123,7 +123,7 @@ def test_a_failing_rollback_that_blocks_a_step_parks_the_flow() -> None:
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("options", LIMITS)
 @pytest.mark.parametrize("step", [take, add])
-def test_a_parked_flow_survives_the_outage_in_which_the_fix_is_deployed(step, options, restarts):
+def test_a_parked_flow_survives_the_downtime_while_a_fix_is_deployed(step, options, restarts):
     bench = paid(step, **options)
     bench.failing = {"bad"}
     bench.signal()
@@ -260,7 +260,7 @@ def test_sagas_that_fill_their_wake_quotas_do_not_delay_other_sagas(function) ->
     )
 
 
-def test_the_next_suspect_is_tried_when_the_one_on_trial_moves_to_another_shard() -> None:
+def test_the_next_suspect_is_tried_when_the_current_suspect_moves_to_another_shard() -> None:
     bench = FlowBench(stuck, quarantine_after=1)
     bench.silent = {"take"}
     for key in ("first", "second"):

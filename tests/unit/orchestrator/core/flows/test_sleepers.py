@@ -134,7 +134,7 @@ def test_a_bad_event_gets_its_own_error_and_changes_nothing(
     assert (bench.said(bench.lookup()), bench.stored().flow.events) == (WAITING, [])
 
 
-def test_the_first_event_wins_even_after_the_end_and_after_its_version_is_gone() -> None:
+def test_the_first_event_wins_even_after_the_flow_ended_and_its_version_was_removed() -> None:
     bench = asleep()
     bench.signal(7)
     assert bench.said(bench.signal("7")) == ACCEPTED
@@ -206,7 +206,7 @@ def test_inquiries_about_a_sleeper_keep_its_holds_and_drop_its_locks() -> None:
     assert bench.inquire("late", first_execution(1)) == "ROLLBACK"
 
 
-def test_each_wake_starts_a_deadline_of_a_day_that_recovery_keeps() -> None:
+def test_each_wake_starts_a_one_day_deadline_that_survives_recovery() -> None:
     bench = asleep()
     bench.wait(2 * DAY_MS)
     bench.silent = {"ship"}
@@ -218,7 +218,7 @@ def test_each_wake_starts_a_deadline_of_a_day_that_recovery_keeps() -> None:
     assert bench.stored().decided.code == "E_TIMEOUT"
 
 
-def test_woken_flows_use_a_quarter_of_the_slots_and_cancels_are_exempt() -> None:
+def test_woken_flows_are_limited_to_a_quarter_of_the_slots_unless_cancelled() -> None:
     bench = FlowBench(reviewed, open_max=8)
     bench.silent = {"ship"}
     for key in "abcde":
@@ -233,7 +233,7 @@ def test_woken_flows_use_a_quarter_of_the_slots_and_cancels_are_exempt() -> None
     assert [bench.stored(key).state for key in "abcd"] == [TransactionState.COMMITTED] * 4
 
 
-def test_nothing_wakes_during_a_drain() -> None:
+def test_no_flow_wakes_during_a_drain() -> None:
     bench = asleep()
     bench.core.drain_until_ms = bench.now_ms + 5_000
     assert bench.said(bench.signal()) == ACCEPTED
@@ -243,7 +243,7 @@ def test_nothing_wakes_during_a_drain() -> None:
     assert bench.stored().state is TransactionState.COMMITTED
 
 
-def test_a_fault_after_a_wake_parks_the_flow_with_its_holds_until_a_release_fixes_it() -> None:
+def test_a_flow_that_fails_after_a_wake_is_parked_with_its_holds_until_fixed() -> None:
     bench = asleep(buggy)
     bench.signal(7)
     assert (bench.marks(), bench.steps(ROLLBACK)) == ([("", "E_FLOW_FAILED")], ["add"])
@@ -259,7 +259,7 @@ def test_a_fault_after_a_wake_parks_the_flow_with_its_holds_until_a_release_fixe
     assert (bench.steps(COMMIT), bench.marks()) == (["hold", "ship"], [])
 
 
-def test_a_retry_of_a_parked_flow_uses_a_new_execution_and_a_cancel_ends_it() -> None:
+def test_a_parked_flow_can_be_retried_in_a_new_execution_or_cancelled() -> None:
     bench = asleep(buggy)
     bench.signal()
     bench.act(ActKind.RETRY)
@@ -293,7 +293,7 @@ def test_a_flow_that_falls_asleep_during_its_trial_is_no_longer_a_suspect() -> N
     assert (marks, bench.marks(), bench.said(bench.lookup())) == (["E_SUSPECT", ""], [], WAITING)
 
 
-def test_a_quarantined_flow_that_has_slept_is_parked_and_a_retry_tries_it_again() -> None:
+def test_a_quarantined_flow_that_has_slept_is_parked_until_an_operator_retries() -> None:
     bench = asleep(quarantine_after=1)
     bench.silent = {"ship"}
     bench.signal()
@@ -307,7 +307,7 @@ def test_a_quarantined_flow_that_has_slept_is_parked_and_a_retry_tries_it_again(
     assert bench.stored().state is TransactionState.COMMITTED
 
 
-def test_no_timer_outlives_a_flow_for_long() -> None:
+def test_timers_are_removed_soon_after_their_flow_ends() -> None:
     bench = asleep()
     bench.tick(2_000)
     assert bench.core.next_due_ms is None
