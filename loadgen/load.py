@@ -183,7 +183,8 @@ class LoadSession:
                 self._wait_until_ended(EARLY_END_WAIT_S_MAX, self._began_ms)
             audited, checked = self._check()
         except RaytxError as error:
-            # Only print this error, so that the caller still gets the error that ended the run.
+            # Only print this error, so that the caller still gets the original error that ended the
+            # run.
             say(f"[red]the orders placed so far cannot be checked: {escape(str(error))}[/red]")
             return
         worst = f": {audited.violations:,} violations, worst: {audited.worst_violation}"

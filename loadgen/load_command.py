@@ -265,7 +265,7 @@ class LoadCommand:
         return table
 
     def _write(self, summary: Summary) -> bool:
-        """Write each requested file even if another one fails; return whether all were written."""
+        """Write each requested file even if another file fails; return whether all succeeded."""
         written = True
         for path, write in ((self.save, _save), (self.report, _report)):
             try:

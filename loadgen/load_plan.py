@@ -219,7 +219,7 @@ class LoadPlan:
 
     @property
     def _orders_asked(self) -> int | None:
-        """Return the number of orders; None where a duration or the trace determines it."""
+        """Return the number of orders, or None if a duration or the trace determines the number."""
         open_end = self.is_timed or self.trace is not None
         return ORDERS_DEFAULT if self.orders is None and not open_end else self.orders
 

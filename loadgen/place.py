@@ -62,7 +62,7 @@ def place(
     watch: Watch | None = None,
     progress: Progress | None = None,
 ) -> PlacedOrders:
-    """Place every order, in a closed loop or at the plan's arrivals; see `Loop` and `Times`."""
+    """Place every order, in a closed loop or at the plan's arrival times; see `Loop`."""
     plan, source = prepared.plan, prepared.workload
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)

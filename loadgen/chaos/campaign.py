@@ -109,7 +109,7 @@ class Fault(ABC):
         return False
 
     def heal(self) -> None:  # noqa: B027 - optional
-        """End any fault that is still active. This is also called after a round has raised."""
+        """End any fault that is still active. This is also called if a round raised an error."""
 
     def amend(self, history: History) -> None:  # noqa: B027 - optional
         """Mark the outcomes in `history` that this fault may have lost, before the check."""
@@ -302,7 +302,7 @@ class Campaign:
         return report
 
     def _required_counts(self) -> Iterator[str]:
-        """Yield the checker's counts that must be nonzero for the run to be meaningful."""
+        """Yield the names of the checker's counts that must be nonzero in a meaningful run."""
         load = self._load_options
         # Once a failover has lost commits, earlier snapshot positions refer to a discarded history
         # of the database.

@@ -61,7 +61,10 @@ Query = tuple[str, str, Any]
 
 
 class LoadOptions(msgspec.Struct, kw_only=True):
-    """Options of the load. `orders` is a maximum. Each driver writes one file in `histories`."""
+    """Options of the load.
+
+    `orders` is an upper limit. Each driver process writes one history file in `histories`.
+    """
 
     data: str
     histories: str
@@ -170,7 +173,7 @@ class Probes:
         self._workload, self.taken, self._shards = workload, taken, shards
 
     def take(self, actor: str) -> Work | None:
-        """Return the next order that involves the actor, or None if there are none left."""
+        """Return the next probe order that involves the actor, or None if no such order is left."""
         while self.taken < PROBES:
             self.taken += 1
             work = self._workload.work(self._workload.orders - self.taken)
@@ -188,7 +191,7 @@ def _services_of(saga: str, data: Any) -> Collection[str]:
 
 
 class ChaosClient:
-    """A driver's `Port` that records every request, and repeats or cancels some orders by key."""
+    """A driver's `Port` that records every request, and resubmits or cancels some orders."""
 
     def __init__(self, client: Client, history: HistoryWriter, recoveries: RecoveryTimer) -> None:
         self._client, self._history, self._recoveries = client, history, recoveries

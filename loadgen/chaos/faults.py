@@ -57,7 +57,7 @@ from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 
 def choose_fault(options: ChaosOptions) -> Fault:
-    """Return the run that the options ask for, or raise E_INVALID_INPUT if they conflict."""
+    """Return the kind of run that the options select; raise E_INVALID_INPUT if options conflict."""
     if conflict := _conflict(options):
         raise invalid_input(conflict)
     if options.failovers:

@@ -43,7 +43,7 @@ class Targets:
         return record
 
     def actor(self, name: str) -> ProcessId | None:
-        """Return the newest process of that actor; None if there is none."""
+        """Return the newest process of the named actor, or None if the actor has no process."""
         found = self.living_processes(name)
         return max(found, key=lambda process: process.started) if found else None
 
@@ -97,7 +97,7 @@ class Targets:
         return path.is_file() and f'"event":"{event}"' in path.read_text(errors="replace")
 
     def wait_serving(self, other_than: str, limit_s: float) -> bool:
-        """Wait until a run other than `other_than` is serving, and return whether that happened."""
+        """Wait until a run other than `other_than` is serving; return False on a timeout."""
         end_s = time.monotonic() + limit_s
         while time.monotonic() < end_s:
             record = self.place.running()
@@ -114,7 +114,7 @@ def require_unused(data: Path, user: str) -> None:
 
 
 def send(process: ProcessId, number: signal.Signals) -> bool:
-    """Send a signal to exactly that process; return whether it was alive."""
+    """Send a signal to the process, unless its pid was reused; return whether it was alive."""
     with suppress(ProcessLookupError):
         if is_alive(process):
             os.kill(process.pid, number)

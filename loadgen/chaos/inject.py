@@ -206,7 +206,7 @@ def full_disk(directory: Path) -> Iterator[int]:
 
 @contextmanager
 def small_disk(size_mb: int) -> Iterator[Path]:
-    """Mount a tmpfs of that size while in the context, or raise E_CONFIG."""
+    """Mount a tmpfs of the given size for a `with` block, or raise E_CONFIG."""
     with tempfile.TemporaryDirectory(prefix="raytx-disk-") as where:
         mount = ["mount", "-t", "tmpfs", "-o", f"size={size_mb}m,mode=0700", "tmpfs", where]
         made = subprocess.run(mount, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command

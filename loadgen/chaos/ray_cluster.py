@@ -83,7 +83,9 @@ class RayCluster:
     def start(
         self, ip: str, resources: Sequence[str] = (), command: Sequence[str] = (), **options: object
     ) -> RayNode:
-        """Start a node with the prefix `command` and wait for it, or raise E_UNREACHABLE.
+        """Start a node with the command prefix `command`, and wait until it is ready.
+
+        Raises E_UNREACHABLE if the node does not start.
 
         The `options` are passed to `ray_node.run`.
         """

@@ -151,7 +151,10 @@ class ChaosReport:
         return found
 
     def restarts(self) -> dict[str, list[float]]:
-        """Return the recovery times of larger faults by kind, including driver or node startup."""
+        """Return the recovery times of the larger faults, by kind of fault.
+
+        These times include the startup of the driver or node.
+        """
         by_kind: dict[str, list[float]] = {}
         for fault in self.faults:
             if fault.took_ms is not None and fault.kind in LOSES_DRIVER | OUTSIDE:

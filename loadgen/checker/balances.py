@@ -68,7 +68,7 @@ def transitions_of(service: str, row: LedgerRow) -> Iterator[Transition]:
 
 
 class Totals(msgspec.Struct, gc=False):
-    """The fields of a `Balance` that decisions determine."""
+    """The fields of a `Balance` that follow from the log's decisions alone."""
 
     sold: int = 0
     returned: int = 0

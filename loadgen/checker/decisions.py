@@ -158,7 +158,7 @@ class DecisionCheck:
         self._previous: dict[str, tuple[str, str]] = {}
 
     def row(self, service: str, row: LedgerRow) -> None:
-        """Check one row; the rows of one ledger come in id order."""
+        """Check one row. The rows of each ledger must be passed in id order."""
         for invariant, problem in self._problems(service, row):
             text = f"step {row.step!r} at {service} is {row.state}: {problem}"
             self._report.add(invariant, row.transaction, text)

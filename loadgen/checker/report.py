@@ -12,7 +12,7 @@ from rich.text import Text
 
 
 class Invariant(StrEnum):
-    """The invariants by their letters, the most severe first."""
+    """The invariants, each identified by a letter. The most severe invariant comes first."""
 
     meaning: str
 
@@ -61,7 +61,7 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct):
-    """The violations of one invariant: how many, the first and the worst."""
+    """The violations of one invariant: their number, the first one and the worst one."""
 
     count: int
     first: Violation

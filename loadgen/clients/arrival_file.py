@@ -191,7 +191,7 @@ def _find(table: Table, form: TableFormat) -> _Layout:
 
 
 def _find_header(head: Sequence[TableRow]) -> TableRow | None:
-    """Return the header row above the first values, or None if the first row has values."""
+    """Return the header row above the first values, or None if the table has no header."""
     rows = _below_titles(head[:_HEADER_ROWS_MAX])
     named = list(map(_has_no_value, rows))
     if not named[0]:

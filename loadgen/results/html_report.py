@@ -270,7 +270,7 @@ def _throughput(axes: Axes, result: LoadResult) -> None:
 
 
 def _latency(axes: Axes, result: LoadResult) -> None:
-    """Draw the higher percentile as a wider line underneath, so equal values stay visible."""
+    """Draw the higher percentile as a wider line underneath, so both lines show if they overlap."""
     times = _times(axes, result, "ms")
     drawn: list[float] = []
     for name, width, opacity in (("max", 8.0, 0.3), ("p99", 3.5, 1.0), ("p50", 1.2, 1.0)):

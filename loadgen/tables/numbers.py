@@ -80,7 +80,7 @@ class Numbers:
         return number
 
     def _settle(self, text: str, marks: str) -> None:
-        """Choose the table's most frequent decimal mark, or else this number's own mark."""
+        """Choose the table's most frequent decimal mark or, on a tie, this number's own mark."""
         (most, times), (_, less) = [*self._marks_seen.most_common(2), ("", 0), ("", 0)][:2]
         if times > less:
             self.decimal = most

@@ -356,7 +356,7 @@ def _filled(rows: Iterator[TableRow]) -> list[TableRow]:
 
 
 def _sheets(data: bytes, wanted: str | None) -> list[Table]:
-    """Return the sheets of a workbook (xlsx, xlsb, xls, ods), or the wanted one."""
+    """Return all sheets of a workbook (xlsx, xlsb, xls, ods), or only the requested sheet."""
     # Imported only for workbooks, since most tables are text.
     from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum  # noqa: PLC0415
 

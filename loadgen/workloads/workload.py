@@ -77,7 +77,7 @@ class Feed:
 
 
 class Source(ABC):
-    """A workload of at most `orders` orders, whose ids and keys have the token `run`."""
+    """A workload of at most `orders` orders. Their ids and keys contain the token `run`."""
 
     run: str
     orders: int

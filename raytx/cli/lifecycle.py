@@ -206,7 +206,7 @@ def down(
 
 
 def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> DrainReport | None:
-    """Drain the deployment, or return None if it is not running."""
+    """Drain the deployment; return None if the deployment is not running."""
     record = place.running()
     if record is None:
         return None

@@ -370,7 +370,7 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
 
 
 def _check_input(saga: Saga, data: dict[str, Any]) -> None:
-    """Validate an input as a shard would, but prefer to raise pydantic's own error."""
+    """Validate an input as a shard would, but raise pydantic's own error where possible."""
     try:
         saga.encode_input(data)
     except DefiniteError:
@@ -409,7 +409,7 @@ def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:
 
 
 def _ambiguity(key: str) -> str:
-    """Explain how to fix a key that could be mistaken for another, or return "" if it is fine."""
+    """Return advice for a key that could be mistaken for another key, or "" for any other key."""
     if any(one.isspace() or unicodedata.category(one) == "Cf" for one in (key[0], key[-1])):
         return f"remove the spaces or invisible characters at the ends of {key!r}"
     if not unicodedata.is_normalized("NFC", key):

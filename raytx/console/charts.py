@@ -129,7 +129,7 @@ def _line(points: Iterable[Point], name: str) -> list[tuple[int, float | None]]:
 
 
 class Series(NamedTuple):
-    """A line's (Unix ms, value) points, where None is a gap; `kind` selects its colour."""
+    """A line's (Unix ms, value) points, where None is a gap. `kind` selects the line's colour."""
 
     name: str
     kind: str

@@ -50,7 +50,7 @@ class Deployed(NamedTuple):
 
 
 class Queries:
-    """Reads the log; each method sees a consistent snapshot and redacts summaries."""
+    """Reads the log. Each method sees a consistent snapshot, and redacts the summaries."""
 
     def __init__(self, place: Place, app_path: str) -> None:
         self.place, self._app_path, self._app_run = place, app_path, ""

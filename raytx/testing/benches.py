@@ -94,8 +94,8 @@ class ServiceBench:
         """Commit a prepared operation.
 
         Returns:
-            The `Refused` that an `async def` handler returned, if any. The operation then stays
-            prepared.
+            The `Refused` that an `async def` handler returned, if any. After a refusal, the
+            operation stays prepared.
         """
         return self._finish(transaction, operation, "COMMITTED")
 
@@ -240,7 +240,7 @@ class ServiceBench:
         return None
 
     def _call(self, handler: Any, *arguments: Any) -> Any:
-        """Call a handler. Its writes take effect only after `_keep`."""
+        """Call a handler. The handler's writes take effect only after `_keep`."""
         self._scratch = OperationState(self.state.layer())
         return handler(self._scratch, *arguments)
 

@@ -35,7 +35,7 @@ class PostgresServer:
 
     Attributes:
         directory: the directory that contains the server's socket, log and data.
-        url: the URL of its database.
+        url: the URL of the server's database.
 
     Raises:
         DefiniteError: E_CONFIG if PostgreSQL is not installed, or one of its programs failed.

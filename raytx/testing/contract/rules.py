@@ -291,7 +291,7 @@ def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = N
 
 
 def _after(harness: ContractHarness, earlier: Sample | None) -> ContractHarness | None:
-    """Return a fork in which any earlier request has committed; None if that request is refused."""
+    """Return a fork after committing the earlier request, if given; None if that is refused."""
     fork = harness.fork()
     if earlier is not None:
         if fork.send(PREPARE, _B, earlier).status is not Status.YES:
@@ -384,7 +384,7 @@ def _shown(answer: bytes | DefiniteError) -> str:
 
 
 def _fields(value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield every field of the plain data, at any depth."""
+    """Yield every field of a plain-data value, at any depth."""
     if isinstance(value, dict):
         for name, item in value.items():
             yield str(name), item
@@ -411,7 +411,7 @@ class _Plan:
         return StepMessage(self.end, self.number, self.sample)
 
     def next(self, rng: random.Random) -> StepMessage:
-        """Return a message that may arrive next, possibly a duplicate of an earlier one."""
+        """Return a message that may arrive next, possibly a duplicate of an earlier message."""
         kinds = [self.sample.first]
         if self.end is ROLLBACK:
             # A rollback may overtake its prepare.

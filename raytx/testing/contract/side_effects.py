@@ -166,7 +166,7 @@ class NondeterminismCheck:
                 sys.setprofile(before)
 
     def first_use(self) -> str:
-        """Return the first call recorded since this method was last called, or ""."""
+        """Return the first nondeterministic call since this method was last called, or ""."""
         first, self._first = self._first, ""
         return first
 

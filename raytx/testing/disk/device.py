@@ -89,7 +89,7 @@ class Device:
         return cast("Self", other)
 
     def power_loss(self) -> None:
-        """Kill every process, and lose any part of the unsynced data."""
+        """Kill every process, and lose a random part of the unsynced data."""
         self.crashes["power_loss"] += 1
         self._kill(lambda _: True, other_process=True)
         share = self._random.choice((0.0, 0.25, 0.5, 0.75, 1.0))

@@ -97,7 +97,7 @@ class SimulatedCluster(Network):
         return "\n".join([*self.app_errors(), failure])
 
     def verdict(self, error: ViolationError) -> tuple[str, str]:
-        """Return the broken guarantee and its text, with the app's errors.
+        """Return the broken guarantee and a description that includes the app's errors.
 
         The app's errors come first if a transaction did not end, since they are the likely cause.
         """

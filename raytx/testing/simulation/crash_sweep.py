@@ -508,7 +508,7 @@ def _count(report: SweepReport, kind: str, result: TrialResult) -> bool:
 
 
 def _spread(trials: Sequence[Trial], count_max: int | None) -> Sequence[Trial]:
-    """Return an even sample of at most `count_max` trials."""
+    """Return at most `count_max` trials, picked at even intervals."""
     if count_max is None or len(trials) <= count_max:
         return trials
     return [trials[number * len(trials) // count_max] for number in range(count_max)]

@@ -20,7 +20,7 @@ class Options:
     Attributes:
         shards: the number of shards.
         transactions: the number of transactions that are submitted.
-        spread_ms: the period within which they are submitted.
+        spread_ms: the period within which the transactions are submitted.
         phase_ms: the period during which faults may happen.
         deadline_ms: the deadline of each transaction; 0 uses the saga's own deadline.
         in_doubt_after_ms: how long a service waits before it asks about a prepared step.

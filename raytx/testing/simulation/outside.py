@@ -72,7 +72,7 @@ class ProviderBooks:
 
     @contextmanager
     def opened_for(self, transaction: str, step: str) -> Iterator[None]:
-        """Let `provider_books` return these books while a handler of the step runs."""
+        """Make `provider_books` return these books while one of the step's handlers runs."""
         self._step = transaction, step
         token = _opened.set(self)
         try:
@@ -110,7 +110,8 @@ class Outside:
     """All systems that the services call.
 
     Attributes:
-        effects: the request of the first call for each step, which every retry must repeat.
+        effects: the request of the first call for each step. Every retry must send the same
+            request.
         held: the authorizations that `async def` handlers have made, and whether each one is
             captured. This record assumes that each handler does what its name says.
         books: the real effects of the handlers by service, if a fake provider records them.
@@ -167,7 +168,7 @@ class Outside:
         self._arrives_ms.pop(Effect(service, command.transaction, command.step), None)
 
     def early_voids(self) -> Iterator[str]:
-        """Yield the steps whose prepare could have arrived after their last void."""
+        """Yield the steps whose prepare could have reached the provider after the last void."""
         for effect, voided_ms in self._voided_ms.items():
             early_ms = self._arrives_ms.get(effect, 0) - voided_ms
             if early_ms > 0 and effect not in self._by_hand:
@@ -181,7 +182,7 @@ class Outside:
         self._by_hand.add(Effect(service, command.transaction, command.step))
 
     def called(self, service: str, command: Command) -> str:
-        """Record an external call; return its problem, or ""."""
+        """Record an external call; return a description of any problem with the call, or ""."""
         if command.kind is not Kind.PREPARE:
             # A step after the commit is never undone.
             return ""

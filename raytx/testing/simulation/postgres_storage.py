@@ -159,7 +159,7 @@ class PostgresStores(SqlStores):
         self.schema.connection.driver.rollback()
 
     def at(self, point: Point, name: str) -> None:
-        """Let the process crash, or its write transaction fail, before or after a commit."""
+        """Possibly crash the process or fail its write transaction, before or after a commit."""
         self._world.point(point.value, name)
         if self._has_disk_error(points_per_commit=2):
             self._world.coverage.fire("failed_sync")

@@ -411,7 +411,7 @@ class SimulatedProcess(Process):
         self.loop.cancel_all()
 
     def after(self, delay_ms: int, action: Callable[[], None]) -> None:
-        """Run an action later, if this process is still alive then."""
+        """Schedule an action, which runs only if this process is still alive by then."""
         self.cluster.after(delay_ms, self, action)
 
     def commit_ms(self) -> int:

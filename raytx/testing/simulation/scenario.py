@@ -64,7 +64,7 @@ class Submission:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SentEvent:
-    """An event to send to the flow with a key."""
+    """An event to send, and the key of the flow that receives it."""
 
     key: str
     event: str

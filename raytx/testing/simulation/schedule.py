@@ -120,7 +120,7 @@ class Run:
 
     @property
     def digest(self) -> bytes:
-        """A hash of the trace, which is always the same for the same seed and options."""
+        """A hash of the trace. The same seed and options always give the same hash."""
         # Use marshal version 2, because later versions write object references that could differ
         # between equal traces.
         return hashlib.blake2b(marshal.dumps(self.trace, 2), digest_size=8).digest()
@@ -350,7 +350,7 @@ def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
 
 
 def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
-    """Schedule snapshots and more submits, many of them while a commit is being applied."""
+    """Schedule snapshots and extra submits, many of which occur while a commit is applied."""
     rng, options = cluster.rng, cluster.options
     has_snapshots = bool(options.snapshots and queries_for_snapshots(cluster.app))
     # Start after the input numbers that the first transactions and the calm phase use.
@@ -410,7 +410,7 @@ def _submit(
 
 
 def _driver_dies(cluster: SimulatedCluster, workload: Workload) -> None:
-    """Kill the callers' process. Its replacement retries some of the keys."""
+    """Kill the callers' process. The replacement process retries some of the keys."""
     if not cluster.rng.planned("driver dies"):
         return
     cluster.crash(cluster.client)

@@ -303,7 +303,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             )
 
     def _replied(self, sender: _Sender, reply: Reply) -> bool:
-        """Return whether a reply answers the newest message; other replies may be stale."""
+        """Return whether a reply answers the step's newest message rather than an older one."""
         key = (reply.transaction, reply.step)
         before = sender.unanswered.get((*key, reply.kind))
         if before is None:

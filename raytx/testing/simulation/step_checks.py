@@ -86,7 +86,7 @@ class _WatchedState(State):
         self._prefixes: list[str] = []
 
     def affected_by(self, writes: Writes, batch: ServiceBatch) -> Iterator[str]:
-        """Yield the written keys that were read, or that enter or leave a listed range."""
+        """Yield the written keys that the handler read, or that change a range that it listed."""
         for key, value in writes.items():
             is_listed = key.startswith(tuple(self._prefixes))
             if key in self.reads or (

@@ -197,7 +197,7 @@ def sample_bodies(event: Event[Any]) -> list[bytes]:
 
 
 def _made_up(schema: dict[str, Any], root: dict[str, Any], first: bool) -> Any:  # noqa: FBT001
-    """Return one of two values that are likely to fit a JSON schema."""
+    """Generate a value that is likely to fit a JSON schema, in one of two variants."""
     if "$ref" in schema:
         return _made_up(root["$defs"][schema["$ref"].rpartition("/")[2]], root, first)
     if choices := schema.get("examples") or schema.get("enum"):
