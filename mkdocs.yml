@@ -54,7 +54,7 @@ plugins:
             filters:
               - "!^_"
               # Members that only raytx itself calls
-              - "!^(act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build|pack|flow_control)$"
+              - "!^(act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build|pack|flow_control|service_limits)$"
               - "!^(validate_input|encode_input|decode_input|business_key_of|opening_inputs)$"
               - "!^(delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader)$"
               - "!^(encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable)$"

@@ -260,7 +260,7 @@ class TableFormat:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """One way to read a file: a sheet, or a text with one `separator`.
+    """A table found in a file: a workbook's sheet, or text split at a given `separator`.
 
     `head` has the first non-empty rows. `rows` consumes the file, so call it only once, and on only
     one of the file's tables.

@@ -319,7 +319,7 @@ class _Lists:
             last[writer.name, append.key] = version
 
     def lost_values(self) -> Iterator[Found]:
-        """Yield the committed values that no read shows, although a later read should have."""
+        """Yield the committed values that are missing from reads that began after the commit."""
         last = {
             key: max((reader for reader, _ in reads), key=lambda reader: reader.began)
             for key, reads in self._reads.items()

@@ -258,7 +258,7 @@ def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection
 def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
     """Ask for confirmation, and return the ids of the confirmed transactions.
 
-    Acting on these ids leaves alone any transaction that starts to match the filter later.
+    The action uses these ids and not the filter, so it skips transactions that match only later.
     """
     if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
         raise invalid_input(

@@ -72,7 +72,7 @@ def test_the_first_event_wins_even_after_the_flow_has_ended(log) -> None:
     assert log.says(event(log.begin("a saga"))) == ["REFUSED"]
 
 
-def test_a_late_event_is_stored_only_once_the_flow_waits_for_it_again(log) -> None:
+def test_a_late_event_is_not_stored_until_the_flow_waits_for_it_again(log) -> None:
     txn = log.flow()
     late = replace(event(txn), at_ms=NOW + 6)
     log.append(wait(txn, 0, NOW + 5))

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-# At most this many failures in the catalogue may be excused from occurring, each with a reason.
+# The tests must produce every failure, except for at most this many that state a reason.
 REASONS_MAX = 5
 
 

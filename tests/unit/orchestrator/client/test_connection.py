@@ -213,7 +213,7 @@ def test_submits_that_wait_for_capacity_are_each_placed_exactly_once(talk, shard
     assert connection.waiting == 0
 
 
-def test_a_submit_whose_wait_times_out_fails_without_beginning(talk) -> None:
+def test_no_transaction_begins_if_the_wait_for_capacity_times_out(talk) -> None:
     shard = Shard(full())
     connection = talk(shard)
     handles = [patient(connection, f"k{number}", 20) for number in range(3)]

@@ -108,7 +108,7 @@ def test_a_rollback_that_was_parked_before_a_restart_is_not_awaited() -> None:
 
 @pytest.mark.parametrize("decision", list(Decision))
 @pytest.mark.parametrize("is_resolved", [False, True])
-def test_an_ended_transaction_is_applied_unless_a_resolved_step_awaits_its_ledger(
+def test_an_ended_transaction_counts_as_applied_once_all_ledgers_agree(
     decision: Decision, is_resolved: bool
 ) -> None:
     bench = CoreBench(ORDER)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unit.orchestrator.core.coordinator_bench import CoreBench, answers
 
 
-def test_without_a_database_a_new_key_must_retry_but_an_open_key_is_accepted() -> None:
+def test_during_an_outage_only_submits_of_open_transactions_are_accepted() -> None:
     bench = CoreBench()
     bench.submit(1, "open")
     bench.core.log_waits_for = "the database"
