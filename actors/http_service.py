@@ -102,7 +102,7 @@ class HttpService(Service):
             raise _argument_error(
                 name,
                 "operations",
-                f"and after_commit both contain {min(both)!r}: list it in only one of them",
+                f"and `after_commit` both contain {min(both)!r}: list it in only one of them",
             )
         if not prepared and not performed:
             raise _argument_error(name, "operations", "must name at least one operation")
@@ -246,7 +246,7 @@ class _Participant:
         if self._signer is not None:
             return (
                 f"{answered}: check that both sides have the same secret ({self._variable}) and "
-                "that their clocks agree"
+                "that the clocks of both sides agree"
             )
         return f"{answered}: the requests are not signed: set {self._variable}"
 
@@ -339,5 +339,5 @@ def _to_json(model: BaseModel | None) -> Any:
 
 def _argument_error(service: str, argument: str, problem: str) -> DefiniteError:
     return DefiniteError(
-        ErrorCode.SERVICE_DEFINITION, f"HttpService {service!r}: {argument} {problem}"
+        ErrorCode.SERVICE_DEFINITION, f"HttpService {service!r}: `{argument}` {problem}"
     )

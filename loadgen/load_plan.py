@@ -121,8 +121,8 @@ class LoadPlan:
             yield f"--stock-share must be above 0, got {share}"
         if share is not None and ":" in self.workload:
             yield (
-                "--stock-share does not apply to your own saga: its app's `opening` loads the "
-                "seed data"
+                "--stock-share does not apply to your own saga: the seed data comes from the "
+                "app's `opening`"
             )
         if share is not None and self.workload == APPEND:
             yield "--stock-share does not apply to append, which has no stock"
@@ -149,7 +149,7 @@ class LoadPlan:
             yield f"--duration must be above 0 and at most {limit}; got {self.duration_s}"
 
     def _conflicts(self) -> Iterator[str]:
-        remedy = f"--processes {self.processes}: raise it or lower --processes"
+        remedy = f"--processes {self.processes}: raise that number, or lower --processes"
         if self.orders is not None and self.orders < self.processes:
             yield f"--orders: {self.orders} is too few for {remedy}"
         if self.arrivals is None and self.concurrency < self.processes:
@@ -355,8 +355,8 @@ def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
     if len(names) != 1:
         examples = ", ".join(names) or "no saga"
         raise config_error(
-            f"--workload: {workload} is an app with examples for {examples}: "
-            "name one as MODULE:SAGA"
+            f"--workload: {workload} is an app, not a saga. It has examples for {examples}: name "
+            "a single saga as MODULE:SAGA"
         )
     return app, path, names[0]
 

@@ -51,11 +51,11 @@ class RetryPolicy:
             value = getattr(self, name)
             if type(value) is not int or value < 1:
                 raise ValueError(
-                    f"{name} must be a whole number of milliseconds, at least 1; got {value!r}"
+                    f"`{name}` must be a whole number of milliseconds, at least 1; got {value!r}"
                 )
         if type(self.attempts_max) is not int or self.attempts_max < 0:
             raise ValueError(
-                f"attempts_max must be 0 (no limit) or more; got {self.attempts_max!r}"
+                f"`attempts_max` must be 0 (no limit) or more; got {self.attempts_max!r}"
             )
 
     def delay_ms(self, attempt: int, salt: str) -> int:

@@ -218,9 +218,10 @@ class BatchRunner:
         if held:
             raise DefiniteError(
                 ErrorCode.SERVICE_DEFINITION,
-                f"service {self._service!r} is now a {now}, but step {held[0][1]!r} of transaction "
-                f"{held[0][0]} is still open from when it was a {was}: deploy it as a {was} "
-                "again, pause it, let its open steps end, and then change its kind",
+                f"service {self._service!r} is now a {now}, but step {held[0][1]!r} of "
+                f"transaction {held[0][0]} is still open from when it was a {was}: deploy the "
+                f"service as a {was} again, pause it, wait until its open steps have ended, and "
+                f"then make it a {now}",
             )
 
     def reload_epochs(self) -> None:

@@ -109,7 +109,7 @@ class NotYet(NoResult):
 
     def __post_init__(self) -> None:
         if type(self.retry_after_ms) is not int or self.retry_after_ms < 0:
-            raise ValueError("retry_after_ms must be a whole number of ms, at least 0")
+            raise ValueError("`retry_after_ms` must be a whole number of ms, at least 0")
         object.__setattr__(self, "retry_after_ms", min(self.retry_after_ms, RETRY_AFTER_MS_MAX))
         object.__setattr__(self, "reason", clipped(escape_control_characters(self.reason)))
 
@@ -299,7 +299,7 @@ def bind_operations(service: object) -> dict[str, Operation]:
     cls = type(service)
     bound = {name: _bind(service, name, part) for name, part in operation_names(cls).items()}
     if not bound and getattr(cls, "is_serializable", False) is True:
-        problem = f"is missing, so it has no operation: {_write('transact_x')}"
+        problem = f"is missing, so the service has no operation: {_write('transact_x')}"
         raise definition_error(cls, "transact_x", problem)
     return bound
 
@@ -361,8 +361,8 @@ def _locking_operation_names(cls: type, others: Mapping[str, set[str]]) -> list[
             cls,
             f"{_first_part(parts)}_{name}",
             "is not allowed in a SerializableService, where every write takes a lock: "
-            f"{_write(f'transact_{name}')}, or move it to a Service; "
-            "rename it if it is not a handler",
+            f"{_write(f'transact_{name}')}, or move the method to a Service. If the method is not "
+            "a handler, rename it",
         )
     names = names_after(cls, "transact_")
     for name in names:
@@ -675,7 +675,7 @@ def _check_arguments(cls: type, method: str, name: str, function: Any, arguments
         signature_of(function, follow_wrapped=False).bind(*[None] * (arguments + 1))
     except TypeError as error:
         raise definition_error(
-            cls, method, f"has a decorator that does not take its arguments: {error}"
+            cls, method, f"has a decorator that does not accept the method's arguments: {error}"
         ) from None
 
 

@@ -424,9 +424,9 @@ def check_size(lock: LockRow) -> None:
     largest = max(parts, key=parts.__getitem__)
     raise RefusedRequest(
         ErrorCode.TOO_LARGE,
-        f"transact_{row.operation} needs {size} bytes until its commit, but the limit is "
-        f"{LOCK_ROW_BYTES_MAX}; {parts[largest]} are for {largest}: store less, or split the work "
-        "into several steps",
+        f"transact_{row.operation} needs {size} bytes of storage until its commit, but the limit "
+        f"is {LOCK_ROW_BYTES_MAX}. Of these, {parts[largest]} bytes are for {largest}: store "
+        "less, or split the work into several steps",
     )
 
 

@@ -65,7 +65,9 @@ class State(MutableMapping[str, Any]):
         if after is not None:
             after = _checked_bound("after", after)
         if limit is not None and (type(limit) is not int or limit < 0):
-            raise ValueError(f"state.scan: limit must be a whole number, at least 0; got {limit!r}")
+            raise ValueError(
+                f"state.scan: `limit` must be a whole number, at least 0; got {limit!r}"
+            )
         most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
         return islice(self._scan(prefix, after, most), most)
 
@@ -81,9 +83,11 @@ class State(MutableMapping[str, Any]):
 
 def _checked_bound(name: str, text: object) -> str:
     if not isinstance(text, str):
-        raise TypeError(f"state.scan: {name} must be text; got {text!r}: write str({name})")
+        raise TypeError(f"state.scan: `{name}` must be text; got {text!r}: write str({name})")
     if not (text.isascii() or is_encodable(text)):
-        raise ValueError(f"state.scan: {name} contains an unpaired surrogate character: remove it")
+        raise ValueError(
+            f"state.scan: `{name}` contains an unpaired surrogate character: remove it"
+        )
     return str.__str__(text)
 
 
@@ -282,8 +286,8 @@ class QueryState(State):
 
 def _refuse_write(key: object) -> NoReturn:
     raise TypeError(
-        f"state[{key!r}]: a query only reads the state: write in prepare, commit, rollback, "
-        "perform or transact"
+        f"state[{key!r}]: a query only reads the state: move the write to a prepare, commit, "
+        "rollback, perform or transact handler"
     )
 
 

@@ -246,7 +246,10 @@ class View:
                 continue
             mark = mark_of(command)
             if why := quarantine.refusal(mark):
-                problem = f"a snapshot has to finish an open step of {row.transaction}, but {why}"
+                problem = (
+                    f"a snapshot has to commit or roll back an open step of {row.transaction}, "
+                    f"but {why}"
+                )
                 raise DefiniteError(ErrorCode.QUARANTINED, problem)
             new_context().run(quarantine.run, Lane.BATCHES, mark, self._finish, command, row)
             self.finished.append(mark)
@@ -268,8 +271,8 @@ class View:
             if not is_app_error(error):
                 raise
             what = (
-                f"{command.kind.name.lower()}_{row.operation} failed on the open step {row.step!r} "
-                f"of {row.transaction}, which a snapshot has to finish"
+                f"{command.kind.name.lower()}_{row.operation} failed on the open step "
+                f"{row.step!r} of {row.transaction}, which a snapshot has to commit or roll back"
             )
             raise failed_read(what, error) from None
         state.merge()
@@ -277,5 +280,6 @@ class View:
 
 def _expired(service: str) -> DefiniteError:
     return DefiniteError(
-        ErrorCode.EXPIRED, f"service {service!r} no longer has the state at this position"
+        ErrorCode.EXPIRED,
+        f"service {service!r} no longer has the state at the snapshot's log position",
     )

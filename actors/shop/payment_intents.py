@@ -96,8 +96,8 @@ class PaymentIntents:
         # secret key.
         if not is_private or "@" in parts.netloc:
             raise config_error(
-                f"{URL_VARIABLE} must begin with https:// and a host, without a password; "
-                "http:// is for a provider on this machine"
+                f"{URL_VARIABLE} must begin with https:// and a host, without a password; http:// "
+                "is allowed only for a provider on this machine"
             )
         configured_proxy()
         key = self._secret_key.get_secret_value()

@@ -252,7 +252,7 @@ def refuse_file_faults(named: Collection[FaultKind]) -> None:
     if found := sorted((DISK_KINDS | {FaultKind.FULL_DISK}).intersection(named)):
         raise invalid_input(
             f"faults: {', '.join(found)} need database files, but --data names PostgreSQL: drop "
-            "them, or name a directory"
+            "these faults, or give --data a directory"
         )
 
 

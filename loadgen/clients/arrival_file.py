@@ -185,7 +185,7 @@ def _find(table: Table, form: TableFormat) -> _Layout:
     if len(body[0].cells) > len(names) and not has_width(body[0].cells, len(names)):
         raise _UnfitError(
             f"row {body[0].line}: it has {len(body[0].cells)} cells, but the header has "
-            f"{len(names)}: if there are commas in its numbers, separate the cells with semicolons"
+            f"{len(names)}: if the numbers contain commas, separate the cells with semicolons"
         )
     return _choose_columns(table, header.line, names, body, form)
 

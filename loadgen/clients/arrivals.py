@@ -34,9 +34,9 @@ class Arrivals:
     def __post_init__(self) -> None:
         if not (0 < self.rate_per_s <= RATE_MAX and 0 < self.duration_s <= SECONDS_MAX):
             raise invalid_input(
-                f"--rate must be above 0 and at most {RATE_MAX:,} a second, and --duration with "
-                f"--warm-up above 0 and at most {SECONDS_MAX:,} s; got {self.rate_per_s} and "
-                f"{self.duration_s}"
+                f"--rate must be above 0 and at most {RATE_MAX:,} a second, and --duration plus "
+                f"--warm-up must be above 0 and at most {SECONDS_MAX:,} s; got {self.rate_per_s} "
+                f"and {self.duration_s}"
             )
 
     @property

@@ -86,8 +86,8 @@ def check_library() -> None:
         import matplotlib  # noqa: F401, ICN001, PLC0415 - an extra, and slow to import
     except ImportError:
         raise config_error(
-            "--report needs matplotlib: pip install 'raytx[report]', "
-            "or use --save and make the report later"
+            "--report needs matplotlib: pip install 'raytx[report]', or pass --save now and "
+            "create the report later"
         ) from None
 
 

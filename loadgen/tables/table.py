@@ -230,7 +230,9 @@ def _only_member(file: io.BufferedReader, opened: ExitStack) -> Any:
         file.seek(0)
         return None
     if len(names) != 1:
-        raise TableError(f"it is an archive of {len(names)} files: extract the right one")
+        raise TableError(
+            f"it is an archive of {len(names)} files: extract the file that you want to use"
+        )
     try:
         return archive.open(names[0])
     except (RuntimeError, NotImplementedError) as error:
@@ -309,8 +311,8 @@ def check_text(cell: str) -> str:
         except UnicodeEncodeError:
             shown = cell.encode(errors="surrogateescape").decode(errors="replace")
             raise ValueError(
-                f"{shown[:40]!r} is not UTF-8: "
-                f"name the file's --encoding, such as {ENCODING_EXAMPLES}"
+                f"{shown[:40]!r} is not UTF-8: give the file's encoding with --encoding, such as "
+                f"{ENCODING_EXAMPLES}"
             ) from None
     return cell
 

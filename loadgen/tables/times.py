@@ -201,7 +201,7 @@ def is_clock(text: str) -> bool:
 
 def _not_before(found: array[int], at_ns: int) -> int:
     if found and at_ns < found[-1]:
-        raise ValueError("it is earlier than the time before it")
+        raise ValueError("it is earlier than the previous time")
     return at_ns
 
 

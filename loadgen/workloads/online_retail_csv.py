@@ -221,7 +221,7 @@ def _no_header(nearest: tuple[list[str], TableRow] | None) -> NoReturn:
         )
     raise TableError(
         f"the header (line {row.line}) has no column {missing[0]} among "
-        f"{', '.join(filter(None, row.cells))[:200]}: name the right one with --column "
+        f"{', '.join(filter(None, row.cells))[:200]}: name the column to use with --column "
         f"{missing[0]}=NAME"
     )
 
@@ -399,7 +399,9 @@ class _Cells:
         if number is None or number != number.to_integral_value():
             raise _BadRowError(f"{text[:40]!r} is not a whole number", "Quantity")
         if abs(number) > QUANTITY_MAX:
-            raise _BadRowError(f"{number} is beyond {QUANTITY_MAX}", "Quantity")
+            raise _BadRowError(
+                f"{number} is not between -{QUANTITY_MAX} and {QUANTITY_MAX}", "Quantity"
+            )
         return int(number)
 
     def _pence(self, text: str) -> int:
@@ -411,7 +413,9 @@ class _Cells:
             )
         pence = int((number * 100).to_integral_value(ROUND_HALF_EVEN))
         if abs(pence) > AMOUNT_MINOR_MAX:
-            raise _BadRowError(f"{text[:40]!r} is beyond {AMOUNT_MINOR_MAX} pence", "UnitPrice")
+            raise _BadRowError(
+                f"{text[:40]!r} is too large: the limit is {AMOUNT_MINOR_MAX} pence", "UnitPrice"
+            )
         return pence
 
     def _number(self, column: str, text: str) -> Decimal | None:

@@ -262,8 +262,8 @@ def copy_deployment(
             raise config_error(
                 f"the copy would leave out {' and '.join(left_out)}. If the tables and the ledger "
                 "are from different points in time, steps would be applied or rolled back twice. "
-                "Restore those tables in the database of TO as they were at the last commit of "
-                "FROM, then confirm that with --tables-match"
+                "Restore those tables in the target database (TO) as they were at the last commit "
+                "of the source (FROM), then pass --tables-match to confirm that they match"
             )
         with loaded(source, draft, lambda kind: progress(f"copying {kind}")):
             progress("comparing every row")
@@ -332,8 +332,9 @@ def _audited(place: Place, app: App, which: str) -> AuditReport:
     if report.first_violation is not None:
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,
-            f"the audit of {which} found {report.violations} violations, so nothing was copied; "
-            f"the first is: {report.first_violation.text}; run `raytx audit` to see them all",
+            f"the audit of {which} found {report.violations} violations, so nothing was copied. "
+            f"The first violation is: {report.first_violation.text}. Run `raytx audit` to see "
+            "them all",
         )
     return report
 
@@ -344,8 +345,8 @@ def _compare(source: Place, target: Place) -> None:
             if kind not in copies or digest_of(kind, original) != digest_of(kind, copies[kind]):
                 raise DefiniteError(
                     ErrorCode.STORE_REFUSED,
-                    f"the copy of {kind} differs from the original, so it was removed: make sure "
-                    "that nothing is running at either location, and copy again",
+                    f"the copy of {kind} differs from the original, so the copy was removed: make "
+                    "sure that nothing is running at either location, and copy again",
                 )
 
 

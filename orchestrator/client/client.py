@@ -515,7 +515,8 @@ def connect(
     if module := app_module_being_loaded():
         raise config_error(
             f"{module} calls connect() when it is imported, but every process of the deployment "
-            'imports it for its app: move that call under `if __name__ == "__main__":`'
+            "imports that module to load the app: move the connect() call under "
+            '`if __name__ == "__main__":`'
         )
     directory, (app_path, found) = named_directory(data), named_app(app)
     until_s = time.monotonic() + END_S_MAX
@@ -582,7 +583,8 @@ def _encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
     if not isinstance(event, str) or not NAME.fullmatch(event):
         raise DefiniteError(
             ErrorCode.UNKNOWN_EVENT,
-            f"event: {clipped(repr(event), ECHO_CHARS_MAX)} is not an Event or the name of one",
+            f"event: {clipped(repr(event), ECHO_CHARS_MAX)} is not an Event or the name of an "
+            "event",
         )
     return event, _encoded(f"event {event}", body, EVENT_BYTES_MAX)
 

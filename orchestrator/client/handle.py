@@ -146,7 +146,8 @@ class Outcome(Generic[ValueT]):
         except ValidationError as error:
             raise MissingResultsError(
                 f"transaction {self.transaction} has committed, but its value does not fit this "
-                f"version of the flow ({describe(error)}): `client.lookup` returns it as plain data"
+                f"version of the flow ({describe(error)}): `client.lookup` returns the value as "
+                "plain data"
             ) from None
         return value
 

@@ -58,8 +58,8 @@ def named_directory(data: str | Path) -> Path:
     if directory is None or not directory.is_dir():
         raise DefiniteError(
             ErrorCode.DATA_DIR,
-            f"data directory {path}: a Ray task or actor does not run in its driver's directory: "
-            "pass an absolute path, computed in the driver with "
+            f"data directory {path}: a Ray task or actor does not run in its driver's directory, "
+            "so a relative path does not work: pass an absolute path, computed in the driver with "
             f"str(Path({str(path)!r}).absolute())",
         )
     return directory / path

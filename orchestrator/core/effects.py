@@ -210,7 +210,7 @@ def database_away(number: int, waiting_for: str) -> OutcomeMessage:
         [],
         ErrorCode.UNAVAILABLE,
         f"the transaction log is waiting for {waiting_for}; this submit started nothing, but an "
-        "earlier one with the same key may have",
+        "earlier submit with the same key may have started a transaction",
         retry_after_ms=DATABASE_RETRY_MS,
     )
 

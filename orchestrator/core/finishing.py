@@ -162,8 +162,8 @@ class Finishing:
                     txn,
                     progress,
                     ErrorCode.SERVICE_UNAVAILABLE,
-                    f"this step needs the result of {', '.join(unknown)}, which an operator "
-                    "resolved and whose service has not reported a result",
+                    f"this step needs the result of {', '.join(unknown)}, but an operator "
+                    "resolved that step, and its service has not reported a result",
                 )
 
     def perform(self, txn: Transaction, progress: StepProgress) -> None:

@@ -117,27 +117,27 @@ class Flow(Saga, Generic[InputT, ValueT]):
         for step in self.steps:
             if not step.after_abort:
                 raise self._error(
-                    f"steps takes only steps with after_abort=True: run {step.name!r} with tx.step "
-                    "or tx.after_commit"
+                    f"`steps` may contain only steps with after_abort=True: run {step.name!r} "
+                    "with tx.step or tx.after_commit"
                 )
 
     def _check_run(self) -> None:
         if not inspect.iscoroutinefunction(self.run):
-            raise self._error("run must be an `async def` function of tx and the input")
+            raise self._error("`run` must be an `async def` function that takes `tx` and the input")
         try:
             signature_of(self.run).bind(None, None)
         except TypeError:
             raise self._error(
-                f"run must take tx and the input; it takes {signature_of(self.run)}"
+                f"`run` must take `tx` and the input; it takes {signature_of(self.run)}"
             ) from None
 
     def _index_services(self) -> dict[str, Target]:
         if isinstance(self.services, str) or not isinstance(self.services, Collection):
-            raise self._error("services must be a list: services=[...]")
+            raise self._error("`services` must be a list: write services=[...]")
         targets: dict[str, Target] = {}
         for service in self.services:
             if isinstance(service, type) or not hasattr(service, "bound"):
-                raise self._error(f"services must hold instances of services; got {service!r}")
+                raise self._error(f"`services` must contain service instances; got {service!r}")
             for name, operation in service.bound.items():
                 part = "prepare" if operation.prepares else "perform"
                 part = "transact" if service.is_serializable else part
@@ -152,7 +152,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
         if not isinstance(self.events, Collection) or not all(
             isinstance(event, Event) for event in self.events
         ):
-            raise self._error('events must be a list: events=[Event("name", Model)]')
+            raise self._error('`events` must be a list: write events=[Event("name", Model)]')
         by_name = {event.name: event for event in self.events}
         if len(by_name) < len(self.events):
             raise self._error("two of its events share a name: rename one")
@@ -168,8 +168,8 @@ class Flow(Saga, Generic[InputT, ValueT]):
             return resolved(annotation, function.__globals__, include_extras=True)
         except NameError as error:
             raise self._error(
-                f"the return annotation of run cannot be resolved ({error}): define or import it "
-                "at the top level of the module, above the Flow"
+                f"the return annotation of `run` cannot be resolved ({error}): define or import "
+                "the type at the top level of the module, above the Flow"
             ) from None
 
     def _value_codec(self) -> Codec | None:
@@ -177,7 +177,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
             return None if self.value_type is Any else codec_of(self.value_type)
         except PydanticUserError:
             raise self._error(
-                f"run must return a pydantic model, plain data or None; it is annotated with "
+                "`run` must return a pydantic model, plain data or None; it is annotated with "
                 f"{self.value_type!r}"
             ) from None
 

@@ -172,16 +172,16 @@ class Step:
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
             raise _definition(
-                f"step {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
-                "begin with a letter"
+                f"step {self.name!r}: `name` must be 1 to 64 lower-case letters, digits and _, "
+                "and begin with a letter"
             )
         if not self.operation:
             object.__setattr__(self, "operation", self.name)
         if isinstance(self.after, str):
             raise _definition(
-                f"step {self.name!r}: after must be a list of names: write after=[{self.after!r}]"
+                f"step {self.name!r}: `after` must be a list of names: write after=[{self.after!r}]"
             )
-        _check_function(f"step {self.name!r}: request", self.request, "the Context")
+        _check_function(f"step {self.name!r}: `request`", self.request, "the Context")
         object.__setattr__(self, "is_performed", bool(self.after_commit or self.after_abort))
         object.__setattr__(self, "label", self.name)
         if self.after_commit and self.after_abort:
@@ -191,7 +191,7 @@ class Step:
         if self.is_performed and self.compensation:
             raise _definition(
                 f"step {self.name!r} is {'after_commit' if self.after_commit else 'after_abort'} "
-                "and never undone: remove its compensation"
+                "and is never undone: remove its compensation"
             )
         if self.after_abort and self.after:
             raise _definition(
@@ -286,7 +286,7 @@ class Saga:
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):
             raise _definition(
-                f"saga {self.name!r}: name must be 1 to 64 lower-case letters, digits and _, and "
+                f"saga {self.name!r}: `name` must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"
             )
         self._set(deadline_ms=in_ms(self.deadline_ms))
@@ -483,12 +483,13 @@ def _definition(message: str) -> DefiniteError:
 def _check_numbers(saga: Saga) -> None:
     if type(saga.version) is not int or saga.version < 1:
         raise _definition(
-            f"saga {saga.name!r}: version must be a whole number, at least 1; got {saga.version!r}"
+            f"saga {saga.name!r}: `version` must be a whole number, at least 1; got "
+            f"{saga.version!r}"
         )
     if type(saga.deadline_ms) is not int or not 1 <= saga.deadline_ms <= DEADLINE_MS_MAX:
         raise _definition(
-            f"saga {saga.name!r}: deadline_ms must be a whole number from 1 to {DEADLINE_MS_MAX}, "
-            f"or a timedelta of at most a day; got {saga.deadline_ms!r}"
+            f"saga {saga.name!r}: `deadline_ms` must be a whole number from 1 to "
+            f"{DEADLINE_MS_MAX}, or a timedelta of at most a day; got {saga.deadline_ms!r}"
         )
 
 
@@ -497,19 +498,19 @@ def _check_parts(saga: Saga) -> None:
     if not isinstance(saga.input, type) or not issubclass(saga.input, BaseModel):
         got = getattr(saga.input, "__name__", repr(saga.input))
         raise _definition(
-            f"{where}: input must be a pydantic model, `class ...(BaseModel)`; got {got}"
+            f"{where}: `input` must be a pydantic model, `class ...(BaseModel)`; got {got}"
         )
     if problem := why_unreadable(saga.input):
         raise _definition(f"{where}: its input cannot be stored and read back: {problem}")
     for step in saga.steps:
         if not isinstance(step, Step):
             raise _definition(
-                f"{where}: steps contains a {type(step).__name__}: write Step(name=..., ...)"
+                f"{where}: `steps` contains a {type(step).__name__}: write Step(name=..., ...)"
             )
     if saga.business_key is not None:
-        _check_function(f"{where}: business_key", saga.business_key, "the input")
+        _check_function(f"{where}: `business_key`", saga.business_key, "the input")
     if saga.example is not None:
-        _check_function(f"{where}: example", saga.example, "a number")
+        _check_function(f"{where}: `example`", saga.example, "a number")
 
 
 def _check_function(what: str, function: Any, argument: str) -> None:
@@ -568,13 +569,13 @@ def _check_after(saga: str, step: Step, by_name: Mapping[str, Step]) -> None:
             )
         if by_name[name].after_abort:
             raise _definition(
-                f"saga {saga!r}: step {step.name!r} cannot come after {name!r}, which is "
-                "after_abort"
+                f"saga {saga!r}: step {step.name!r} cannot come after {name!r}, which is an "
+                "after_abort step"
             )
         if by_name[name].after_commit and not step.after_commit:
             raise _definition(
-                f"saga {saga!r}: step {step.name!r} prepares and cannot come after {name!r}, which "
-                "is after_commit"
+                f"saga {saga!r}: step {step.name!r} runs before the decision, so it cannot come "
+                f"after {name!r}, which is an after_commit step"
             )
 
 

@@ -148,10 +148,12 @@ class Event(Generic[BodyT]):
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
             problem = (
-                "name must be 1 to 64 lower-case letters, digits and _, beginning with a letter"
+                "`name` must be 1 to 64 lower-case letters, digits and _, beginning with a letter"
             )
         elif not isinstance(self.model, type) or not issubclass(self.model, BaseModel):
-            problem = f"model must be a pydantic model, `class ...(BaseModel)`; got {self.model!r}"
+            problem = (
+                f"`model` must be a pydantic model, `class ...(BaseModel)`; got {self.model!r}"
+            )
         else:
             problem = why_unreadable(self.model, "its body cannot be stored and read back: ")
         if problem:
@@ -304,8 +306,8 @@ class Asked:
         if not self.is_running:
             self._count_misuse()
             raise FlowError(
-                "this tx has ended or belongs to another flow: pass it as an argument, and do not "
-                "use it in `finally` or keep it in shared state"
+                "this tx has ended or belongs to another flow: pass `tx` as an argument instead "
+                "of keeping it in shared state, and do not use it in a `finally` block"
             )
         return self
 
@@ -360,7 +362,7 @@ class Asked:
             service = getattr(getattr(handler, "__self__", None), "name", None)
             if not isinstance(service, str):
                 self.refuse(
-                    "handler must be a method of a service instance, such as stock.prepare_take, "
+                    "`handler` must be a method of a service instance, such as stock.prepare_take, "
                     f'or "service.operation"; got {getattr(handler, "__qualname__", handler)!r}'
                 )
             key = f"{service}.{handler.__name__}"
@@ -404,12 +406,12 @@ class Asked:
 
     def policy(self, name: str, policy: RetryPolicy) -> RetryPolicy:
         if not isinstance(policy, RetryPolicy):
-            self.refuse(f"{name} must be a RetryPolicy; got {policy!r}")
+            self.refuse(f"`{name}` must be a RetryPolicy; got {policy!r}")
         return policy
 
     def duration_ms(self, timeout: timedelta) -> int:
         if not isinstance(timeout, timedelta) or timeout > FLOW_WAIT_MS_MAX * _MS:
-            self.refuse(f"timeout must be a timedelta of at most 90 days; got {timeout!r}")
+            self.refuse(f"`timeout` must be a timedelta of at most 90 days; got {timeout!r}")
         # Use at least 1 ms, because the time left until a date may be negative.
         return max(timeout // _MS, 1)
 
@@ -450,7 +452,7 @@ class Asked:
 
     def _name(self, name: str) -> str:
         if not isinstance(name, str) or not NAME.fullmatch(name):
-            self.refuse(f"name must be 1 to 64 lower-case letters, digits and _; got {name!r}")
+            self.refuse(f"`name` must be 1 to 64 lower-case letters, digits and _; got {name!r}")
         return str.__str__(name)
 
 
@@ -651,7 +653,7 @@ class Tx:
         asked, site = self._asked.checked(), caller_site()
         if not isinstance(when, datetime) or when.utcoffset() is None:
             asked.refuse(
-                f"when must be a datetime with a time zone, such as tx.now + timedelta(days=1); "
+                "`when` must be a datetime with a time zone, such as tx.now + timedelta(days=1); "
                 f"got {when!r}"
             )
         until_ms = -((_EPOCH - when) // _MS)
@@ -673,7 +675,9 @@ class Tx:
 
     async def _sleep(self, wait: WaitFor) -> None:
         if self._asked.awaiting().gathers:
-            self._asked.refuse("a flow cannot wait inside tx.gather: wait before or after it")
+            self._asked.refuse(
+                "a flow cannot wait inside tx.gather: wait before or after the gather"
+            )
         await Ask([], wait)
 
     async def _run_wait(self, wait: WaitFor, event: Event[BodyT]) -> BodyT:
@@ -751,7 +755,7 @@ def check_item(item: object) -> str:
     if isinstance(item, str) and len(item) <= ITEM_CHARS_MAX and not has_control_characters(item):
         return ""
     return (
-        f"item must be text of at most {ITEM_CHARS_MAX} characters, without control characters; "
+        f"`item` must be text of at most {ITEM_CHARS_MAX} characters, without control characters; "
         f"got {clipped(repr(item), 80)}"
     )
 

@@ -242,12 +242,13 @@ def _attach(place: Place, *, used: bool) -> Deployment:
         raise config_error(
             f"another version of raytx runs on {place.data} (protocol {record.protocol}, this "
             f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
-            "this one (`raytx down`, `raytx up`)"
+            "this version (`raytx down`, `raytx up`)"
         )
     if record.gateway.path and not is_local(record.owner):
         raise config_error(
             f"the deployment on {place.data} runs on {record.host} with a private Ray head: run "
-            "this there, or start it on a cluster (`raytx down`, `raytx up --address auto`)"
+            "this program on that host, or start the deployment on a cluster (`raytx down`, "
+            "`raytx up --address auto`)"
         )
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     add_deployed_code(place, record.app)

@@ -222,10 +222,10 @@ def _check_service_kinds(place: Place, app: App) -> None:
             raise config_error(
                 f"service {name!r} is {'no longer' if is_locking else 'now'} a "
                 f"SerializableService, but step {step!r} of transaction {transaction} is still "
-                f"open there. To change its kind, run the previous code, pause the service (`raytx "
-                f"pause --service {name} --reason upgrade`), and wait until its open steps have "
-                "ended, including those of sleeping flows (`raytx list --state open`). Then deploy "
-                f"again, and resume it (`raytx resume --service {name}`)"
+                "open there. To change the service's kind, run the previous code, pause the "
+                f"service (`raytx pause --service {name} --reason upgrade`), and wait until its "
+                "open steps have ended, including those of sleeping flows (`raytx list --state "
+                f"open`). Then deploy again, and resume it (`raytx resume --service {name}`)"
             )
 
 
@@ -233,7 +233,7 @@ def _refusal(begun: Begun, problem: str, remedy: str = _NEW_VERSION) -> Definite
     kind = _saga_or_flow(is_flow=begun.is_flow)
     return config_error(
         f"the new code would change open transaction {begun.transaction} of {kind} {begun.saga} "
-        f"version {begun.version}: {clipped(problem)}. To deploy it, "
+        f"version {begun.version}: {clipped(problem)}. To deploy the new code, "
         f"{remedy.format(version=begun.version)}; or run the previous code until this {kind}'s "
         f"transactions have finished (`raytx list --state open --saga {begun.saga}`)"
     )

@@ -208,7 +208,7 @@ class Signer:
             self._key = b""
         if len(self._key) < SECRET_BYTES_MIN:
             raise config_error(
-                f"the secret that signs messages must be {SECRET_PREFIX} and at least "
+                f"the secret that signs messages must be {SECRET_PREFIX} followed by at least "
                 f"{SECRET_BYTES_MIN} random bytes in base64: make one with "
                 f'`echo "{SECRET_PREFIX}$(openssl rand -base64 32)"`'
             )

@@ -134,7 +134,7 @@ class App:
             when = "after_commit" if step.after_commit else "after_abort"
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION,
-                f"{where}: {step.service!r} is serializable, so it performs nothing after the "
+                f"{where}: {step.service!r} is serializable, so it cannot run a step after the "
                 f"decision: remove {when}=True, or use a Service with a perform_ method",
             )
         if prepares == step.is_performed:
@@ -160,10 +160,11 @@ class App:
                 name = min(between)
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION,
-                    f"saga {saga.name!r}: step {name!r} at {saga.by_name[name].service!r} is "
+                    f"saga {saga.name!r}: step {name!r} at {saga.by_name[name].service!r} runs "
                     f"between the locking steps {min(plan.locking & saga.ancestors[name])!r} and "
-                    f"{step.name!r}, and a lock conflict cannot undo it: change `after` so that "
-                    "it comes before or after all steps at serializable services",
+                    f"{step.name!r}. A lock conflict restarts the locking steps, but cannot undo "
+                    f"{name!r}. Change the steps' `after` lists so that {name!r} runs either "
+                    "before or after all steps at serializable services",
                 )
 
     def _check_flow(self, flow: Flow) -> None:
@@ -175,7 +176,10 @@ class App:
                 deployed.operations().get(name) != operation.prepares
                 for name, operation in service.bound.items()
             ):
-                problem = "differs from the app's service of that name: pass one object to both"
+                problem = (
+                    "differs from the app's service of that name: pass the same service object to "
+                    "the Flow and the App"
+                )
             else:
                 continue
             raise DefiniteError(
@@ -193,13 +197,14 @@ def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
     """
     if hasattr(members, part) or not isinstance(members, Collection):
         raise DefiniteError(
-            code, f"app: {what} must be a list: {what}=[...]; got a {type(members).__name__}"
+            code,
+            f"app: `{what}` must be a list: write {what}=[...]; got a {type(members).__name__}",
         )
     for member in members:
         if isinstance(member, type):
             name = member.__name__
             raise DefiniteError(
-                code, f"app: {what} has the class {name}, not an instance: write {name}(...)"
+                code, f"app: `{what}` contains the class {name}, not an instance: write {name}(...)"
             )
         if not hasattr(member, part):
             text = (

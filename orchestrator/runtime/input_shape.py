@@ -72,12 +72,14 @@ class FieldCheck:
     def _refusal(self, field: str, *, is_deployed: bool) -> DefiniteError:
         module = self._saga.input.__module__
         where = (
-            f"the deployment but not in this process, which imported {module} before that module "
-            "was edited: restart the program (in a notebook, the kernel) or import the module "
-            "again (importlib.reload)"
+            f"the deployment but not in this process, because this process imported {module} "
+            "before that module was edited: restart the program (in a notebook, the kernel) or "
+            "import the module again (importlib.reload)"
             if is_deployed
-            else f"this process but not in the deployment, which was deployed before {module} was "
-            "edited: run `raytx reload` to deploy the new code"
+            else (
+                "this process but not in the deployment, because the app was deployed before "
+                f"{module} was edited: run `raytx reload` to deploy the new code"
+            )
         )
         return invalid_input(f"{self._saga.name}: {field!r} is a field of the input in {where}")
 

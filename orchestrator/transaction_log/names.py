@@ -80,7 +80,7 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> DefiniteError:
     """The error for an unknown saga or service, with the name that was probably meant."""
     listed = sorted(known)
     return invalid_input(
-        f"{kind}: no {name!r} in this app{did_you_mean(name, listed) or _list(listed)}"
+        f"{kind}: there is no {name!r} in this app{did_you_mean(name, listed) or _list(listed)}"
     )
 
 

@@ -33,13 +33,14 @@ class Difference(NamedTuple):
         where, sent, read = field_name(self.path) or "the value", type(self.sent), type(self.read)
         if sent is not read:
             return (
-                f"{where}: it cannot be read back as it is, because its {sent.__name__} would "
+                f"{where}: it cannot be read back unchanged, because its {sent.__name__} would "
                 f"arrive as {read.__name__}: declare that type in the model, and define it at the "
                 "top level of a module"
             )
         return (
-            f"{where}: it cannot be read back as it is, because validating it again changes it: "
-            "make its validator accept its own result, or add a serializer that undoes the change"
+            f"{where}: it cannot be read back unchanged, because a second validation changes the "
+            "value: make the validator leave an already validated value unchanged, or add a "
+            "serializer that undoes the change"
         )
 
 

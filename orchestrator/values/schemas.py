@@ -88,8 +88,8 @@ def why_unreadable(model: type[BaseModel], lead: str = "") -> str:
         for name, field in cls.model_fields.items():
             if field.exclude and field.is_required():
                 return (
-                    f"{lead}{cls.__name__}.{name} is excluded and required: give it a default, or "
-                    "remove exclude"
+                    f"{lead}{cls.__name__}.{name} is required, but is excluded from "
+                    "serialization: give the field a default, or remove `exclude`"
                 )
             taken = (_aliases(field.validation_alias) & cls.model_fields.keys()) - {name}
             if taken:

@@ -187,8 +187,8 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
     """Return `--working-dir` or "", and raise if the deployment cannot use the directory."""
     if working_dir and not on_cluster:
         raise invalid_input(
-            "--working-dir: only a deployment with --address and a postgresql:// URL uses it; "
-            "omit it, and start the deployment in that folder"
+            "--working-dir: only a deployment with --address and a postgresql:// URL uses this "
+            "option; omit the option, and start the deployment in that folder"
         )
     return str(working_dir or "")
 

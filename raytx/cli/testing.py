@@ -157,7 +157,7 @@ def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:
     if text is None:
         return None
     if on_disk:
-        problem = "--disk runs on SQLite: give only one of the two"
+        problem = "--disk runs on SQLite: give either --disk or --postgres"
     elif not is_url(text):
         problem = "this is not a URL: write postgresql://USER@HOST:PORT/DATABASE"
     elif has_password(text):

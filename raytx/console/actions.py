@@ -194,7 +194,10 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
     transactions = tuple(dict.fromkeys(ids))
     most = 1 if name == "resolve" else TRANSACTIONS_MAX
     if not transactions:
-        raise invalid_input(f"{name}: no transaction was selected, or none in a suitable state")
+        raise invalid_input(
+            f"{name}: no transaction was selected, or none of the selected ones is in a suitable "
+            "state"
+        )
     if len(transactions) > most:
         raise invalid_input(f"{name}: select at most {most} transactions at a time")
     if not all(map(is_id, transactions)):

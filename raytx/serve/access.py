@@ -100,7 +100,9 @@ def _checked_origin(origin: str, *, has_token: bool) -> str:
     elif found := _ORIGIN.fullmatch(origin.lower()):
         return found[1].removesuffix({"http": ":80", "https": ":443"}.get(found[2], ""))
     else:
-        problem = "write scheme and host in ASCII, without a path, such as https://shop.example"
+        problem = (
+            "write the scheme and the host in ASCII, without a path, such as https://shop.example"
+        )
     raise config_error(f"allowed origin {origin!r}: {problem}")
 
 

@@ -140,7 +140,7 @@ class ServiceBench:
 
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         if (transaction, name) in self.rows:
-            raise KeyError(f"{name} of {transaction} has a ledger row already")
+            raise KeyError(f"{name} of {transaction} already has a ledger row")
         operation = self.service.bound[name]
         payload = _encoded(request, operation.request_codec)
         model = _read_request(operation, payload)
@@ -163,7 +163,8 @@ class ServiceBench:
     def _transact(self, operation: Operation, command: Command, request: BaseModel) -> Any:
         if command.kind is not Kind.PREPARE:
             raise KeyError(
-                f"{operation.name} is not a perform operation: use prepare and commit, or done"
+                f"{operation.name} is not a perform operation: use `prepare` and `commit`, or "
+                "`done`"
             )
         transaction, locks, committed = command.transaction, self._locks, self.state.layer()
         own = locks.buffered(transaction, 0) if locks.rows_of(transaction) else {}

@@ -315,8 +315,8 @@ def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
             "SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user"
         ):
             raise config_error(
-                f"--postgres: {server.text}: the role may not create a scratch database: "
-                "give it CREATEDB, or name another server"
+                f"--postgres: {server.text}: the role may not create a scratch database: give the "
+                "role CREATEDB, or name another server"
             )
         # Drop the databases that killed runs have left behind.
         for (abandoned,) in connection.rows(_ABANDONED):

@@ -267,7 +267,7 @@ def test_missing_and_unnecessary_options_are_named(warehouse, admin) -> None:
     admin.execute("CREATE ROLE no_createdb LOGIN")
     try:
         url = warehouse.url.replace("postgres@", "no_createdb@")
-        assert "give it CREATEDB" in error(target, *schema, "--postgres", url)
+        assert "give the role CREATEDB" in error(target, *schema, "--postgres", url)
     finally:
         admin.execute("DROP ROLE no_createdb")
 

@@ -288,9 +288,9 @@ class FlowRun:
             return self._failure(asked.fatal)
         if asked.failed_gather:
             return _fault(
-                "the flow went on after a failed tx.gather that had steps at serializable "
-                "services, but such steps cannot be left out: let the exception abort the flow, "
-                "or catch StepFailed inside the branch",
+                "the flow continued after a tx.gather failed, but that gather had steps at "
+                "serializable services, and a flow cannot commit without those steps: let the "
+                "exception abort the flow, or catch StepFailed inside the branch",
                 asked.failed_gather,
             )
         return self._pass_abandoned() if asked.abandoned or self._is_replaying else None
@@ -376,8 +376,8 @@ class FlowRun:
     def _wait(self, wait: WaitFor, wall_ms: int) -> Next | None:
         if self._locking:
             return _fault(
-                "a flow cannot wait after a step at a serializable service, because it would keep "
-                "the locks: wait first",
+                "a flow cannot wait after a step at a serializable service, because the flow "
+                "would keep its locks during the wait: move the wait before that step",
                 wait.site,
             )
         number = self._position

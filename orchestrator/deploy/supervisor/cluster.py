@@ -450,7 +450,8 @@ def refuse_other_options(
     if other:
         raise config_error(
             f"{', '.join(other)}: the deployment on {place.data} is running with a different "
-            "value: omit the option to add a supervisor, or run `raytx down` first"
+            "value. To add a supervisor to the running deployment, omit the option. To change the "
+            "value, run `raytx down` first"
         )
 
 

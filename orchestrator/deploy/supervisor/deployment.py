@@ -577,9 +577,9 @@ def _import_problem(answer: Any) -> str:
 
 def _fails_in_actor(message: str) -> DefiniteError:
     return config_error(
-        f"{message}. This happens only in an actor. Every actor imports the app, and on a joined "
-        "cluster it does so outside the main thread. Move the failing code into a handler, and "
-        "check the actors' environment"
+        f"{message}. This error occurs only in an actor. Every actor imports the app, and on a "
+        "joined cluster the import runs outside the main thread. Move the failing code into a "
+        "handler, and check the actors' environment"
     )
 
 
@@ -625,7 +625,7 @@ def check_own_address(address: str) -> None:
     except OSError as error:
         raise config_error(
             f"--address: Ray assigns this process to the node {address}, where it cannot listen "
-            f"({error.strerror}): run it on a cluster node, in a container that cannot see the "
+            f"({error.strerror}): run raytx on a cluster node, in a container that cannot see the "
             "processes of other nodes"
         ) from None
 
@@ -644,8 +644,8 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
         # The exception came from the app's own code.
         if error.__cause__ is not None:
             return (
-                f"cannot import the app ({error.message}): install its packages there, and set "
-                "its variables in the environment of `ray start`"
+                f"cannot import the app ({error.message}): install the app's packages on that "
+                "node, and set the app's variables in the environment of `ray start`"
             )
         return (
             f"lacks the app's code ({error.message}): install the app on every node, or give "

@@ -409,7 +409,7 @@ def _refusal(error: grpc.RpcError) -> str:
     if error.code() is grpc.StatusCode.UNAUTHENTICATED:
         return (
             "requires an authentication token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
-            "to the file that contains it (Ray's default is ~/.ray/auth_token)"
+            "to the file that contains the token (Ray's default is ~/.ray/auth_token)"
         )
     return (
         f"does not respond like the head of a cluster ({error.details()}): give the address that "

@@ -126,8 +126,10 @@ def report_loss(
             code=ErrorCode.STORE_REFUSED,
             turns=turns,
             decisions=lost_decisions,
-            message=f"the database has lost the last {turns} commits of {store.kind}: it was "
-            "replaced by a lagging standby or a backup",
+            message=(
+                f"the database has lost the last {turns} commits of {store.kind}: the database "
+                "was replaced by a lagging standby or a backup"
+            ),
         )
 
 

@@ -333,7 +333,10 @@ class PostgresTables(Tables, PostgresSql):
         else:
             enter_history(connection, self._history)
             report_loss(connection, self._store, self._history, self._turn, self._decisions)
-            reason = "the database was restarted or replaced, so a successor must read it again"
+            reason = (
+                "the database was restarted or replaced, so a successor must read the database "
+                "again"
+            )
         self._ended = SupersededError(f"{self.name}: {reason}")
         raise self._ended
 

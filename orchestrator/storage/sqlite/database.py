@@ -312,7 +312,7 @@ class OwnedDatabase:
         except MigrationError as error:
             self.rollback()
             raise incompatible(
-                self.path, f"{error}; nothing was changed: use the program that wrote it"
+                self.path, f"{error}; nothing was changed: use the program that wrote the database"
             ) from error
 
     def _raise_epoch(self, run: str) -> tuple[int, int]:
@@ -455,9 +455,11 @@ def _open_mark(path: Path, files: Files) -> HighWaterMark:
     try:
         return HighWaterMark(mark_path(path), files)
     except FileNotFoundError:
-        raise refused(path, f"its mark {mark_path(path).name} is missing") from None
+        raise refused(path, f"its high-water mark {mark_path(path).name} is missing") from None
     except ValueError as error:
-        raise refused(path, f"its mark {mark_path(path).name} is unreadable: {error}") from error
+        raise refused(
+            path, f"its high-water mark {mark_path(path).name} is unreadable: {error}"
+        ) from error
     except OSError as error:
         raise unusable(mark_path(path), error) from error
 
@@ -500,7 +502,7 @@ def _check(
             raise refused(path, f"it is damaged: its meta value {name!r} cannot be looked up")
     for whose, uuid in (
         ("the deployment's", expected_uuid or found["uuid"]),
-        ("the one that its mark belongs to", mark.uuid),
+        ("the one that its high-water mark belongs to", mark.uuid),
     ):
         if found["uuid"] != uuid:
             raise refused(
@@ -509,8 +511,8 @@ def _check(
     if found["sequence"] < mark.sequence:
         raise refused(
             path,
-            f"it is an older copy: it ends at commit {found['sequence']}, but its mark is at "
-            f"{mark.sequence}",
+            f"it is an older copy: it ends at commit {found['sequence']}, but its high-water mark "
+            f"is at commit {mark.sequence}",
         )
     return str(found["uuid"])
 

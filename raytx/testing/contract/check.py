@@ -260,9 +260,9 @@ def _check_coverage(
         is_covered = operation in recorded.accepted or "yes" in map(_answer_name, found)
         codes = ", ".join(sorted({reply.code for reply in found if reply.code}))
         problem = (
-            f"no sample request was accepted{f' ({codes})' if codes else ''}, so almost "
-            "nothing was checked: give the app an `opening` that makes them possible, or add "
-            "requests or examples that are accepted"
+            f"no sample request was accepted{f' ({codes})' if codes else ''}, so almost nothing "
+            "was checked: give the app an `opening` that creates the data that the requests need, "
+            "or add requests or examples that are accepted"
         )
         if is_covered or not recorded.in_flow or (found and operation in recorded.unconditional):
             verdicts.expect(Rule.COVERED, is_covered, operation, problem)

@@ -50,8 +50,8 @@ _INSTEAD = {
     "a blocking sleep": "write await tx.sleep_until(tx.now + timedelta(...))",
 }
 _SAME_PROCESS = (
-    "it may depend only on its input, tx, and the results of steps and waits: use tx.now for the "
-    "time, and get anything else that varies from a step"
+    "a flow may depend only on its input, `tx`, and the results of steps and waits: use tx.now "
+    "for the time, and get anything else that varies from a step"
 )
 _OTHER_PROCESS = "the order of a set differs between processes: iterate over sorted(...) instead"
 

@@ -219,7 +219,7 @@ async def test_a_service_that_changed_its_kind_refuses_to_serve_while_steps_are_
     rig.service = Stack()
     status = await (await rig.start()).status()
     assert status["state"] == "refused"
-    assert "deploy it as a SerializableService again" in status["detail"]
+    assert "deploy the service as a SerializableService again" in status["detail"]
     rig.service = Vault()
     assert await (await rig.start()).send(commit(1)) == [(1, "ack")]
 

@@ -121,7 +121,7 @@ def refusal(make):
         (
             {"commit_sit": narrow(finish)},
             "commit_sit",
-            "decorator that does not take its arguments",
+            "decorator that does not accept the method's arguments",
         ),
         (
             {"commit_sit": staticmethod(finish)},
@@ -231,7 +231,7 @@ def test_requests_and_inputs_must_be_pydantic_models(kind):
     )
     error = refusal(lambda: Saga(name="sit", input=kind, steps=[step()]))
     assert error.code == ErrorCode.SAGA_DEFINITION
-    assert "input must be a pydantic model, `class ...(BaseModel)`" in error.message
+    assert "`input` must be a pydantic model, `class ...(BaseModel)`" in error.message
 
 
 def step(**more):
@@ -363,10 +363,13 @@ class Builder:
         (lambda: step(request=Seat), "alone; it takes"),
         (lambda: step(after="stand"), "write after=['stand']"),
         (lambda: saga(steps=[Step]), "write Step(name=..."),
-        (lambda: saga(business_key=async_request), "business_key is `async def`"),
-        (lambda: saga(business_key="row"), "business_key must be a function of the input"),
-        (lambda: saga(example={"row": 1}), "example must be a function of a number"),
-        (lambda: saga(example=lambda: {"row": 1}), "example must be a function of a number alone"),
+        (lambda: saga(business_key=async_request), "`business_key` is `async def`"),
+        (lambda: saga(business_key="row"), "`business_key` must be a function of the input"),
+        (lambda: saga(example={"row": 1}), "`example` must be a function of a number"),
+        (
+            lambda: saga(example=lambda: {"row": 1}),
+            "`example` must be a function of a number alone",
+        ),
     ],
 )
 def test_a_saga_that_could_not_run_is_refused(make, remedy):
@@ -405,8 +408,8 @@ class Rows(RootModel[list[Hidden]]):
 @pytest.mark.parametrize(
     ("model", "told"),
     [
-        (Hidden, "Hidden.row is excluded and required"),
-        (Rows, "Hidden.row is excluded"),
+        (Hidden, "Hidden.row is required, but is excluded"),
+        (Rows, "Hidden.row is required, but is excluded"),
         (Swapped, "Swapped.row has the alias 'seat'"),
     ],
 )

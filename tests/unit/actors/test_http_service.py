@@ -259,7 +259,9 @@ async def test_requests_are_signed_and_the_secret_is_never_shown(
         for service in (award(server.url), award(server.url, secret=SECRET)):
             await ask(service, Kind.PREPARE)
         server.answers[:] = [answer(401)]
-        with pytest.raises(IndefiniteError, match=r"the same secret .* clocks agree") as raised:
+        with pytest.raises(
+            IndefiniteError, match=r"the same secret .* clocks of both sides agree"
+        ) as raised:
             await ask(service, Kind.PREPARE)
     for one in server.requests:
         assert one.headers["webhook-id"] == one.headers["idempotency-key"]
@@ -270,24 +272,24 @@ async def test_requests_are_signed_and_the_secret_is_never_shown(
 @pytest.mark.parametrize(
     ("url", "options", "problem"),
     [
-        ("ftp://127.0.0.1/", {}, "url must begin with https:// or http:// and a host"),
-        ("127.0.0.1:80", {}, "url must begin"),
-        ("http:///award", {}, "url must begin"),
-        ("http://127.0.0.1:99999/", {}, "url must begin"),
-        ("http://127.0.0.1/a b", {}, "url must begin"),
-        (None, {}, "url must begin"),
-        ("https://ann:hunter2@127.0.0.1:x/", {}, "url must begin"),
+        ("ftp://127.0.0.1/", {}, "`url` must begin with https:// or http:// and a host"),
+        ("127.0.0.1:80", {}, "`url` must begin"),
+        ("http:///award", {}, "`url` must begin"),
+        ("http://127.0.0.1:99999/", {}, "`url` must begin"),
+        ("http://127.0.0.1/a b", {}, "`url` must begin"),
+        (None, {}, "`url` must begin"),
+        ("https://ann:hunter2@127.0.0.1:x/", {}, "`url` must begin"),
         (URL, {"call_ms_max": 0}, "call_ms_max must be a whole number of ms"),
-        (URL, {"operations": []}, "operations must name at least one"),
+        (URL, {"operations": []}, "`operations` must name at least one"),
         (URL, {"operations": "award"}, r"write \['award'\]"),
         (
             URL,
             {"operations": ["Award"]},
-            "operations contains the invalid name 'Award': use at most 64",
+            "`operations` contains the invalid name 'Award': use at most 64",
         ),
         (URL, {"operations": {"award": Award}}, r"two pydantic models for 'award': \(request, res"),
         (URL, {"operations": {"award": (Award, dict)}}, "two pydantic models for 'award'"),
-        (URL, {"after_commit": ["award"]}, "operations and after_commit both contain 'award'"),
+        (URL, {"after_commit": ["award"]}, "`operations` and `after_commit` both contain 'award'"),
     ],
 )
 def test_a_wrong_argument_is_refused_when_the_service_is_made(

@@ -95,11 +95,11 @@ def test_every_state_iterates_in_key_order(states) -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        ({"prefix": 4}, r"prefix must be text; got 4: write str\(prefix\)"),
-        ({"after": b"a"}, "after must be text"),
-        ({"after": "\ud800"}, "after contains an unpaired surrogate"),
-        ({"limit": -1}, "limit must be a whole number"),
-        ({"limit": 2.0}, "limit must be a whole number"),
+        ({"prefix": 4}, r"`prefix` must be text; got 4: write str\(prefix\)"),
+        ({"after": b"a"}, "`after` must be text"),
+        ({"after": "\ud800"}, "`after` contains an unpaired surrogate"),
+        ({"limit": -1}, "`limit` must be a whole number"),
+        ({"limit": 2.0}, "`limit` must be a whole number"),
     ],
 )
 def test_an_invalid_argument_is_named_in_the_error(states, arguments, problem) -> None:

@@ -367,7 +367,11 @@ LOST = [
     (Growing, Growing(price=100), "price"),
     (Pair, changed(Pair(low=1, high=2), low=3), "low is above high"),
     (Line, changed(Line(sku="a"), sku=5), "sku: Input should be a valid string"),
-    (Hidden, Hidden(row=1), "Hidden.row is excluded and required: give it a default"),
+    (
+        Hidden,
+        Hidden(row=1),
+        "Hidden.row is required, but is excluded from serialization: give the field a default",
+    ),
     (Swapped, Swapped(seat=1, chair=2), "row"),
     (Line, Line.model_construct(), "sku: Field required"),
     (Line, changed(Line(sku="a"), sku=object()), "object is not plain data"),
@@ -506,7 +510,7 @@ def test_the_contract_check_finds_an_input_that_changes_on_every_validation():
         example=lambda number: {"price": number},
         steps=[Step(name="make", service="desk", request=lambda _: {}, compensation="stop")],
     )
-    with pytest.raises(DefiniteError, match=r"grow: price: it cannot be read back as it is"):
+    with pytest.raises(DefiniteError, match=r"grow: price: it cannot be read back unchanged"):
         check_app(App([service], [saga]))
 
 

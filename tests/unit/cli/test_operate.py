@@ -226,7 +226,10 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
             lambda operator: operator.pause(who="ann", reason="why"),
             "specify either a saga or a service",
         ),
-        (lambda operator: operator.pause(saga="zoo", who="ann", reason="why"), "saga: no 'zoo'"),
+        (
+            lambda operator: operator.pause(saga="zoo", who="ann", reason="why"),
+            "saga: there is no 'zoo'",
+        ),
         (
             lambda operator: operator.pause(service="payment", who="ann", reason=""),
             "reason: a pause needs",
@@ -295,16 +298,16 @@ def test_pause_and_resume_affect_only_the_named_saga_or_service(
 @pytest.mark.parametrize(
     ("action", "typed", "said"),
     [
-        ("resume", {"service": "shipments"}, "service: no 'shipments' in this app"),
+        ("resume", {"service": "shipments"}, "service: there is no 'shipments' in this app"),
         ("resume", {"service": "PAYMENT"}, "did you mean payment?"),
         ("resume", {"saga": "Gift_Wrap"}, "did you mean gift_wrap?"),
         ("pause", {"service": "Shipping"}, "did you mean shipping?"),
         ("resume", {"service": "faxes"}, "did you mean fax?"),
         ("resume", {"saga": "book_trip"}, "there are gift_wrap, open_books"),
-        ("resume", {"saga": "payment"}, "saga: no 'payment'"),
-        ("resume", {"service": ""}, "service: no ''"),
-        ("pause", {"saga": ""}, "saga: no ''"),
-        ("pause", {"saga": "gift_wrap"}, "saga: no 'gift_wrap'"),
+        ("resume", {"saga": "payment"}, "saga: there is no 'payment'"),
+        ("resume", {"service": ""}, "service: there is no ''"),
+        ("pause", {"saga": ""}, "saga: there is no ''"),
+        ("pause", {"saga": "gift_wrap"}, "saga: there is no 'gift_wrap'"),
     ],
 )
 def test_pausing_or_resuming_an_unknown_name_changes_nothing(

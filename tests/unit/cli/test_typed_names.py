@@ -151,7 +151,9 @@ def test_names_are_found_in_any_letter_case(
 def test_unknown_names_are_refused_with_suggestions(
     log: LogReader, typed: dict[str, str], told: str
 ) -> None:
-    with pytest.raises(DefiniteError, match=r"E_INVALID_INPUT: (saga|service): no ") as caught:
+    with pytest.raises(
+        DefiniteError, match=r"E_INVALID_INPUT: (saga|service): there is no "
+    ) as caught:
         correct_names(TransactionQuery(**typed), log, lambda: names_of(shop))
     assert told in caught.value.message
 
@@ -248,7 +250,7 @@ def test_simulated_failures_of_an_unknown_service_are_refused_before_the_start(
     faults = {name: {"decline": 0.5} for name in services}
     # The path is a file instead of a directory, so no deployment can start.
     (tmp_path / "file").touch()
-    with pytest.raises(DefiniteError, match="E_CONFIG: faults: service: no ") as caught:
+    with pytest.raises(DefiniteError, match="E_CONFIG: faults: service: there is no ") as caught:
         start_deployment(tmp_path / "file", APP, parse_settings([], {}, faults=faults))
     assert told in caught.value.message
 

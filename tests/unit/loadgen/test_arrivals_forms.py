@@ -227,7 +227,7 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
         ),
         (
             "second,requests\n0,5,19\n60,5,20\n",
-            "row 2: it has 3 cells, but the header has 2: if there are commas",
+            "row 2: it has 3 cells, but the header has 2: if the numbers contain",
             None,
             None,
         ),

@@ -167,7 +167,7 @@ def test_an_example_that_raises_later_is_identified_by_its_number():
     [
         ("", "examples for no saga"),
         ("replace(transfer, example=id)", None),
-        ("transfer, transfer_back", "examples for transfer, transfer_back: name one"),
+        ("transfer, transfer_back", "examples for transfer, transfer_back: name a single saga"),
     ],
 )
 def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
@@ -185,7 +185,9 @@ def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
     if message is None:
         assert app_for(f"{name}:app", tmp_path, None) == f"{name}:app"
     else:
-        with pytest.raises(DefiniteError, match=f"--workload: {name}:app is an app with {message}"):
+        with pytest.raises(
+            DefiniteError, match=f"--workload: {name}:app is an app, not a saga. It has {message}"
+        ):
             app_for(f"{name}:app", tmp_path, None)
     sys.modules.pop(name)
 

@@ -152,7 +152,7 @@ async def test_other_origins_are_refused(client, allowed, origin):
     ("options", "says"),
     [
         ({"allowed_origins": ["*"]}, "without a token"),
-        ({"allowed_origins": ["shop.example"]}, "write scheme and host"),
+        ({"allowed_origins": ["shop.example"]}, "write the scheme and the host"),
         ({"allowed_origins": [f"{SHOP}/cart"]}, "without a path"),
         ({"path_prefix": "shop"}, "such as /shop"),
         ({"path_prefix": "//other.example"}, "such as /shop"),

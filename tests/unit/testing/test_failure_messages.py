@@ -41,8 +41,8 @@ async def waits_with_a_lock(tx: Tx, parcel: Parcel) -> None:
     [
         (forgets_an_await_after_a_wait, True, "write await"),
         (uses_an_unawaited_event, True, "write await"),
-        (waits_with_a_lock, True, "wait first"),
-        (waits_with_a_lock, False, "wait first"),
+        (waits_with_a_lock, True, "move the wait before that step"),
+        (waits_with_a_lock, False, "move the wait before that step"),
     ],
 )
 def test_a_failed_scenario_reports_the_error_of_its_flow_first(run, is_signalled, advice) -> None:

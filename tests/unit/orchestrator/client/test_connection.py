@@ -280,7 +280,7 @@ def away(submit: SubmitRequest) -> OutcomeMessage:
 
 
 def test_a_submit_that_was_sent_once_is_refused_while_the_database_is_unavailable(talk) -> None:
-    with pytest.raises(RefusedForNowError, match=r"E_UNAVAILABLE.*an earlier one"):
+    with pytest.raises(RefusedForNowError, match=r"E_UNAVAILABLE.*an earlier submit"):
         submit(talk(Shard(away)), "k").outcome(5)
 
 

@@ -146,8 +146,8 @@ def test_pending_queries_are_bounded(
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (("pay", "balance"), "service: no 'pay' in this app; did you mean payment"),
-        ((None, "balance"), "service: no 'None' in this app; there are payment, shipping"),
+        (("pay", "balance"), "service: there is no 'pay' in this app; did you mean payment"),
+        ((None, "balance"), "service: there is no 'None' in this app; there are payment, shipping"),
         (("payment", 7), "name: 7 is not"),
         (("payment", "\ud800"), "is not the name of a query"),
         (("payment", "balance", {"account": object()}), "payment.balance: TypeError"),

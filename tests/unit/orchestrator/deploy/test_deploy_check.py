@@ -135,7 +135,7 @@ HARMFUL = {
     "`after` of step 'review' was ['pay'] and is now []": [('after=["pay"], ', "")],
     "`kind` of step 'pay' was 'def' and is now 'def with ask'": [ASKS],
     "`rollback_order` was 'parallel' and is now 'reversed'": [(".PARALLEL", ".REVERSED")],
-    "no longer has this version. To deploy it, keep version 1 in": [NEW_VERSION],
+    "no longer has this version. To deploy the new code, keep version 1 in": [NEW_VERSION],
     "input cannot be read: room: Field required": [REQUIRED_IN_INPUT],
     "input has the field 'nights', which the new model lacks": [("nights", "days")],
     "request of step 'pay' cannot be read: currency: Field required": [

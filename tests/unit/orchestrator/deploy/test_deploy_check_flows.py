@@ -117,7 +117,7 @@ HARMFUL: dict[str, list[Edit]] = {
     "the flow returned": [(CHARGE, f"{CHARGE}    return\n")],
     "the flow raised ZeroDivisionError": [("50 *", "1 // 0 *")],
     "'review' is not in the flow's events": [("events=[review]", "events=[]")],
-    "no longer has this version. To deploy it, keep version 1 in": [NEW_VERSION],
+    "no longer has this version. To deploy the new code, keep version 1 in": [NEW_VERSION],
     "this version is now a saga": [AS_SAGA],
     "step 'sorry' was removed": [("steps=[sorry]", "steps=[]")],
     "input cannot be read: room: Field required": [REQUIRED_IN_INPUT],

@@ -42,7 +42,7 @@ def test_locking_steps_need_no_compensation_and_may_come_between_compensating_st
         (lambda: app_of(compensating("a", compensation=None)), "'a' has neither a compensation"),
         (
             lambda: app_of(locking("a"), compensating("b", "a"), locking("c", "b")),
-            "'b' at 'stock' is between the locking steps 'a' and 'c'",
+            "'b' at 'stock' runs between the locking steps 'a' and 'c'",
         ),
         (lambda: app_of(locking("a"), locking("b", after_commit=True)), "remove after_commit=True"),
         (lambda: app_of(locking("a"), locking("b", after_abort=True)), "remove after_abort=True"),

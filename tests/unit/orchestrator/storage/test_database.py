@@ -252,7 +252,9 @@ def test_an_older_copy_is_refused(path: Path, tmp_path: Path, occurred) -> None:
     put(database, "ink")
     database.close()
     copy_of(tmp_path / "old.sqlite", path)
-    assert "an older copy: it ends at commit 2, but its mark is at 3" in refusal(path)
+    assert "an older copy: it ends at commit 2, but its high-water mark is at commit 3" in refusal(
+        path
+    )
     occurred("database_lost_or_older")
 
 
@@ -269,7 +271,7 @@ def test_a_high_water_mark_without_a_valid_slot_is_refused(path: Path) -> None:
 def test_a_substituted_database_is_refused(path: Path, tmp_path: Path) -> None:
     create_database(tmp_path / "other.sqlite", SCHEMA, "shop")
     shutil.copy(tmp_path / "other.sqlite", path)
-    assert "from the one that its mark belongs to" in refusal(path)
+    assert "from the one that its high-water mark belongs to" in refusal(path)
 
 
 def test_a_database_is_refused_if_its_uuid_does_not_match_the_deployment(path: Path) -> None:

@@ -225,7 +225,7 @@ def local_model():
 @pytest.mark.parametrize(
     ("value", "told"),
     [
-        (Taxed(price=100), "price: .* make its validator accept its own result"),
+        (Taxed(price=100), "price: .* leave an already validated value unchanged"),
         (Entry(what=Charge(amount=1), details=[range(3)]), "details.0: a range is not plain data"),
         (Invoice(total=1, lines=[{"price": 1}] * 3), "^lines.0.price: "),
         (Vault(code="hidden"), "code: it cannot be read back"),

@@ -172,7 +172,7 @@ async def catches_its_mistake(tx, _) -> None:
         (spins, "was interrupted"),
         (spins_in_a_branch, "was interrupted"),
         (catches_its_closing, "bare `except:`"),
-        (catches_its_mistake, "timeout must be a timedelta"),
+        (catches_its_mistake, "`timeout` must be a timedelta"),
     ],
 )
 def test_a_flow_that_never_yields_is_interrupted_and_fails_alone(function, says: str) -> None:
