@@ -158,9 +158,7 @@ async def test_an_unanswered_prepare_is_retried_or_undone(
     assert {p["status"] for p in shop.provider.payments.values()} == {left}
 
 
-async def test_a_payment_is_never_confirmed_if_the_provider_replays_a_500(
-    shop: Shop,
-) -> None:
+async def test_a_payment_is_never_confirmed_if_the_provider_replays_a_500(shop: Shop) -> None:
     shop.faults = ["500"]
     with pytest.raises(UnknownEffectError, match=r"answered 500$"):
         await shop.rollback(call())
