@@ -755,7 +755,7 @@ def check_item(item: object) -> str:
     if isinstance(item, str) and len(item) <= ITEM_CHARS_MAX and not has_control_characters(item):
         return ""
     return (
-        f"`item` must be text of at most {ITEM_CHARS_MAX} characters, without control characters; "
+        f"item must be text of at most {ITEM_CHARS_MAX} characters, without control characters; "
         f"got {clipped(repr(item), 80)}"
     )
 

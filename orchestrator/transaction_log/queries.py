@@ -172,7 +172,7 @@ NO_BACKLOG = Backlog()
 def find(sql: StoreSnapshot, query: TransactionQuery) -> list[TransactionSummary]:
     """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
     if not 1 <= query.limit <= LIMIT_MAX:
-        raise invalid_input(f"`limit` must be 1 to {LIMIT_MAX}; got {query.limit}")
+        raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {query.limit}")
     terms = _index_terms(query)
     sources = [
         _rows_by_index(sql, query, conditions, terms)
@@ -424,7 +424,5 @@ def _conditions(query: TransactionQuery) -> Conditions:
     if query.state in STATES:
         conditions.append((f"state = {STATES[query.state].value}", []))
     elif query.state and query.state != "open":
-        raise invalid_input(
-            f"`state` must be one of {', '.join(STATES)}, open; got {query.state!r}"
-        )
+        raise invalid_input(f"state must be one of {', '.join(STATES)}, open; got {query.state!r}")
     return conditions

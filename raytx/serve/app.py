@@ -334,7 +334,7 @@ class HttpApi:
             await handle
         except DefiniteError as error:
             if error.code == ErrorCode.INVALID_INPUT and error.message.startswith(
-                ("service: no ", f"service {service!r} has no ")
+                ("service: there is no ", f"service {service!r} has no ")
             ):
                 raise RequestError(HTTPStatus.NOT_FOUND, error.message, code=error.code) from None
             raise misfit(error) from None

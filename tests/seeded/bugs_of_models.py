@@ -226,13 +226,13 @@ BY_TEST: Final = (
     _bug(
         "a timeout closes an event for good",
         "wait_reopens",
-        "test_a_late_event_is_stored_only_once_the_flow_waits_for_it_again",
+        "test_a_late_event_is_not_stored_until_the_flow_waits_for_it_again",
         Edit(f"{_APPEND}:_is_late", "> flow.wait.until_ms", "> flow.wait.until_ms or flow.wakes"),
     ),
     _bug(
         "an event beats a timeout whose wake is late",
         "late_by_clock",
-        "test_a_late_event_is_stored_only_once_the_flow_waits_for_it_again",
+        "test_a_late_event_is_not_stored_until_the_flow_waits_for_it_again",
         Edit(f"{_APPEND}:_is_late", "event.at_ms > flow.wait.until_ms", "False"),
     ),
     _bug(

@@ -218,7 +218,10 @@ def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
         (["simulation.trips:app", "--pairs", "many"], "neither a number nor all"),
         (["simulation.trips:app", "--postgres", ""], "--postgres: this is not a URL"),
         (["simulation.trips:app", "--postgres", "postgresql://a:b@/?host=/none"], "PGPASSWORD"),
-        (["simulation.trips:app", "--postgres", "postgresql://?host=/none", "--disk"], "only one"),
+        (
+            ["simulation.trips:app", "--postgres", "postgresql://?host=/none", "--disk"],
+            "give either",
+        ),
     ],
 )
 def test_usage_errors_are_reported(arguments: list[str], told: str) -> None:

@@ -174,7 +174,7 @@ def test_the_fence_records_higher_epochs_and_refuses_lower_ones():
     assert fence.take_raised() == {}
 
 
-def test_commits_and_rollbacks_go_first_but_each_step_keeps_its_order(occurred):
+def test_commits_and_rollbacks_go_first_but_never_overtake_their_own_prepare(occurred):
     other = make_id(BEGAN_MS, 7, 1, 2)
     arrived = [
         command(P),

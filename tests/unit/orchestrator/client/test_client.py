@@ -63,7 +63,7 @@ def test_a_submit_with_a_wait_is_retried_until_a_full_shard_accepts_it(client_of
     assert [one.key for one in shard.submits] == ["k"] * (refusals + 1)
 
 
-def test_a_submit_with_a_wait_is_sent_when_a_full_client_has_room(client_of) -> None:
+def test_a_waiting_submit_is_sent_once_the_client_has_capacity_again(client_of) -> None:
     shard = Shard(lambda one: None if one.key == "slow" else committed(one))
     client = client_of(shard, waiting_max=1)
     slow = client.submit("open_books", BOOKS, key="slow")

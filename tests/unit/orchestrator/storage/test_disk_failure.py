@@ -190,7 +190,7 @@ def test_readers_wait_for_the_copy_of_a_failed_file_instead_of_writing_to_it() -
     failed_at_commit(disk)
     assert "pen" in items(PATH, disk.files)
     disk.files.rename(PATH.with_name("shop.sqlite-wal"), complete_copy_path(PATH))
-    with pytest.raises(DefiniteError, match="replaced by a copy made after a disk error"):
+    with pytest.raises(DefiniteError, match="replaced by a copy after a disk error"):
         open_reader(PATH, disk.files)
 
 

@@ -101,7 +101,7 @@ async def test_a_job_without_progress_exits_the_process_and_names_its_line() -> 
         await rig.check()
     ((what, stuck_ms, stack),) = rig.ends.reported
     assert (what, stuck_ms) == ("writer", STUCK_MS)
-    assert "test_one_job_without_progress_ends_the_process" in stack
+    assert "test_a_job_without_progress_exits_the_process" in stack
 
 
 async def test_many_jobs_and_idle_time_do_not_trigger_the_watchdog() -> None:

@@ -366,7 +366,7 @@ def calling(call):
         (calling(lambda tx: take(tx, name="A b")), "`name` must be"),
         (calling(lambda tx: tx.gather([take(tx)])), "unpack"),
         (calling(lambda tx: tx.wait(Event("other", Number))), "events=[...]"),
-        (calling(lambda tx: tx.wait(approval, item=7)), "`item` must be text"),
+        (calling(lambda tx: tx.wait(approval, item=7)), "item must be text"),
         (calling(lambda tx: tx.sleep_until(tx.now.replace(tzinfo=None))), "time zone"),
         (calling(lambda tx: tx.sleep_until(datetime(2000, 1, 1, tzinfo=UTC))), "90 days"),
     ],

@@ -120,7 +120,7 @@ def test_a_short_timer_needs_no_poll() -> None:
         ({"event": "aproval"}, "E_UNKNOWN_EVENT", "it has approval"),
         ({"n": "many"}, "E_INVALID_INPUT", "event approval: n"),
         ({"body": b"\xc1"}, "E_INVALID_INPUT", "not msgpack"),
-        ({"item": "a\nb"}, "E_INVALID_INPUT", "`item` must be"),
+        ({"item": "a\nb"}, "E_INVALID_INPUT", "item must be"),
         ({"body": encode_plain("x" * 70_000)}, "E_TOO_LARGE", "the limit is 65536"),
     ],
 )
