@@ -200,7 +200,7 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
         missing = " and ".join(name for name, value in options.items() if value is None)
         refuse_own_tables(
             app.services,
-            f"add {missing}. FILE is the SQL that creates and fills these tables, and the test "
+            f"add {missing}: FILE is the SQL that creates and fills these tables, and the test "
             "runs that SQL in a scratch database on the --postgres server",
         )
     if plan.schema is not None and not any(service.has_own_tables for service in app.services):
