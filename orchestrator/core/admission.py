@@ -11,6 +11,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, has_control_characters
+from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire import trace_context
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.orchestrator.wire.messages import SubmitRequest
@@ -55,8 +56,8 @@ def newest(sagas: Iterable[Saga]) -> dict[str, Saga]:
     return found
 
 
-def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, BaseModel, str]:
-    """Validate a submit, and return its saga, decoded input and business key.
+def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, BaseModel, str, Labels]:
+    """Validate a submit, and return its saga, decoded input, business key and labels.
 
     Raises:
         DefiniteError: E_UNKNOWN_SAGA, E_INVALID_INPUT, E_TOO_LARGE.
@@ -76,7 +77,7 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
         raise
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise invalid_input(f"{saga.name}: validation raised {type(error).__name__}") from None
-    return saga, data, saga.business_key_of(data)
+    return saga, data, saga.business_key_of(data), saga.labels_of(data) if saga.labels else ()
 
 
 def check_key(key: object) -> str | None:

@@ -48,6 +48,7 @@ from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, Servic
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire.ids import input_fingerprint, make_id, partition_of, partition_of_key
 from raytx.orchestrator.wire.messages import (
     ActRequest,
@@ -501,10 +502,10 @@ class Coordinator:
                 service,
             )
         try:
-            saga, data, business_key = admission.check(self._newest, request)
+            saga, data, business_key, labels = admission.check(self._newest, request)
         except DefiniteError as error:
             return rejection(caller, error.code, error.message)
-        txn = self._new_transaction(request, saga, business_key, partition)
+        txn = self._new_transaction(request, saga, business_key, labels, partition)
         txn.input = data
         return txn
 
@@ -543,7 +544,7 @@ class Coordinator:
         )
 
     def _new_transaction(
-        self, request: SubmitRequest, saga: Saga, business_key: str, partition: int
+        self, request: SubmitRequest, saga: Saga, business_key: str, labels: Labels, partition: int
     ) -> Transaction:
         wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
@@ -566,6 +567,7 @@ class Coordinator:
             request.traceparent,
             flow is not None,
             after_abort,
+            labels,
         )
         txn = Transaction(begun, saga, self._open.epochs[partition], flow)
         txn.deadline_ms = self._call.now_ms + duration_ms

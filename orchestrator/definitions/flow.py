@@ -39,8 +39,8 @@ class Flow(Saga, Generic[InputT, ValueT]):
 
     If the function returns, its successful steps commit. If the function raises `Abort`, the steps
     are rolled back. Commits and rollbacks never run the function. A flow also takes the `version`,
-    `deadline_ms`, `business_key`, `rollback_order` and `example` arguments of a `Saga`. The
-    deadline applies until the flow's first wait.
+    `deadline_ms`, `business_key`, `labels`, `rollback_order` and `example` arguments of a `Saga`.
+    The deadline applies until the flow's first wait.
 
     Args:
         name: lower-case letters, digits and _.

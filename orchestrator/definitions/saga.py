@@ -35,6 +35,7 @@ from raytx.orchestrator.user_code import (
 )
 from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
+from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
 from raytx.orchestrator.values.readers import describe, input_reader
 from raytx.orchestrator.values.schemas import why_unreadable
@@ -233,6 +234,9 @@ class Saga:
         deadline_ms: default time allowed for the decision, 1 ms to 24 h; may be a `timedelta`.
         business_key: a function that extracts a string from the input. `raytx list --key` finds the
             transaction by that string.
+        labels: a pure function that returns up to 8 labels for an input, such as
+            `{"customer": order.email}`. A value has at most 256 characters, and None leaves the
+            label out. `Client.transactions` and `raytx forget` find transactions by their labels.
         rollback_order: parallel, or the reverse of the order of the prepares.
         example: a function that returns the nth sample input (from 0), as plain data or the model.
             The samples must all differ, and any data that they need must be seeded by
@@ -255,6 +259,7 @@ class Saga:
     else:
         deadline_ms: int = DEADLINE_MS_DEFAULT
     business_key: Callable[[Any], str] | None = None
+    labels: Callable[[Any], Mapping[str, LabelValue | None]] | None = None
     rollback_order: RollbackOrder = RollbackOrder.PARALLEL
     example: Callable[[int], Any] | None = None
     # Whether the model allows inputs that are nested to any depth.
@@ -362,8 +367,9 @@ class Saga:
     def encode_input(self, data: Any) -> bytes:
         """Validate and encode the input as msgpack.
 
-        This method also calls the business key function, which the shard will call later. A
-        function that hangs or exits the process thus harms the caller instead of the shard.
+        This method also calls the business key and labels functions, which the shard will call
+        later. A function that hangs or exits the process thus harms the caller instead of the
+        shard.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
@@ -391,6 +397,8 @@ class Saga:
         if self.open_ended:
             self._check_depth(payload)
         self.business_key_of(model)
+        if self.labels is not None:
+            self.labels_of(model)
         return payload
 
     def business_key_of(self, model: BaseModel) -> str:
@@ -412,6 +420,26 @@ class Saga:
             raise invalid_input(
                 f"{self.name}: its business_key function raised {describe_failure(error)}"
             ) from None
+
+    def labels_of(self, model: BaseModel) -> Labels:
+        """Return the transaction's labels as they are stored.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT.
+        """
+        if self.labels is None:
+            return ()
+        try:
+            found = fresh_context().run(self.labels, model)
+        except BaseException as error:
+            if not is_app_error(error):
+                raise
+            raise invalid_input(
+                f"{self.name}: its labels function raised {describe_failure(error)}"
+            ) from None
+        if isinstance(found, Mapping):
+            found = {name: value for name, value in found.items() if value is not None}
+        return checked_labels(found, f"{self.name}: labels")
 
     def decode_input(self, payload: bytes) -> BaseModel:
         """Decode an encoded input.
@@ -509,6 +537,8 @@ def _check_parts(saga: Saga) -> None:
             )
     if saga.business_key is not None:
         _check_function(f"{where}: `business_key`", saga.business_key, "the input")
+    if saga.labels is not None:
+        _check_function(f"{where}: `labels`", saga.labels, "the input")
     if saga.example is not None:
         _check_function(f"{where}: `example`", saga.example, "a number")
 

@@ -14,6 +14,7 @@ import msgspec
 
 from raytx.orchestrator.storage.tables import (
     FLOW_RECORD_COLUMNS,
+    LABEL_COLUMNS,
     LEDGER_COLUMNS,
     LOCK_COLUMNS,
     LOG_KIND,
@@ -45,6 +46,7 @@ _LOG: Final = (
         "txn",
     ),
     Table("keys", "digest, begun_sequence", "digest"),
+    Table("raytx_labels", LABEL_COLUMNS, "txn, name"),
     Table("facets", "facet, stretch", "facet, stretch"),
     Table("parkings", "txn, sequence", "txn, sequence"),
     Table("flow_records", FLOW_RECORD_COLUMNS, "txn, sequence"),

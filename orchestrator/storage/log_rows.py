@@ -261,6 +261,15 @@ def digest_of_key(key: str) -> bytes:
     return digest.digest()
 
 
+def load_labels(sql: Sql, transactions: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return the indexed labels of those transactions that have any, sorted by name."""
+    found: dict[str, dict[str, str]] = {}
+    query = "SELECT txn, name, label FROM raytx_labels WHERE txn IN"
+    for txn, name, value in sorted(sql.rows_in(query, transactions)):
+        found.setdefault(txn, {})[name] = value
+    return found
+
+
 def load_pauses(sql: Sql, version: int) -> Pauses:
     """Load the current pauses; `version` is the meta value "pauses_version"."""
     rows = sql.rows("SELECT data FROM pauses ORDER BY saga, service")

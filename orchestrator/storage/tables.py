@@ -38,6 +38,7 @@ LEDGER_COLUMNS: Final = (
 )
 LOCK_COLUMNS: Final = "txn, step, execution, position, data, crc"
 FLOW_RECORD_COLUMNS: Final = "txn, sequence, kind"
+LABEL_COLUMNS: Final = "txn, name, label"
 SLEEPER_COLUMNS: Final = "txn, partition, saga, version, stage, sequence, wake_ms"
 _BEGUN: Final = (
     "txn, key, saga, version, business_key, partition, began_ms, deadline_ms, begun_sequence"
@@ -54,6 +55,7 @@ ADDED_TABLES: Final = {
     "locks": LOCK_COLUMNS,
     "flow_records": FLOW_RECORD_COLUMNS,
     "sleepers": SLEEPER_COLUMNS,
+    "raytx_labels": LABEL_COLUMNS,
 }
 # The states in which a ledger row may hold something: PREPARED and ASKED.
 OPEN_STATES: Final = (0, 5)
@@ -71,7 +73,7 @@ ALL_ROWS: Final = 1 << 62
 _BYTES: Final = {"data", "digest", "fingerprint", "request", "result", "value"}
 _TEXTS: Final = {
     *("txn", "key", "saga", "business_key", "code", "message", "service", "step", "operation"),
-    *("facet", "stretch", "incarnation", "run", "name", "uuid"),
+    *("facet", "stretch", "incarnation", "run", "name", "uuid", "label"),
 }
 _SURROGATES: Final = range(0xD800, 0xE000)
 
@@ -305,6 +307,7 @@ class LogChanges(msgspec.Struct):
     records: Annotated[Rows, Write("insert", "records", "sequence, crc, data, txn")] = []
     begun: Annotated[Rows, Write("insert", "transactions", _BEGUN)] = []
     keys: Annotated[Rows, Write("insert", "keys", "digest, begun_sequence, txn")] = []
+    labels: Annotated[Rows, Write("insert", "raytx_labels", LABEL_COLUMNS)] = []
     # A commit changes no indexed column, so only the table itself has to be written.
     committed: Annotated[Rows, _update("transactions", _DECIDED)] = []
     aborted: Annotated[Rows, _update("transactions", _ABORTED)] = []

@@ -495,6 +495,8 @@ class AppendBatch:
         self._open[txn] = OpenTransaction(partition, sequence)
         if record.is_flow:
             self._flows[txn] = FlowRecords()
+        if record.labels:
+            self._changes.labels += [(txn, *label) for label in record.labels]
         self._index.add(saga_term(record.saga), txn)
         self._changes.keys.append((bytearray(digest_of_key(record.key)), sequence, txn))
         self._changes.begun.append(

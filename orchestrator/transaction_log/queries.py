@@ -1,8 +1,8 @@
-"""Find transactions in the log by state, saga, code, service, key and time, a page at a time.
+"""Find transactions in the log by state, saga, code, service, key, label and time, page by page.
 
 A query never reads all transactions. If possible, the candidates come from the index of open
-transactions, the index of parked transactions, or the index of keys. Otherwise they come from the
-buckets of the time index (`TimeIndex`) that have all of the query's terms.
+transactions, the index of parked transactions, the index of keys, or the index of labels. Otherwise
+they come from the buckets of the time index (`TimeIndex`) that have all of the query's terms.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from raytx.orchestrator.storage.log_rows import (
     COMMITTED,
     bound_to,
     code_term,
+    load_labels,
     load_parked,
     records_of,
     saga_term,
@@ -34,6 +35,7 @@ from raytx.orchestrator.storage.log_rows import (
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Sql, StoreSnapshot
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
+from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id, oldest_id
 from raytx.orchestrator.wire.messages import FlowWait
@@ -63,6 +65,10 @@ _CONDITIONS = {
     "business_key": _BUSINESS_KEY,
 }
 _INDEX_TERMS = {"saga": saga_term, "code": code_term, "service": service_term}
+_HAS_LABEL = "(SELECT label FROM raytx_labels l WHERE l.txn = transactions.txn AND l.name = ?) = ?"
+_LABELLED = "SELECT txn FROM raytx_labels WHERE name = ? AND label = ? AND txn >= ? AND txn < ?"
+# The number of candidates that are read from the index of labels at a time.
+_CANDIDATES = 100
 # SQL conditions with their values.
 Conditions = list[tuple[str, list[Any]]]
 Row = tuple[Any, ...]
@@ -85,6 +91,7 @@ class TransactionQuery(msgspec.Struct, frozen=True):
     - `since_ms`, `until_ms`: inclusive bounds on the transaction's start, in Unix ms
     - `after`: the last transaction of the previous page; only older ones match
     - `key`: a business key or an idempotency key
+    - `labels`: the values of labels by name, all of which a transaction must have
     """
 
     state: str | None = None
@@ -99,6 +106,7 @@ class TransactionQuery(msgspec.Struct, frozen=True):
     service: str | None = None
     key: str | None = None
     sleeping: bool | None = None
+    labels: Mapping[str, LabelValue] | None = None
 
 
 class TransactionSummary(msgspec.Struct, frozen=True):
@@ -106,7 +114,7 @@ class TransactionSummary(msgspec.Struct, frozen=True):
 
     `code`, `message`, `service`, `step` and `attempts` describe an abort. For a flow that has
     slept, `deadline_ms` is the end of its wait, or the deadline of its last wake.
-    `LogReader.iterate` leaves `parked_steps` and `wait` empty.
+    `LogReader.iterate` leaves `parked_steps`, `wait` and `labels` empty.
     """
 
     transaction: str
@@ -128,6 +136,7 @@ class TransactionSummary(msgspec.Struct, frozen=True):
     parked_steps: list[Parked] = []
     sleeping: bool = False
     wait: FlowWait | None = None
+    labels: dict[str, str] = {}
 
 
 class WaitingSteps(NamedTuple):
@@ -173,18 +182,12 @@ def find(sql: StoreSnapshot, query: TransactionQuery) -> list[TransactionSummary
     """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
     if not 1 <= query.limit <= LIMIT_MAX:
         raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {query.limit}")
-    terms = _index_terms(query)
-    sources = [
-        _rows_by_index(sql, query, conditions, terms)
-        if terms
-        else _rows(sql, conditions + _between(*_bounds(query)), query.limit)
-        for conditions in _alternatives(sql, query)
-    ]
+    sources = [_search(sql, query, conditions) for conditions in _alternatives(sql, query)]
     if query.parked is not False and (query.code or query.service):
         sources.append(_parked_rows(sql, query, []))
     newest = merge(*sources, key=itemgetter(0), reverse=True)
     rows = islice((next(same) for _, same in groupby(newest, itemgetter(0))), query.limit)
-    return [_details(sql, row) for row in rows]
+    return _details(sql, list(rows))
 
 
 def lookup(
@@ -194,10 +197,10 @@ def lookup(
     only: Conditions = [("txn = ?", [transaction])]
     for conditions in _alternatives(sql, query):
         for row in _rows(sql, conditions + _between(*_bounds(query)) + only, 1):
-            return _details(sql, row)
+            return _details(sql, [row])[0]
     if query.parked is not False and (query.code or query.service):
         for row in _parked_rows(sql, query, only):
-            return _details(sql, row)
+            return _details(sql, [row])[0]
     return None
 
 
@@ -290,15 +293,23 @@ def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> It
 
 
 def summary_of(row: Row) -> TransactionSummary:
-    """Convert a row of `COLUMNS` to a summary, leaving `parked_steps` and `wait` empty."""
+    """Convert a row of `COLUMNS` to a summary, without the fields that `_details` adds."""
     fields = (*row[:4], NAMES[row[4]], *row[5:-2], row[-1] > 0, [], row[-2] == ASLEEP)
     return TransactionSummary(*fields)
 
 
-def _details(sql: StoreSnapshot, row: Row) -> TransactionSummary:
-    summary, txn = summary_of(row), row[0]
-    wait = records_of(sql, "sleepers", [txn])[txn][0].wait if summary.sleeping else None
-    return msgspec.structs.replace(summary, parked_steps=_parked_of(sql, row), wait=wait)
+def _details(sql: StoreSnapshot, rows: list[Row]) -> list[TransactionSummary]:
+    labels = load_labels(sql, [row[0] for row in rows])
+    stages = records_of(sql, "sleepers", [row[0] for row in rows if row[-2] == ASLEEP])
+    return [
+        msgspec.structs.replace(
+            summary_of(row),
+            parked_steps=_parked_of(sql, row),
+            wait=stages[row[0]][0].wait if row[0] in stages else None,
+            labels=labels.get(row[0], {}),
+        )
+        for row in rows
+    ]
 
 
 def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
@@ -324,6 +335,58 @@ def _rows(sql: StoreSnapshot, conditions: Conditions, limit: int | None) -> Iter
     if limit is None:
         return sql.stream(query, values)
     return iter(sql.rows(f"{query} LIMIT ?", [*values, limit]))
+
+
+def _search(sql: StoreSnapshot, query: TransactionQuery, conditions: Conditions) -> Iterator[Row]:
+    """Return the rows that meet the conditions, newest first, using the most selective index."""
+    if query.labels and not (query.key or query.business_key or query.parked):
+        return _rows_by_label(sql, query, conditions)
+    if terms := _index_terms(query):
+        return _rows_by_index(sql, query, conditions, terms)
+    return _rows(sql, conditions + _between(*_bounds(query)), query.limit)
+
+
+def _rows_by_label(
+    sql: StoreSnapshot, query: TransactionQuery, conditions: Conditions
+) -> Iterator[Row]:
+    """Check the transactions that have the query's first label, newest first.
+
+    After each group of candidates, the search skips to the next transaction that the other indexes
+    allow. The cost therefore depends on the rarest filter, even if the first label is common.
+    """
+    first, *others = _labels(query)
+    oldest, below = _bounds(query)
+    candidates = f"{_LABELLED} ORDER BY txn DESC LIMIT {_CANDIDATES}"
+    while ids := [txn for (txn,) in sql.rows(candidates, (*first, oldest, below))]:
+        among = f"txn IN ({', '.join('?' * len(ids))})", ids
+        yield from _rows(sql, [*conditions, among], query.limit)
+        if len(ids) < _CANDIDATES:
+            return
+        below = _skip(sql, query, tuple(others), ids[-1])
+
+
+def _skip(sql: StoreSnapshot, query: TransactionQuery, labels: Labels, below: str) -> str:
+    """Lower an exclusive bound on ids, past the transactions that an index rules out."""
+
+    def above_newest(select: str, *values: str) -> str:
+        newest = sql.value(f"{select} ORDER BY txn DESC LIMIT 1", (*values, below))
+        return "" if newest is None else min(below, newest + "0")
+
+    for label in labels:
+        below = above_newest(_LABELLED, *label, "")
+    if _is_unfinished(query):
+        below = max(
+            above_newest("SELECT txn FROM transactions WHERE ended_sequence = 0 AND txn < ?"),
+            above_newest("SELECT txn FROM sleepers WHERE txn < ?"),
+        )
+    if below and (terms := _index_terms(query)):
+        bucket = next(buckets_with(sql, terms, below, ""), None)
+        below = "" if bucket is None else min(below, bucket + AFTER_HEX)
+    return below
+
+
+def _labels(query: TransactionQuery) -> Labels:
+    return () if query.labels is None else checked_labels(query.labels)
 
 
 def _rows_by_index(
@@ -392,7 +455,7 @@ def _parts(query: TransactionQuery) -> list[Conditions]:
 
 def _sleeper_condition(query: TransactionQuery) -> str:
     """Build a condition that selects sleepers without scanning all of them."""
-    if query.key or query.business_key or query.parked:
+    if query.key or query.business_key or query.parked or query.labels:
         return f"ended_sequence = {ASLEEP}"
     if query.state in (None, "", "open", "preparing"):
         return "txn IN (SELECT txn FROM sleepers)"
@@ -419,6 +482,7 @@ def _conditions(query: TransactionQuery) -> Conditions:
     conditions: Conditions = [
         (text, [getattr(query, name)]) for name, text in _CONDITIONS.items() if getattr(query, name)
     ]
+    conditions += [(_HAS_LABEL, [*label]) for label in _labels(query)]
     if query.parked is not None:
         conditions.append(("parked > 0" if query.parked else "parked = 0", []))
     if query.state in STATES:

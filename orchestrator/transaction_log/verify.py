@@ -22,6 +22,7 @@ from raytx.orchestrator.storage.log_rows import (
     digest_of_key,
     flow_kind,
     is_whole,
+    load_labels,
     stored_act,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, StoreSnapshot
@@ -77,7 +78,7 @@ class _Verification:
         # Maps the sequence of each Resolved record to the transaction and step that it resolves.
         self._resolved: dict[int, tuple[str, str]] = {}
         self._counts: Counter[type] = Counter()
-        self._sleepers = 0
+        self._sleepers = self._labels = 0
         # For the flows of the current chunk: the kinds of their indexed records by sequence, and
         # each sleeper's (stage, sequence, wake_ms).
         self._kinds: dict[str, dict[int, int]] = {}
@@ -126,6 +127,7 @@ class _Verification:
         query = "SELECT digest, begun_sequence FROM keys WHERE digest IN"
         keys: dict[bytes, int] = dict(self._sql.rows_in(query, digests))
         self._read_flows(list({one.transaction for _, one in records if type(one) in FLOW_KINDS}))
+        self._check_labels([one for _, one in records if isinstance(one, Begun)], rows)
         for sequence, record in records:
             row = rows.get(record.transaction)
             if row is not None:
@@ -133,6 +135,14 @@ class _Verification:
             elif sequence < self._base or record.transaction >= self._oldest:
                 name = f"record {sequence} ({type(record).__name__})"
                 self._found.append(f"{name} belongs to {record.transaction}, which was never begun")
+
+    def _check_labels(self, records: list[Begun], rows: dict[str, _Row]) -> None:
+        indexed = load_labels(self._sql, [one.transaction for one in records])
+        for record in records:
+            if record.transaction in rows:
+                self._labels += len(record.labels)
+                if indexed.get(record.transaction, {}) != dict(record.labels):
+                    self._found.append(f"the index has the wrong labels for {record.transaction}")
 
     def _read_flows(self, ids: list[str]) -> None:
         self._kinds = defaultdict(dict)
@@ -218,6 +228,8 @@ class _Verification:
                 self._found.append(
                     f"the index has {rows} sleepers, but the log holds {self._sleepers}"
                 )
+        if (rows := self._sql.value("SELECT COUNT(*) FROM raytx_labels")) != self._labels:
+            self._found.append(f"the index has {rows} labels, but the log holds {self._labels}")
         if sleeper_counts(self._sql) != count_sleepers(self._sql):
             self._found.append("the stored counts of sleepers do not match their index")
         for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):

@@ -77,6 +77,8 @@ class Begun(Wire, frozen=True, tag="begun"):
     # A flow's after_abort steps. They are stored so that they can be parked rather than lost if the
     # flow's version is no longer deployed.
     after_abort: tuple[LoggedStep, ...] = ()
+    # The names and values of the transaction's labels, sorted by name.
+    labels: tuple[tuple[str, str], ...] = ()
 
 
 class StepAnswer(Wire, frozen=True):

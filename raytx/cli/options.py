@@ -21,6 +21,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
+from raytx.orchestrator.values.labels import parse_labels
 
 DATA_DEFAULT = Path("raytx-data")
 SECONDS_MAX = 86_400.0
@@ -116,6 +117,9 @@ class Filters:
     key: Annotated[
         str | None, option("KEY", "Business key (such as an order id) or idempotency key.")
     ] = None
+    label: Annotated[
+        list[str] | None, option("NAME=VALUE", "A label that the transaction has; can be repeated.")
+    ] = None
     since: Annotated[
         str | None,
         option(
@@ -154,6 +158,7 @@ class Filters:
         since_ms = parse_time("--since", self.since)
         names = ("saga", "code", "service", "parked", "sleeping", "key")
         same = {name: getattr(self, name) for name in names}
+        same["labels"] = parse_labels(self.label, "--label") if self.label else None
         return TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
 
 

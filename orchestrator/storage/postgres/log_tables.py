@@ -89,6 +89,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         kept = {
             "transactions": Kept("txn", "text", ids),
             "flow_records": Kept("txn", "text", ids),
+            "raytx_labels": Kept("txn", "text", ids),
             "records": Kept("sequence", "bigint", sequences),
             "keys": Kept("digest", "bytea", [digest_of_key(row[1]) for row in rows]),
             "facets": Kept("stretch", "text", list({txn[:BUCKET_DIGITS] for txn in ids})),

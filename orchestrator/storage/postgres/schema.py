@@ -173,7 +173,8 @@ class Migration(NamedTuple):
     """The SQL that brings the log, and each service, to the next version.
 
     `{p}` stands for a store's prefix. A migration only adds tables and indexes, so that readers can
-    read an older version by treating those tables as empty.
+    read an older version by treating those tables as empty. The name of a new table of the log
+    begins with `raytx_`, because the tables of a `SqlService` are in the same schema.
     """
 
     log: str
@@ -201,6 +202,14 @@ CREATE TABLE {{p}}locks (
     ),
     Migration(
         log="CREATE INDEX sleepers_due_by_saga ON sleepers (saga, wake_ms, txn);", service=""
+    ),
+    Migration(
+        log=f"""
+CREATE TABLE raytx_labels (txn {_TEXT}, name {_TEXT}, label {_TEXT}, PRIMARY KEY (txn, name))
+    PARTITION BY RANGE (txn);
+CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn);
+""",
+        service="",
     ),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)

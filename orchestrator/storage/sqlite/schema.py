@@ -136,11 +136,21 @@ _FLOW_TABLES = statements(
     "CREATE INDEX sleepers_version ON sleepers (saga, version)",
 )
 _WAKES_BY_SAGA = statements("CREATE INDEX sleepers_due_by_saga ON sleepers (saga, wake_ms)")
+_LABELS = statements(
+    """CREATE TABLE raytx_labels (  -- the labels in each transaction's Begun record
+    txn TEXT NOT NULL,
+    name TEXT NOT NULL,
+    label TEXT NOT NULL,  -- the value
+    PRIMARY KEY (txn, name)
+) WITHOUT ROWID""",
+    "CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn)",
+)
 LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _OPERATOR_TABLES,
     TIME_INDEX,
     _FLOW_TABLES,
     _WAKES_BY_SAGA,
+    _LABELS,
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
@@ -175,6 +185,8 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     PRIMARY KEY (txn, step)
 ) WITHOUT ROWID"""
     ),
+    # Format 8 changes no table of a service, but earlier releases would misread its rows.
+    statements(),
 )
 
 

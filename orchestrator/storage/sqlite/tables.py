@@ -271,7 +271,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         passed = [txn for txn, _, begun_sequence, *_ in rows if begun_sequence < base]
         kept += [(sequence,) for sequence in other_sequences(self.sql, passed) if sequence < base]
         self._execute("DELETE FROM records WHERE sequence = ?", kept)
-        for table in ("transactions", "parkings", "flow_records", "resolutions"):
+        for table in ("transactions", "parkings", "flow_records", "resolutions", "raytx_labels"):
             self._execute(f"DELETE FROM {table} WHERE txn = ?", forgotten)
         self._forget_buckets([txn for txn, *_ in rows])
         self._execute(

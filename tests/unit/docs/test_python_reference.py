@@ -44,6 +44,7 @@ INTERNAL = {
         "encode_input",
         "decode_input",
         "business_key_of",
+        "labels_of",
         "encode_again",
         "sample",
     },

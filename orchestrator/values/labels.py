@@ -1,0 +1,82 @@
+"""Labels: the names and values by which users find a transaction."""
+
+import re
+import unicodedata
+from collections.abc import Mapping
+from decimal import Decimal
+from enum import Enum
+from typing import Final
+from uuid import UUID
+
+from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, has_control_characters
+from raytx.orchestrator.values.plain import as_text
+
+LABELS_MAX: Final = 8
+VALUE_CHARS_MAX: Final = 256
+_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,63}")
+
+LabelValue = str | int | UUID | Enum | Decimal
+Labels = tuple[tuple[str, str], ...]
+"""Names and values as they are stored, sorted by name."""
+
+
+def checked_labels(labels: object, field: str = "labels") -> Labels:
+    """Convert labels to their stored form, or raise an E_INVALID_INPUT error that names `field`.
+
+    Stored labels and searched labels both pass through this function, so that they match. Error
+    messages never quote a value, because values are often personal data.
+    """
+    if not isinstance(labels, Mapping):
+        raise invalid_input(
+            f'{field}: must be a dict such as {{"customer": "ann"}}; got {type(labels).__name__}'
+        )
+    if len(labels) > LABELS_MAX:
+        raise invalid_input(f"{field}: at most {LABELS_MAX} labels are allowed; got {len(labels)}")
+    for name in labels:
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            raise invalid_input(
+                f"{field}: {clipped(repr(name), ECHO_CHARS_MAX)} is not a valid name: use 1 to 64 "
+                "letters, digits and _ . -, beginning with a letter"
+            )
+    return tuple(
+        sorted((as_text(name), _text(f"{field}: {name}", one)) for name, one in labels.items())
+    )
+
+
+def parse_labels(texts: list[str], field: str) -> dict[str, str]:
+    """Parse labels that a user typed as NAME=VALUE."""
+    found: dict[str, str] = {}
+    for text in texts:
+        name, equals, value = text.partition("=")
+        if not equals:
+            raise invalid_input(f"{field}: write NAME=VALUE, such as customer=ann@example.org")
+        if found.setdefault(name, value) != value:
+            raise invalid_input(
+                f"{field}: {clipped(name, ECHO_CHARS_MAX)!r} is given twice, but a transaction has "
+                "only one value for each label"
+            )
+    return dict(checked_labels(found, field))
+
+
+def _text(field: str, value: object) -> str:
+    value = value.value if isinstance(value, Enum) else value
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, Decimal):
+        # Equal numbers must give the same text, whatever their trailing zeros.
+        whole, _, fraction = f"{value:f}".partition(".")
+        value = f"{whole}.{fraction.rstrip('0')}".removesuffix(".")
+    if not isinstance(value, str | int | UUID):
+        raise invalid_input(
+            f"{field} must be text, an integer, a Decimal, a UUID or an enum member; got "
+            f"{type(value).__name__}"
+        )
+    text = unicodedata.normalize("NFC", as_text(value))
+    if len(text) > VALUE_CHARS_MAX:
+        raise invalid_input(
+            f"{field} has {len(text)} characters, but the limit is {VALUE_CHARS_MAX}"
+        )
+    if has_control_characters(text):
+        raise invalid_input(f"{field} must not contain control characters")
+    return text
