@@ -40,10 +40,11 @@ class Query:
             problem = f"it is not msgpack: {error}"
         raise invalid_input(f"{self.name}: {problem}")
 
-    def ask(self, state: State, request: BaseModel) -> tuple[Any, bytes]:
+    def ask(self, state: State, request: BaseModel, *, is_typed: bool = False) -> tuple[Any, bytes]:
         """Run the query, and return its answer both as a value and encoded.
 
-        The encoding of a `Refused` is b"".
+        The encoding of a `Refused` is b"". If `is_typed` is true, the encoding reads back as an
+        equal model.
 
         Raises:
             TypeError: the query's return value does not match its annotation.
@@ -58,7 +59,8 @@ class Query:
                 f"query_{self.name} returned a {type(answer).__name__}, "
                 f"not a {self.answer.__name__}{location_of(self.run)}"
             )
-        encoded = codec_of(self.answer).encode_shown(answer)
+        codec = codec_of(self.answer)
+        encoded = codec.encode(answer)[0] if is_typed else codec.encode_shown(answer)
         if len(encoded) > RESULT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,
@@ -67,7 +69,7 @@ class Query:
             )
         return answer, encoded
 
-    def reply(self, state: State, payload: bytes) -> bytes:
+    def reply(self, state: State, payload: bytes, *, is_typed: bool = False) -> bytes:
         """Answer an encoded request, and return the encoded answer.
 
         Raises:
@@ -78,7 +80,7 @@ class Query:
         context = fresh_context()
         request = context.run(self.read_request, payload)
         try:
-            answer, encoded = context.run(self.ask, state, request)
+            answer, encoded = context.run(self.ask, state, request, is_typed=is_typed)
         except DefiniteError as error:
             raise DefiniteError(error.code, clipped(redact(error.message))) from None
         except BaseException as error:
@@ -125,6 +127,11 @@ def bind_queries(service: object) -> Queries:
 
 
 @lru_cache(maxsize=256)
+def _query_names(cls: type) -> list[str]:
+    return list(names_after(cls, "query_"))
+
+
+@lru_cache(maxsize=256)
 def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
     """Check a query's signature.
 
@@ -149,3 +156,23 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
         known = f"it has {', '.join(queries)}" if queries else "it has none"
         raise invalid_input(f"service {service!r} has no query {name!r}: {known}")
     return found
+
+
+def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel]]:
+    """Return the service's name, the query's name and the answer's model for a query's handler.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if this is not a query of a service instance;
+            E_SERVICE_DEFINITION if the method is not a valid query.
+    """
+    service = getattr(handler, "__self__", None)
+    cls: type = type(service)
+    if isinstance(service_name := getattr(service, "name", None), str):
+        # The function's own name is not used, because a decorator may have changed it.
+        for name in _query_names(cls):
+            if getattr(service, f"query_{name}") == handler:
+                return service_name, name, _models(cls, name)[1]
+    raise invalid_input(
+        "handler: must be a query of a service instance, such as orders.query_mine; got "
+        f"{getattr(handler, '__qualname__', type(handler).__name__)}"
+    )

@@ -11,9 +11,9 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from typing import Any, Generic, Protocol, Self
+from typing import Any, Generic, Protocol, Self, cast
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
 from raytx.orchestrator.core.flows.progress import logged_answers
@@ -37,6 +37,7 @@ from raytx.orchestrator.wire.records import StoredTransaction
 
 T = TypeVar("T")
 ValueT = TypeVar("ValueT", default=Any)
+AnswerT = TypeVar("AnswerT", default=Any)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHOWN = ("status", "key", "transaction", "results", "results_missing")
 _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
@@ -184,7 +185,10 @@ class Waiting:
 
 
 class Snapshot(dict[str, Any]):
-    """The answers of `Client.snapshot` by label. Each answer is plain data or a `Refused`.
+    """The answers of `Client.snapshot` by label.
+
+    Each answer is a `Refused`, or else a model if the query was given as a handler, or else plain
+    data.
 
     Attributes:
         position: the sequence number in the transaction log at which the answers were read.
@@ -453,21 +457,25 @@ class Handle(Pending[Outcome[ValueT]]):
         return answer
 
 
-class QueryHandle(Pending[bytes]):
+class QueryHandle(Pending[bytes], Generic[AnswerT]):
     """One query of a service; thread-safe, awaitable on any event loop.
 
-    `await handle` and `answer()` return the answer as plain data, or raise the errors that
-    `Client.query` documents.
+    `await handle` and `answer()` return the answer, or raise the errors that `Client.query`
+    documents. The answer is a model if the query was given as a handler, and otherwise plain data.
     """
 
-    __slots__ = ()
+    __slots__ = ("_model",)
 
-    def answer(self) -> Any:
+    def __init__(self, model: type[BaseModel] | None = None) -> None:
+        Pending.__init__(self)
+        self._model = model
+
+    def answer(self) -> AnswerT:
         """Wait for the answer; on an event loop, use `await handle` instead."""
-        return decode_plain(self._result(None, ""))
+        return cast("AnswerT", _read_answer(self._model, self._result(None, "")))
 
-    def __await__(self) -> Generator[Any, None, Any]:
-        return decode_plain((yield from self._arrive()))
+    def __await__(self) -> Generator[Any, None, AnswerT]:
+        return cast("AnswerT", _read_answer(self._model, (yield from self._arrive())))
 
 
 def encoded_answer(handle: QueryHandle) -> bytes:
@@ -475,10 +483,13 @@ def encoded_answer(handle: QueryHandle) -> bytes:
     return handle._get()  # noqa: SLF001 - a class of this module
 
 
-def snapshot_of(position: int, answers: Mapping[str, Any]) -> Snapshot:
+def snapshot_of(
+    position: int, answers: Mapping[str, Any], models: Mapping[str, type[BaseModel] | None] = {}
+) -> Snapshot:
     """Make a snapshot of encoded answers and refusals, by the names of their queries."""
     encoded = {label: one for label, one in answers.items() if isinstance(one, bytes)}
-    snapshot = Snapshot({**answers, **{label: decode_plain(one) for label, one in encoded.items()}})
+    decoded = {label: _read_answer(models.get(label), one) for label, one in encoded.items()}
+    snapshot = Snapshot({**answers, **decoded})
     snapshot.position, snapshot._encoded = position, encoded  # noqa: SLF001 - a class of this module
     return snapshot
 
@@ -498,6 +509,20 @@ def _read_value(annotation: Any, payload: bytes) -> Any:
     if annotation is Any:
         return decode_with_types(payload)
     return fresh_context().run(codec_of(annotation).decode, payload)
+
+
+def _read_answer(model: type[BaseModel] | None, payload: bytes) -> Any:
+    if model is None:
+        return decode_plain(payload)
+    try:
+        return _read_value(model, payload)
+    except ValidationError as error:
+        raise DefiniteError(
+            ErrorCode.SERVICE_DEFINITION,
+            f"the deployed service's answer does not fit this program's {model.__name__} "
+            f"({describe(error)}): use the deployed code, or give the query by name to get plain "
+            "data",
+        ) from None
 
 
 def _wake_on(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:
