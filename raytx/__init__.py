@@ -47,7 +47,7 @@ if TYPE_CHECKING:
         connect,
     )
     from raytx.orchestrator.admin.operator import Operator
-    from raytx.orchestrator.transaction_log.queries import TransactionQuery
+    from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 
 __all__ = [
     "Abort",
@@ -90,6 +90,7 @@ __all__ = [
     "Step",
     "StepFailed",
     "TransactionQuery",
+    "TransactionSummary",
     "Tx",
     "WaitTimeout",
     "Waiting",
@@ -123,6 +124,7 @@ _LATER = {
     "SqlService": "raytx.actors.sql_service",
     "Operator": "raytx.orchestrator.admin.operator",
     "TransactionQuery": "raytx.orchestrator.transaction_log.queries",
+    "TransactionSummary": "raytx.orchestrator.transaction_log.queries",
 }
 
 

@@ -207,6 +207,7 @@ class Timeline(msgspec.Struct, frozen=True):
     # The lock waits in which this transaction is the waiter or the holder. Lock waits are known
     # only while the deployment runs.
     lock_waits: list[LockWaiter] = []
+    labels: dict[str, str] = {}
 
     @property
     def wait(self) -> FlowWait | None:
@@ -283,6 +284,7 @@ def join_timeline(
         version=begun.version,
         state=stored.state.name,
         business_key=redact(begun.business_key),
+        labels=redact(dict(begun.labels)),
         began_ms=begun.began_ms,
         deadline_ms=_deadline_ms(stored),
         decision=stored.decided.decision.name if stored.decided else "",

@@ -64,6 +64,11 @@ _CONDITIONS = {
     "service": "service = ?",
     "business_key": _BUSINESS_KEY,
 }
+_FIELD_TYPES: dict[str, Any] = {
+    **dict.fromkeys(("state", "key", "after", *_CONDITIONS), str),
+    **dict.fromkeys(("since_ms", "until_ms"), int),
+    **dict.fromkeys(("parked", "sleeping"), bool),
+}
 _INDEX_TERMS = {"saga": saga_term, "code": code_term, "service": service_term}
 _HAS_LABEL = "(SELECT label FROM raytx_labels l WHERE l.txn = transactions.txn AND l.name = ?) = ?"
 _LABELLED = "SELECT txn FROM raytx_labels WHERE name = ? AND label = ? AND txn >= ? AND txn < ?"
@@ -112,9 +117,9 @@ class TransactionQuery(msgspec.Struct, frozen=True):
 class TransactionSummary(msgspec.Struct, frozen=True):
     """One transaction as lists show it; times are in Unix ms, and 0 means not yet.
 
-    `code`, `message`, `service`, `step` and `attempts` describe an abort. For a flow that has
-    slept, `deadline_ms` is the end of its wait, or the deadline of its last wake.
-    `LogReader.iterate` leaves `parked_steps`, `wait` and `labels` empty.
+    `state` is one of the states of `TransactionQuery`, and a sleeping flow is "preparing". `code`,
+    `message`, `service`, `step` and `attempts` describe an abort. For a flow that has slept,
+    `deadline_ms` is the end of its wait, or the deadline of its last wake.
     """
 
     transaction: str
@@ -180,14 +185,38 @@ NO_BACKLOG = Backlog()
 
 def find(sql: StoreSnapshot, query: TransactionQuery) -> list[TransactionSummary]:
     """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
-    if not 1 <= query.limit <= LIMIT_MAX:
-        raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {query.limit}")
+    _check_limit(query.limit)
     sources = [_search(sql, query, conditions) for conditions in _alternatives(sql, query)]
     if query.parked is not False and (query.code or query.service):
         sources.append(_parked_rows(sql, query, []))
     newest = merge(*sources, key=itemgetter(0), reverse=True)
     rows = islice((next(same) for _, same in groupby(newest, itemgetter(0))), query.limit)
     return _details(sql, list(rows))
+
+
+def check_query(query: object) -> TransactionQuery:
+    """Check the fields of a program's query, and return a copy that cannot change.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT, naming the field.
+    """
+    if not isinstance(query, TransactionQuery):
+        raise invalid_input(f"query: must be a TransactionQuery; got {type(query).__name__}")
+    _check_limit(query.limit)
+    for name, kind in _FIELD_TYPES.items():
+        value = getattr(query, name)
+        is_valid = isinstance(value, kind) and (kind is not str or is_encodable(value))
+        if value is not None and not is_valid:
+            raise invalid_input(f"{name}: must be {kind.__name__}; got {type(value).__name__}")
+    if query.after and not is_id(query.after):
+        raise invalid_input("after: must be the id of a transaction, such as page[-1].transaction")
+    _conditions(query)
+    return msgspec.structs.replace(query, labels=dict(_labels(query)) or None)
+
+
+def _check_limit(limit: object) -> None:
+    if type(limit) is not int or not 1 <= limit <= LIMIT_MAX:
+        raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {limit!r}")
 
 
 def lookup(

@@ -123,7 +123,10 @@ class LogReader:
         return sorted(names)
 
     def iterate(self) -> Iterator[TransactionSummary]:
-        """Iterate over all transactions in id order, in constant memory."""
+        """Iterate over all transactions in id order, in constant memory.
+
+        The summaries have no `parked_steps`, `wait` or `labels`.
+        """
         return map(summary_of, self._sql.stream(f"SELECT {COLUMNS} FROM transactions ORDER BY txn"))  # noqa: S608 - constant
 
     def stored(self, transaction: str) -> StoredTransaction | None:

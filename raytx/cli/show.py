@@ -115,6 +115,7 @@ def _heading(view: Timeline, now_ms: int) -> Text:
         f"  {view.saga} version {view.version}",
         f"\nkey {view.key}",
         f"  business key {view.business_key}" if view.business_key else "",
+        "".join(f"\nlabel {name}={value}" for name, value in view.labels.items()),
         f"\nbegan {iso(view.began_ms)}  {_took(view, now_ms)}",
     )
     if view.trace_id:

@@ -21,6 +21,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
+from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.records import Pause, StoredTransaction
@@ -165,6 +166,8 @@ class Filters(NamedTuple):
     # The last transaction of the previous page.
     after: str = ""
     limit: int = LIMIT_DEFAULT
+    # One label, as NAME=VALUE.
+    label: str = ""
 
     def query(self, limit: int) -> TransactionQuery:
         names = ("state", "saga", "code", "service", "key", "after")
@@ -175,6 +178,7 @@ class Filters(NamedTuple):
             since_ms=_unix_ms("from", self.since, self.zone),
             until_ms=_unix_ms("to", self.until, self.zone, end_of_day=True),
             limit=limit,
+            labels=parse_labels([self.label], "label") if self.label else None,
         )
 
     def address(self, after: str) -> str:
@@ -193,7 +197,7 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     for name, text in texts.items():
         if len(text) > TEXT_LENGTH_MAX:
             raise invalid_input(f"{name}: at most {TEXT_LENGTH_MAX} characters")
-    after = values.get("after", "")
+    after, label = values.get("after", ""), values.get("label", "").strip()
     flags = {name: values.get(name, "") for name in ("parked", "sleeping")}
     limit = values.get("limit", "") or str(LIMIT_DEFAULT)
     if after and not is_id(after):
@@ -206,7 +210,7 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     ):
         raise invalid_input(f"limit: enter a number from 1 to {LIMIT_MAX}")
     texts["state"] = texts["state"].lower()
-    return Filters(**texts, **flags, after=after, limit=int(limit))
+    return Filters(**texts, **flags, after=after, limit=int(limit), label=label)
 
 
 def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> int | None:
