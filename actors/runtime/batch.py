@@ -94,6 +94,17 @@ def run_batch(
     return runner.run(works, retention, now_ms, admitting=False)
 
 
+def why_no_snapshots(operations: Mapping[str, Operation]) -> str:
+    """Return why the open steps of these operations cannot be undone on a copy, or ""."""
+    calling = [name for name, one in operations.items() if one.calls_outside]
+    if not calling:
+        return ""
+    return (
+        f"its operation {calling[0]!r} makes external calls, and a snapshot cannot undo their "
+        "effects"
+    )
+
+
 def finish_first(works: Iterable[Work]) -> list[Work]:
     """Put commits and rollbacks first; messages of one (transaction, step) keep their order."""
     first: list[Work] = []
@@ -193,13 +204,7 @@ class BatchRunner:
 
     def why_no_snapshots(self) -> str:
         """Return why this service cannot take part in snapshots, or "" if it can."""
-        calling = [name for name, one in self._operations.items() if one.calls_outside]
-        if not calling:
-            return ""
-        return (
-            f"its operation {calling[0]!r} makes external calls, and a snapshot cannot undo their "
-            "effects"
-        )
+        return why_no_snapshots(self._operations)
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
         """Return those of the given steps that still await a decision, with an inquiry for each."""

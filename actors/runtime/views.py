@@ -7,7 +7,7 @@ back all other holds.
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
@@ -219,17 +219,13 @@ class View:
         return sorted(holds, key=lambda row: (row.prepared_ms, row.transaction, row.step))
 
     def _apply_lock_rows(self, locks: LockTable, before: Before) -> None:
-        """Apply the writes of decided executions; other lock rows have had no effect."""
         rows: dict[Key, LockRow | None] = {
             (transaction, step): lock
             for transaction in self._committing
             for step, lock in locks.rows_of(transaction).items()
         }
         rows.update(before.locks)
-        for lock in sorted(filter(None, rows.values()), key=lambda lock: lock.position):
-            decided = self._committing.get(lock.row.transaction)
-            if decided is not None and decided.execution == lock.execution:
-                self._scratch.writes.update(lock.writes)
+        self._scratch.writes.update(decided_writes(filter(None, rows.values()), self._committing))
 
     def _finish_holds(self, quarantine: Quarantine | None) -> None:
         """Roll back the undecided or aborted holds, and then commit the other holds.
@@ -255,27 +251,48 @@ class View:
             self.finished.append(mark)
 
     def _commits(self, row: Row) -> bool:
-        decided: Committing | None = self._committing.get(row.transaction)
-        return decided is not None and (decided.commits is None or row.step in decided.commits)
+        return is_committed(row, self._committing)
 
     def _finish(self, command: Command, row: Row) -> None:
-        operation, state = self._operations.get(row.operation), OperationState(self._scratch)
-        try:
-            if operation is None or not operation.prepares:
-                raise LookupError(  # noqa: TRY301 - reported like a handler's error
-                    "the service no longer has this operation: deploy a version that has it"
-                )
-            request = operation.read_stored_request(row.request)
-            operation.finish(command, state, request, operation.read_result(row.result))
-        except BaseException as error:
-            if not is_app_error(error):
-                raise
-            what = (
-                f"{command.kind.name.lower()}_{row.operation} failed on the open step "
-                f"{row.step!r} of {row.transaction}, which a snapshot has to commit or roll back"
+        finish_hold(self._operations, self._scratch, command, row)
+
+
+def is_committed(row: Row, committing: Mapping[str, Committing]) -> bool:
+    decided = committing.get(row.transaction)
+    return decided is not None and (decided.commits is None or row.step in decided.commits)
+
+
+def decided_writes(locks: Iterable[LockRow], committing: Mapping[str, Committing]) -> Writes:
+    """Return the writes of decided executions; other lock rows have had no effect."""
+    writes: Writes = {}
+    for lock in sorted(locks, key=lambda lock: lock.position):
+        decided = committing.get(lock.row.transaction)
+        if decided is not None and decided.execution == lock.execution:
+            writes.update(lock.writes)
+    return writes
+
+
+def finish_hold(
+    operations: Mapping[str, Operation], scratch: BatchState, command: Command, row: Row
+) -> None:
+    """Run a hold's commit or rollback on a scratch state, or raise `DefiniteError`."""
+    operation, state = operations.get(row.operation), OperationState(scratch)
+    try:
+        if operation is None or not operation.prepares:
+            raise LookupError(  # noqa: TRY301 - reported like a handler's error
+                "the service no longer has this operation: deploy a version that has it"
             )
-            raise failed_read(what, error) from None
-        state.merge()
+        request = operation.read_stored_request(row.request)
+        operation.finish(command, state, request, operation.read_result(row.result))
+    except BaseException as error:
+        if not is_app_error(error):
+            raise
+        what = (
+            f"{command.kind.name.lower()}_{row.operation} failed on the open step "
+            f"{row.step!r} of {row.transaction}, which a snapshot has to commit or roll back"
+        )
+        raise failed_read(what, error) from None
+    state.merge()
 
 
 def _expired(service: str) -> DefiniteError:

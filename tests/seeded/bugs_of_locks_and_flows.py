@@ -147,7 +147,7 @@ SNAPSHOTS: Final = (
         "a view commits abandoned steps",
         "cut_steps",
         "trade",
-        f"{_VIEWS}:View._commits",
+        f"{_VIEWS}:is_committed",
         "row.step in decided.commits",
         "True",
     ),
