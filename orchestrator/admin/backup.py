@@ -39,6 +39,7 @@ from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
 from raytx.orchestrator.storage.sqlite.snapshots import QuerySnapshot, take_snapshots
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql
+from raytx.orchestrator.storage.system import sync_file
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
 from raytx.orchestrator.transaction_log.queries import counts_of
 from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
@@ -421,7 +422,7 @@ def _sync(draft: Path) -> None:
             if not path.is_symlink():
                 fd = os.open(path, os.O_RDONLY)
                 try:
-                    os.fsync(fd)
+                    sync_file(fd)
                 finally:
                     os.close(fd)
         REAL_FILES.sync_directory(Path(folder))

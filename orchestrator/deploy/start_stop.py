@@ -22,6 +22,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unre
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
+from raytx.orchestrator.storage.system import require_ray_support
 
 USERS_S_MAX = 2.0
 LOG_BYTES_MAX = 10 * 1024 * 1024
@@ -52,6 +53,7 @@ def bring_up(
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing runs.
         IndefiniteError: E_UNREACHABLE if the deployment did not start.
     """
+    require_ray_support()
     place.prepare()
     command = supervisor_command(
         data=place.path,

@@ -29,8 +29,8 @@ from raytx.orchestrator.rpc.framing import (
     detect_lost_host,
     frame,
 )
-from raytx.orchestrator.rpc.server import is_same_user, this_host
 from raytx.orchestrator.rpc.transport import ActorPort, SharedCall
+from raytx.orchestrator.storage.system import is_same_user, this_host
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.address import ActorAddress
 
@@ -277,9 +277,8 @@ async def open_session(address: ActorAddress, session: Session) -> None:
     loop = asyncio.get_running_loop()
     # Connect the socket directly, because not every event loop supports abstract addresses.
     if address.path:
-        sock = socket.socket(
-            socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
-        )
+        sock = socket.socket(socket.AF_UNIX)
+        sock.setblocking(False)
         try:
             # Connecting a Unix socket succeeds or fails immediately, so it does not block.
             sock.connect(address.path)

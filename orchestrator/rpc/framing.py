@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.storage.system import set_tcp_options
 from raytx.orchestrator.wire.address import ActorAddress
 
 SCHEMA_VERSION = 1
@@ -107,9 +108,12 @@ def detect_lost_host(transport: asyncio.Transport) -> None:
     if sock.family == socket.AF_UNIX:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_SILENCE_MS_MAX // 2_000)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_SILENCE_MS_MAX)
+    set_tcp_options(
+        sock,
+        TCP_KEEPIDLE=TCP_SILENCE_MS_MAX // 2_000,
+        TCP_KEEPINTVL=1,
+        TCP_USER_TIMEOUT=TCP_SILENCE_MS_MAX,
+    )
 
 
 def frame(message: Handshake | Request | Response) -> bytes:

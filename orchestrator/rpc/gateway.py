@@ -15,8 +15,9 @@ import msgspec
 
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
-from raytx.orchestrator.rpc.server import Endpoint, this_host
+from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
+from raytx.orchestrator.storage.system import this_host
 from raytx.orchestrator.wire.address import ActorAddress
 
 # The gateway allows larger frames, because it carries payloads that are too long for a connection

@@ -5,15 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
-import os
 import secrets
-import socket
-import struct
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from functools import lru_cache
-from pathlib import Path
 from typing import Any, cast
 
 from raytx.orchestrator.errors import RaytxError
@@ -33,15 +28,13 @@ from raytx.orchestrator.rpc.framing import (
     encode,
     frame,
 )
-from raytx.orchestrator.storage.processes import boot_id
+from raytx.orchestrator.storage.system import is_same_user, remove_socket, socket_path, this_host
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.address import ActorAddress
 
 HANDSHAKE_S_MAX = 5.0
 # The maximum number of connections that have not completed their handshake.
 UNAUTHENTICATED_MAX = 64
-# The pid, uid and gid returned by SO_PEERCRED; see unix(7).
-_CREDENTIALS = struct.Struct("3i")
 
 
 class Endpoint:
@@ -67,6 +60,7 @@ class Endpoint:
         self.frame_bytes_max = frame_bytes_max
         self.refused: Counter[str] = Counter()
         self.incarnation, self.token = uuid.uuid4().hex, secrets.token_bytes(32)
+        self._path = ""
         self.unauthenticated, self.closed = 0, False
         self.sessions: set[_Session] = set()
         # There is one server for callers on this host, and one for callers on other hosts.
@@ -113,6 +107,7 @@ class Endpoint:
                 for _ in range(3):
                     await asyncio.sleep(0)
                 server.close()
+        remove_socket(self._path)
         while self.sessions:
             for session in list(self.sessions):
                 session.end()
@@ -131,15 +126,10 @@ class Endpoint:
                 message="the other side does not follow the protocol of this deployment",
             )
 
-    @property
-    def _path(self) -> str:
-        # Use an abstract address rather than a file, because an abstract address disappears with
-        # the process and is visible only in the process's network namespace.
-        return f"\0raytx-{self.incarnation}"
-
     async def _listen(self, *, same_host: bool) -> asyncio.Server:
         loop = asyncio.get_running_loop()
         if same_host:
+            self._path = socket_path(self.incarnation)
             return await loop.create_unix_server(lambda: _Session(self), self._path)
         return await loop.create_server(lambda: _Session(self), self._node_ip(), 0)
 
@@ -232,22 +222,6 @@ class _Session(asyncio.Protocol):
         if not self._transport.is_closing():
             self._endpoint.count(reason)
             self._transport.abort()
-
-
-def is_same_user(sock: socket.socket) -> bool:
-    """Return whether a Unix socket's peer is this user or root; TCP peers cannot be checked."""
-    if sock.family != socket.AF_UNIX:
-        return True
-    _, uid, _ = _CREDENTIALS.unpack(
-        sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    )
-    return uid in (os.geteuid(), 0)
-
-
-@lru_cache(maxsize=1)
-def this_host() -> str:
-    """Identify the boot and network namespace, which processes must share to use a Unix socket."""
-    return f"{boot_id()}/{Path('/proc/self/ns/net').stat().st_ino}"
 
 
 def _node_ip() -> str:

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import msgspec
 
-from raytx.orchestrator.storage.processes import ProcessId, boot_id, end_process, this_process
+from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
+from raytx.orchestrator.storage.system import boot_id
 
 ACQUIRE_S_MAX = 10.0
 _RECORD_BYTES = 512
@@ -26,6 +27,8 @@ _UNRECORDED = "an unidentified process"
 # The polling interval, and how long to wait for a holder to release the lock before killing the
 # holder.
 _POLL_S = 0.02
+# The descriptors of the locks that this process holds.
+_HELD: set[int] = set()
 
 
 class HeldError(Exception):
@@ -47,11 +50,13 @@ class OwnerLock:
         except BaseException:
             os.close(self._fd)
             raise
+        _HELD.add(self._fd)
 
     def release(self) -> None:
         """Remove the holder record, so no successor kills this process, and release the lock."""
         with contextlib.suppress(OSError):
             os.ftruncate(self._fd, 0)
+        _HELD.discard(self._fd)
         os.close(self._fd)
 
     def _acquire(self, path: Path) -> None:
@@ -99,3 +104,14 @@ def read_holder(fd: int) -> ProcessId | None:
         return msgspec.json.decode(os.pread(fd, 4096, 0), type=ProcessId)
     except msgspec.DecodeError:
         return None
+
+
+def _leave_to_parent() -> None:
+    """After a fork, drop the child's copies of the locks, which would outlast the parent's."""
+    nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    while _HELD:
+        os.dup2(nothing, _HELD.pop(), inheritable=False)
+    os.close(nothing)
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)

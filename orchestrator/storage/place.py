@@ -20,6 +20,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.storage.system import sync_file
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
 from raytx.orchestrator.wire.address import ActorAddress
 
@@ -163,6 +164,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     # Newer settings are kept out of `settings`, because clients of earlier releases refuse unknown
     # names there.
     later_settings: dict[str, Any] = {}
+    # If true, the owner is a user's program that runs the actors itself. Never signal that owner.
+    in_process: bool = False
 
     @property
     def all_settings(self) -> dict[str, Any]:
@@ -379,9 +382,13 @@ class Place(ABC):
     def running(self) -> DeploymentRecord | None:
         """Return the record of a starting or serving deployment; None if its owner has exited."""
         record = self.record()
-        if record is None or record.state == "stopped" or not is_alive(record.owner):
+        if record is None or record.state == "stopped" or not self._has_owner(record):
             return None
         return record
+
+    def _has_owner(self, record: DeploymentRecord) -> bool:
+        # If the owner's pid may have been reused, the lock shows whether the owner still runs.
+        return is_alive(record.owner) and (record.owner.is_exact or self.is_taken())
 
     def write_record(self, record: DeploymentRecord) -> None:
         """Replace `deployment.json` atomically and durably (0600)."""
@@ -470,7 +477,7 @@ def write_durably(path: Path, value: object) -> None:
             with os.fdopen(fd, "wb") as file:
                 file.write(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             Path(draft).replace(path)
         except BaseException:
             Path(draft).unlink(missing_ok=True)

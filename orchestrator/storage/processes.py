@@ -7,9 +7,11 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 
 import msgspec
+
+from raytx.orchestrator.storage.system import HAS_PROC, boot_id, pid_namespace, state_and_start
+from raytx.orchestrator.storage.system import boot_ms as boot_ms  # noqa: PLC0414
 
 # Python wraps these system calls only if it was built with recent kernel headers, and conda-forge's
 # builds were not. The numbers are the same on x86-64 and Arm.
@@ -28,16 +30,21 @@ class ProcessId(msgspec.Struct, frozen=True):
     pid: int
     started: int
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether a later process with the same pid would be recognised, which needs /proc."""
+        return HAS_PROC and bool(self.namespace)
+
 
 def this_process() -> ProcessId:
-    _, started = _state_and_start(os.getpid())
-    return ProcessId(boot_id(), _pid_namespace(), os.getpid(), started)
+    _, started = state_and_start(os.getpid())
+    return ProcessId(boot_id(), pid_namespace(), os.getpid(), started)
 
 
 def identify(pid: int) -> ProcessId | None:
     """Return the process that now has this pid, or None if the pid is unused or a zombie's."""
-    state, started = _state_and_start(pid)
-    return None if state in "ZX" else ProcessId(boot_id(), _pid_namespace(), pid, started)
+    state, started = state_and_start(pid)
+    return None if state in "ZX" else ProcessId(boot_id(), pid_namespace(), pid, started)
 
 
 def is_alive(process: ProcessId) -> bool:
@@ -47,7 +54,7 @@ def is_alive(process: ProcessId) -> bool:
 
 def is_local(process: ProcessId) -> bool:
     """Whether a process belongs to this boot and pid namespace, so that it can be checked here."""
-    return (process.boot, process.namespace) == (boot_id(), _pid_namespace())
+    return (process.boot, process.namespace) == (boot_id(), pid_namespace())
 
 
 def ask_to_end(process: ProcessId, wait_s: float) -> bool:
@@ -65,13 +72,16 @@ def wait_for_exit(
     """Return whether this exact process exits in time, after an optional signal.
 
     `still` is called just before the signal is sent. If it returns False, no signal is sent.
+    A process whose identity is not exact is neither signalled nor waited for.
     """
+    if not HAS_PROC:
+        return not is_alive(process)
     with suppress(ProcessLookupError), ExitStack() as stack:
         pidfd = open_pidfd(process.pid)
         stack.callback(os.close, pidfd)
         # Check the process's identity after opening the descriptor, because the descriptor keeps
         # referring to the same process even if the pid is reused.
-        if is_local(process) and _state_and_start(process.pid)[1] == process.started:
+        if is_local(process) and state_and_start(process.pid)[1] == process.started:
             if not still():
                 return False
             if send is not None:
@@ -85,8 +95,10 @@ def end_process(
 ) -> bool:
     """Like `wait_for_exit` with SIGKILL; False for a process that cannot be checked from here."""
     with suppress(PermissionError):
-        return is_local(process) and wait_for_exit(
-            process, wait_s, send=signal.SIGKILL, still=still
+        return (
+            process.is_exact
+            and is_local(process)
+            and wait_for_exit(process, wait_s, send=signal.SIGKILL, still=still)
         )
     return False
 
@@ -120,38 +132,9 @@ def wait_for_end(pidfds: Iterable[int], wait_s: float | None = None) -> list[int
     return [pidfd for pidfd, _ in poll.poll(None if wait_s is None else max(wait_s, 0) * 1_000)]
 
 
-def boot_id() -> str:
-    """The kernel's id of this boot; it changes whenever the machine starts."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-
-
-def boot_ms() -> int:
-    """Return the milliseconds since boot, including suspension; this clock cannot be set."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
-
-
 def _system_call(number: int, *arguments: int) -> int:
     result: int = _LIBC.syscall(*map(ctypes.c_long, (number, *arguments)))
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
     return result
-
-
-def _pid_namespace() -> str:
-    return str(Path("/proc/self/ns/pid").readlink())
-
-
-def _state_and_start(pid: int) -> tuple[str, int]:
-    """Return a process's state and start time (ticks after boot), or "" and 0 if it is gone.
-
-    These are fields 3 and 22 of proc_pid_stat(5). psutil's `create_time` cannot be compared with a
-    stored start time. It includes the boot time, which changes when the wall clock is set.
-    """
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
-        return "", 0
-    # The command's name, in parentheses, may contain anything.
-    fields = stat.rpartition(")")[2].split()
-    return fields[0], int(fields[19])

@@ -31,6 +31,7 @@ from raytx.orchestrator.storage.sqlite.file_system import (
     file_system_of,
     is_unsafe,
 )
+from raytx.orchestrator.storage.system import processor_count, require_ray_support, sync_file
 
 PYTHON_MIN = (3, 11)
 # The versions that pyproject.toml allows.
@@ -358,14 +359,14 @@ class Machine:
             for _ in range(FSYNCS):
                 os.write(file.fileno(), b"\0" * FSYNC_BYTES)
                 began_ns = time.perf_counter_ns()
-                os.fsync(file)
+                sync_file(file.fileno())
                 taken.append((time.perf_counter_ns() - began_ns) / 1e6)
         return sorted(taken)
 
     def locks(self) -> bool:
         """Return whether a second flock is refused; raise OSError if flock is unsupported."""
         with self._scratch() as first:
-            second = os.open(f"/proc/self/fd/{first.fileno()}", os.O_RDWR)
+            second = os.open(first.name, os.O_RDWR)
             try:
                 fcntl.flock(first, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -418,7 +419,7 @@ class Machine:
         return min(psutil.virtual_memory().available, _left_in_group())
 
     def processors(self) -> int:
-        return len(os.sched_getaffinity(0))
+        return processor_count()
 
     def listens(self, port: int) -> str:
         """Return why a loopback port cannot be bound, or "" on success. Port 0 means any port."""
@@ -446,6 +447,7 @@ class Machine:
 
     def starts_ray(self) -> float:
         """Start and stop a private head; return the seconds that the start took."""
+        require_ray_support()
         from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head  # noqa: PLC0415 - Ray takes a second to import
 
         began_s = time.monotonic()

@@ -73,7 +73,9 @@ class LeaseState(NamedTuple):
         """Whether the holder may be alive; only a holder on this machine can be checked."""
         if self.holder is None:
             return False
-        return is_alive(self.holder) if is_local(self.holder) else self.age_s < age_s_max
+        if is_local(self.holder) and (self.holder.is_exact or not is_alive(self.holder)):
+            return is_alive(self.holder)
+        return self.age_s < age_s_max
 
 
 def read_lease(url: DatabaseUrl) -> LeaseState:

@@ -40,7 +40,7 @@ from raytx.orchestrator.storage.postgres.snapshot import (
     snapshots_of_all,
 )
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.processes import is_alive, this_process
+from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.tables import (
     LOG_KIND,
     StoreError,
@@ -227,7 +227,7 @@ class PostgresPlace(Place):
         record = super().record()
         if record is None or record.state == "stopped" or record.on_cluster:
             return None
-        return record if is_alive(record.owner) else None
+        return record if self._has_owner(record) else None
 
     def losses(self) -> list[Loss]:
         with borrowed(self.url) as connection:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.system import sync_file
 
 DEFAULT_SCHEMA: Final = "raytx"
 # This file holds the URL of the deployment that a directory belongs to.
@@ -61,7 +62,7 @@ class DatabaseUrl(NamedTuple):
                 path.mkdir(mode=0o700, parents=True, exist_ok=True)
                 with tempfile.NamedTemporaryFile("w", dir=path, delete=False) as draft:
                     print(self.text, file=draft, flush=True)
-                    os.fsync(draft.fileno())
+                    sync_file(draft.fileno())
                 Path(draft.name).replace(path / URL_FILE)
         except OSError as error:
             raise _invalid_url(

@@ -23,7 +23,7 @@ from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import HeldError
 from raytx.orchestrator.storage.sqlite.checkpoint import WAL_PAGES_FULL, WriteAheadLog
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files, Lock
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files, Lock, is_left_open
 from raytx.orchestrator.storage.sqlite.disk_failure import (
     RESERVED_BYTES,
     CopyError,
@@ -286,16 +286,24 @@ class OwnedDatabase:
         self.connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, value))
 
     def close(self) -> None:
+        """Release the database. After a disk error, leave its files as a crash would."""
         with contextlib.ExitStack() as undo:
-            undo.callback(self._lock.release)
+            undo.callback(self._unlock)
             undo.callback(self._mark.close)
             try:
                 self.rollback()
-                self._checkpoint()
+                if not self._failed:
+                    self._checkpoint()
             finally:
                 self.wal.close()
                 self._disconnect()
-            self._sync_mark_and_directory()
+            if not self._failed:
+                self._sync_mark_and_directory()
+
+    def _unlock(self) -> None:
+        # Keep the lock until the process exits if the failed file is still open here.
+        if not is_left_open(self.connection):
+            self._lock.release()
 
     def _take_over(self, run: str) -> tuple[int, int]:
         """Become the database's owner, and return the new epoch and the number of restarts.

@@ -15,6 +15,7 @@ from typing import Final, Literal, Protocol
 
 from raytx.orchestrator.storage.owner_lock import OwnerLock, held_elsewhere
 from raytx.orchestrator.storage.sqlite.file_system import unsafe_file_system
+from raytx.orchestrator.storage.system import allocate, sync_file
 
 BUSY_TIMEOUT_S: Final = 5.0
 # A checkpoint is due when the write-ahead log has this many pages (16 MiB).
@@ -38,6 +39,11 @@ def sqlite_error(code: int, name: str, message: str) -> Exception:
     error = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(message)
     error.sqlite_errorcode, error.sqlite_errorname = code, name
     return error
+
+
+def is_left_open(connection: sqlite3.Connection) -> bool:
+    """Return whether `Files.abandon` was unable to close a connection."""
+    return connection in _LEFT_OPEN
 
 
 class DataFile(Protocol):
@@ -82,6 +88,8 @@ class Files(Protocol):
             timeout=BUSY_TIMEOUT_S,
         )
         connection.execute("PRAGMA wal_autocheckpoint = 0")
+        # Only macOS needs this, where an ordinary sync leaves the data in the drive's cache.
+        connection.execute("PRAGMA fullfsync = ON")
         return connection
 
     def abandon(self, connection: sqlite3.Connection, path: Path) -> None:
@@ -138,7 +146,7 @@ class Files(Protocol):
         """Make the creation, renaming and removal of a directory's files durable."""
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            sync_file(fd)
         finally:
             os.close(fd)
 
@@ -166,10 +174,10 @@ class _RealFile:
             written += os.pwrite(self._fd, data[written:], offset + written)
 
     def allocate(self, size: int) -> None:
-        os.posix_fallocate(self._fd, 0, size)
+        allocate(self._fd, size)
 
     def sync(self) -> None:
-        os.fsync(self._fd)
+        sync_file(self._fd)
 
     def close(self) -> None:
         os.close(self._fd)

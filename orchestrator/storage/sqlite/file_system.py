@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.storage.processes import boot_id
+from raytx.orchestrator.storage.system import HAS_PROC, boot_id, mounted_file_systems
 
 # Magic numbers from statfs(2), needed because some mounts have an uninformative type name.
 _BY_MAGIC: Final = {
@@ -44,7 +44,7 @@ UNSAFE: Final = frozenset(
         *_BY_MAGIC.values(),
         # Other network file systems.
         *("nfs3", "nfs4", "smb3", "smbfs", "ncpfs", "openafs", "glusterfs", "mmfs", "fhgfs"),
-        *("pvfs2", "wekafs", "davfs"),
+        *("pvfs2", "wekafs", "davfs", "afpfs", "webdav", "macfuse", "osxfuse"),
         # Folders that a virtual machine or Docker Desktop shares with its host.
         *("v9fs", "virtiofs", "drvfs", "grpcfuse", "osxfs", "fakeowner"),
         # FUSE file systems that are backed by a server.
@@ -119,6 +119,9 @@ def file_system_of(path: Path) -> str:
     """Return the file system type of a path or its nearest existing parent; "" if unknown."""
     place = _nearest(path.absolute())
     mount = None
+    if not HAS_PROC:
+        mounts = (Mount(number, *one) for number, one in enumerate(mounted_file_systems(), 1))
+        return mount.kind if (mount := mount_of(place, mounts)) else ""
     with contextlib.suppress(OSError):
         text = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
         mount = mount_of(place, parse_mounts(text), _mount_number(place))

@@ -1,0 +1,201 @@
+"""Everything that raytx does differently on Linux and on other systems, such as macOS.
+
+A deployment on Ray needs Linux and its /proc. The in-process mode, the tests of an app and the
+commands that read data use only POSIX and the fallbacks in this module.
+"""
+
+import ctypes
+import errno
+import fcntl
+import os
+import socket
+import stat
+import struct
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+import psutil
+
+from raytx.orchestrator.errors import config_error
+
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+# The pid, uid and gid returned by SO_PEERCRED; see unix(7).
+_CREDENTIALS = struct.Struct("3i")
+# macOS allows 103 bytes in the path of a socket, of which the file's name takes up to 41.
+_SOCKET_DIRECTORY_BYTES_MAX = 62
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
+_ZEROS = bytes(1 << 20)
+
+
+def _has_proc() -> bool:
+    with suppress(OSError):
+        return sys.platform == "linux" and bool(_BOOT_ID.read_bytes())
+    return False
+
+
+# A Linux sandbox that denies /proc is treated like any other system.
+HAS_PROC = _has_proc()
+
+
+def require_ray_support() -> None:
+    """Raise E_CONFIG if this system cannot run a deployment on Ray."""
+    if not HAS_PROC:
+        raise config_error(
+            "a deployment on Ray needs Linux with access to /proc: on this system, run the "
+            "deployment in your own process with `connect(..., in_process=True)`, "
+            "RAYTX_IN_PROCESS=1 or --in-process"
+        )
+
+
+def boot_id() -> str:
+    """Return the kernel's id of this boot, or the host's name if the kernel has no such id."""
+    if HAS_PROC:
+        return _BOOT_ID.read_text(encoding="ascii").strip()
+    found, size = ctypes.create_string_buffer(64), ctypes.c_size_t(63)
+    with suppress(AttributeError):
+        read = ctypes.CDLL(None).sysctlbyname
+        if read(b"kern.bootsessionuuid", found, ctypes.byref(size), None, ctypes.c_size_t(0)) == 0:
+            return found.value.decode()
+    return os.uname().nodename
+
+
+def boot_ms() -> int:
+    """Return the milliseconds since boot, including suspension; this clock cannot be set."""
+    # On macOS, CLOCK_MONOTONIC continues during suspension.
+    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    return time.clock_gettime_ns(clock) // 1_000_000
+
+
+def pid_namespace() -> str:
+    """Return this process's pid namespace, or "" on a system without /proc."""
+    return str(Path("/proc/self/ns/pid").readlink()) if HAS_PROC else ""
+
+
+def state_and_start(pid: int) -> tuple[str, int]:
+    """Return a process's state and start time (ticks after boot), or "" and 0 if it is gone.
+
+    These are fields 3 and 22 of proc_pid_stat(5). psutil's `create_time` cannot be compared with a
+    stored start time. It includes the boot time, which changes when the wall clock is set. Without
+    /proc, the start time is therefore always 0, and a reused pid cannot be recognised.
+    """
+    if not HAS_PROC:
+        return "R" if _exists(pid) else "", 0
+    try:
+        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    except (FileNotFoundError, ProcessLookupError):
+        return "", 0
+    # The command's name, in parentheses, may contain anything.
+    fields = text.rpartition(")")[2].split()
+    return fields[0], int(fields[19])
+
+
+def processor_count() -> int:
+    """Return the number of processors that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def sync_file(fd: int) -> None:
+    """Make a file or directory durable. On macOS, fsync leaves the data in the drive's cache."""
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(fd, full_sync)
+        except OSError as error:
+            # Fall back only if the file system lacks the call. After an I/O error, a second sync
+            # could report success for data that was lost.
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    os.fsync(fd)
+
+
+def allocate(fd: int, size: int) -> None:
+    """Reserve disk space for the first `size` bytes of a file."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(fd, 0, size)
+        return
+    end = os.fstat(fd).st_size
+    while end < size:
+        end += os.pwrite(fd, _ZEROS[: size - end], end)
+
+
+def mounted_file_systems() -> list[tuple[str, str, str]]:
+    """Return the mount point, type and source of each mount, for a system without /proc."""
+    with suppress(OSError):
+        mounts = psutil.disk_partitions(all=True)
+        return [(mount.mountpoint, mount.fstype, mount.device) for mount in mounts]
+    return []
+
+
+@cache
+def this_host() -> str:
+    """Identify the boot and network namespace, which processes must share to use a Unix socket."""
+    return f"{boot_id()}/{Path('/proc/self/ns/net').stat().st_ino if HAS_PROC else ''}"
+
+
+def socket_path(name: str) -> str:
+    """Return the address for a Unix socket with a unique name of 32 characters.
+
+    Linux has abstract addresses, which disappear with the process and are visible only in its
+    network namespace. Elsewhere the socket is a file in a private directory. Raises OSError if
+    another user controls that directory.
+    """
+    if HAS_PROC and hasattr(socket, "SO_PEERCRED"):
+        return f"\0raytx-{name}"
+    directory = _socket_directory()
+    for path in directory.iterdir():
+        pid = path.name.partition("-")[0]
+        if pid.isdigit() and not _exists(int(pid)):
+            path.unlink(missing_ok=True)
+    return str(directory / f"{os.getpid()}-{name}")
+
+
+def remove_socket(path: str) -> None:
+    if path.startswith("/"):
+        Path(path).unlink(missing_ok=True)
+
+
+def is_same_user(sock: socket.socket) -> bool:
+    """Return whether a Unix socket's peer is this user or root; TCP peers cannot be checked.
+
+    Without SO_PEERCRED, the socket's private directory keeps other users out.
+    """
+    if sock.family != socket.AF_UNIX or not hasattr(socket, "SO_PEERCRED"):
+        return True
+    _, uid, _ = _CREDENTIALS.unpack(
+        sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    )
+    return uid in (os.geteuid(), 0)
+
+
+def set_tcp_options(sock: socket.socket, **options: int) -> None:
+    """Set those TCP options, named as in tcp(7), that this system has."""
+    for name, value in options.items():
+        if hasattr(socket, name):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def _socket_directory() -> Path:
+    directory = Path(tempfile.gettempdir(), f"raytx-{os.geteuid()}")
+    if len(os.fsencode(directory)) > _SOCKET_DIRECTORY_BYTES_MAX:
+        directory = Path("/tmp", directory.name)  # noqa: S108 - its owner is checked below
+    directory.mkdir(mode=0o700, exist_ok=True)
+    found = directory.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+        raise PermissionError(f"{directory} is not a private directory of this user: remove it")
+    return directory
+
+
+def _exists(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, PermissionError):
+        # The processes that raytx looks for all belong to this user.
+        return False
+    return True
