@@ -20,6 +20,8 @@ from raytx.loadgen.clients.cpu_usage import Statuses
 from raytx.loadgen.load import STATUS_TIMEOUT_S, LoadSession
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.results.summary import Summary
+from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.orchestrator.deploy.in_process.hosts import InProcessDeployment
 from raytx.orchestrator.errors import unreachable_error
 
 ORDERS = 2_000
@@ -35,11 +37,12 @@ REASONS = {"OUT_OF_STOCK": "out of stock", "SIMULATED_DECLINE": "payment decline
 class KillAndRecover:
     """Kills one shard midway, and measures the time until the shard answers a new order."""
 
-    def __init__(self, statuses: Statuses, console: Console) -> None:
+    def __init__(self, deployment: Deployment, statuses: Statuses, console: Console) -> None:
         pid = next(status["pid"] for status in statuses if status["name"] == KILLED)
         if pid is None:
             raise unreachable_error(f"cannot find the pid of {KILLED}, because it does not answer")
         self._pid, self._console, self._outcomes = pid, console, itertools.count(1)
+        self._deployment = deployment
         self._timer = RecoveryTimer(SHARDS, self._on_recovery)
         self.text = "[yellow]no order reached the shard after the kill[/yellow]"
 
@@ -47,9 +50,14 @@ class KillAndRecover:
         self._timer.see(key, began_ns, ended_ns, committed=False)
         if next(self._outcomes) == ORDERS * KILL_AT_PERCENT // 100:
             self._timer.add(Kill(0, KILLED, time.perf_counter_ns()))
-            os.kill(self._pid, signal.SIGKILL)
-            killed = f"[bold red]kill -9[/bold red] {KILLED} (pid {self._pid}), orders in flight"
-            self._console.print(killed)
+            self._console.print(f"{self._kill()}, orders in flight")
+
+    def _kill(self) -> str:
+        if isinstance(self._deployment, InProcessDeployment):
+            self._deployment.crash(KILLED)
+            return f"[bold red]crash[/bold red] {KILLED} loses its memory"
+        os.kill(self._pid, signal.SIGKILL)
+        return f"[bold red]kill -9[/bold red] {KILLED} (pid {self._pid})"
 
     def _on_recovery(self, _: Kill, took_ms: float) -> None:
         self.text = (
@@ -58,7 +66,9 @@ class KillAndRecover:
         )
 
 
-def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int = 1) -> Summary:
+def run_demo(
+    app: str, console: Console, *, data: Path | None = None, seed: int = 1, in_process: bool = False
+) -> Summary:
     """Run the demo on `data`, or on a temporary directory.
 
     Raises:
@@ -73,6 +83,7 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
             concurrency=CONCURRENCY,
             shards=SHARDS,
             seed=seed,
+            in_process=in_process,
             stock_share=STOCK_SHARE,
             faults={"payment": {"decline": DECLINED}},
         )
@@ -82,7 +93,7 @@ def run_demo(app: str, console: Console, *, data: Path | None = None, seed: int 
         with LoadSession(plan, console) as session:
             statuses = session.deployment.statuses(STATUS_TIMEOUT_S)
             console.print(_panel_of_actors(statuses, time.monotonic() - began_s))
-            recovery = KillAndRecover(statuses, console)
+            recovery = KillAndRecover(session.deployment, statuses, console)
             session.run(plan, prepared, recovery.watch)
             summary = session.conclude()
     shown = _overview(summary, recovery) if summary.ok else summary.render()

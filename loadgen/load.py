@@ -133,6 +133,7 @@ class LoadSession:
                 # individual steps do not have it.
                 "capacity_p99_ms": self._plan.capacity_p99_ms,
                 "embedded": deployment.owned,
+                **({"in_process": True} if deployment.record.in_process else {}),
                 "deployment": deployment.settings.model_dump(mode="json"),
             },
             skipped_returns=placed.skipped,
@@ -149,7 +150,7 @@ class LoadSession:
     ) -> PlacedOrders:
         plan, history = self._prepared.plan, self._client.history
         began_ms = time.time_ns() // 1_000_000
-        meter = Meter(lambda: [*self.deployment.statuses(STATUS_TIMEOUT_S), *drivers])
+        meter = Meter(lambda: [*self._actor_statuses(), *drivers])
         total = None if plan.is_timed else self._prepared.workload.orders
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
@@ -162,6 +163,13 @@ class LoadSession:
         for _ in range(self._usage.restarts):
             history.note(RECOVERED)
         return self._placed
+
+    def _actor_statuses(self) -> Statuses:
+        statuses = self.deployment.statuses(STATUS_TIMEOUT_S)
+        if not self.deployment.record.in_process:
+            return statuses
+        # The actors share one process, so their CPU times cannot be told apart.
+        return [status | {"role": "process"} for status in statuses]
 
     def _wait_until_ended(self, limit_s: float, since_ms: int) -> bool:
         limit_s = min(self._plan.patience_s, limit_s)
@@ -197,8 +205,15 @@ class LoadSession:
 def connected(plan: LoadPlan) -> Iterator[Client]:
     """Connect to a running deployment that matches the plan, or start an embedded one."""
     settings = plan.settings()
-    with connect(plan.data, app=plan.app, settings=settings) as client:
+    # --chaos needs Ray. Otherwise, RAYTX_IN_PROCESS decides unless --in-process is given.
+    in_process = False if plan.chaos is not None else plan.in_process or None
+    with connect(plan.data, app=plan.app, settings=settings, in_process=in_process) as client:
         deployment = client.deployment
+        if plan.chaos is not None and deployment.record.in_process:
+            raise config_error(
+                f"--chaos: the deployment on {plan.data} runs inside another program, which the "
+                "faults would kill: choose another directory"
+            )
         unknown = settings.faults.keys() - deployment.app.by_service.keys()
         if unknown:
             raise config_error(f"--fault: the app has no service {', '.join(sorted(unknown))}")

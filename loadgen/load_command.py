@@ -47,7 +47,11 @@ TABLES = "Format of --trace and --arrivals, where it cannot be detected"
 _UNPARSED = (
     *("data", "workload", "serializable", "flow", "orders", "concurrency", "processes", "shards"),
     *("transport", "seed", "trace", "returns", "skip_bad", "history", "watch", "chaos"),
+    "in_process",
 )
+InProcess = Annotated[
+    bool, Option("--in-process", help="Run the deployment in this process, without Ray.")
+]
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 
 
@@ -110,6 +114,7 @@ class LoadCommand:
     transport: Annotated[
         Transport | None, Option(help="How the deployment's processes call each other.")
     ] = None
+    in_process: InProcess = False
     data: Data = DATA_DEFAULT
     seed: Annotated[int, Option(help="Seed of generated orders and simulated failures.")] = 1
     trace: Annotated[

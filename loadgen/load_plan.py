@@ -80,6 +80,7 @@ class LoadPlan:
     watch: bool = False
     serializable: bool = False
     flow: bool = False
+    in_process: bool = False
     first_sample: int = 0
     index: int = 0
     of: int = 1
@@ -158,6 +159,8 @@ class LoadPlan:
             yield "--returns needs one process, since returns wait for orders: drop --processes"
         if self.processes > 1 and self.chaos is not None:
             yield "--chaos watches the orders of one process only: drop --processes"
+        if self.in_process and self.chaos is not None:
+            yield "--chaos kills the processes of a deployment on Ray: drop --in-process"
         if self.capacity_p99_ms is not None:
             if self.arrivals is not None or self.orders is not None:
                 yield "--find-capacity chooses rates itself: drop --orders, --rate and --arrivals"

@@ -29,7 +29,8 @@ CALL_S_MAX = 1.0
 _ROUNDS = 100
 # A call is not interrupted while one of these modules is on its stack, because the call is then
 # stopped in a debugger or is importing a module.
-_EXCUSED = ("bdb", "pydevd", "_pydevd_bundle", "importlib._bootstrap")
+_DEBUGGERS = ("bdb", "pydevd", "_pydevd")
+_EXCUSED = (*_DEBUGGERS, "importlib._bootstrap")
 _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
@@ -107,14 +108,14 @@ class TimeLimit:
         running = self._running
         self._checks = self._checks + 1 if running and running == self._checked else 0
         self._checked = running
-        if self._checks >= CHECKS and not self._is_excused():
+        if self._checks and not self._is_excused() and self._checks >= CHECKS:
             self._note_line()
             self._is_interrupting = True
             # The call may have ended in the meantime, and another call may have begun.
             if self._running == running:
                 error = _UncatchableError if self._was_interrupted else TookTooLongError
                 self._was_interrupted = True
-                _set_exception(ctypes.c_ulong(self._thread), ctypes.py_object(error))
+                interrupt_thread(self._thread, error)
             self._is_interrupting = False
         return self.seconds / CHECKS
 
@@ -223,6 +224,23 @@ class _Checker:
             with self._lock:
                 for limit in self._limits:
                     limit.check()
+
+
+def is_in_debugger(threads: Iterable[int]) -> bool:
+    """Return whether a debugger is running in any of the threads with these idents."""
+    frames = sys._current_frames()  # noqa: SLF001 - the only way to their stacks
+    stacks = (traceback.walk_stack(frames[thread]) for thread in threads if thread in frames)
+    modules = (str(frame.f_globals.get("__name__")) for stack in stacks for frame, _ in stack)
+    try:
+        return any(name.startswith(_DEBUGGERS) for name in modules)
+    finally:
+        # The dictionary contains this frame, so clear it to avoid a reference cycle.
+        frames.clear()
+
+
+def interrupt_thread(thread: int, error: type[BaseException]) -> None:
+    """Raise an exception in another thread, before that thread's next bytecode."""
+    _set_exception(ctypes.c_ulong(thread), ctypes.py_object(error))
 
 
 def thread_limit() -> TimeLimit:

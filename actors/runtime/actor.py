@@ -8,7 +8,6 @@ the load, and a single message is handled without delay. The actor's background 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -311,7 +310,7 @@ class ServiceActor(Actor):
         """Exit to simulate a fault, without recording a crash against the running handler."""
         if self._runner.quarantine is not None:
             self._runner.quarantine.clear_marks()
-        os._exit(1)
+        self._process.end(RuntimeError("a simulated crash"))
 
     def _trace(self, path: str, operations: Mapping[str, Operation]) -> Mapping[str, Operation]:
         from raytx.actors.runtime.tracing import open_service_spans  # noqa: PLC0415 - OpenTelemetry is loaded only if it is used

@@ -449,15 +449,8 @@ class CallThread:
 
     async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         """Run the coroutine and return its result. Cancelling `run` also cancels the coroutine."""
-        if self._loop is None:
-            self._loop = take_app_loop()
-            self._probe = LoopProbe(self._loop)
-            self._thread = threading.Thread(
-                target=_serve, args=(self._loop,), name=self._name, daemon=True
-            )
-            self._thread.start()
         returned, error = await asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(_caught(call), self._loop)
+            asyncio.run_coroutine_threadsafe(_caught(call), self._loop or self._start())
         )
         if error is None:
             return returned
@@ -488,6 +481,13 @@ class CallThread:
             # Limit the wait, because a library may block the thread forever.
             self._thread.join(CLOSE_S_MAX)
             self._loop = self._thread = None
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        loop = self._loop = take_app_loop()
+        self._probe = LoopProbe(loop)
+        self._thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
+        self._thread.start()
+        return loop
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:

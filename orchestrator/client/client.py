@@ -15,7 +15,12 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
-from raytx.orchestrator.client.locate import named_app, named_directory
+from raytx.orchestrator.client.locate import (
+    app_in_process,
+    in_process_by_default,
+    named_app,
+    named_directory,
+)
 from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.admission import check_deadline, check_key
 from raytx.orchestrator.core.operator_actions import check_act
@@ -25,6 +30,8 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.definitions.tx import Event, check_item
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
+from raytx.orchestrator.deploy.in_process.hosts import is_hosted, share_or_start
+from raytx.orchestrator.deploy.record import poll
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -37,6 +44,7 @@ from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, 
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.names import unknown_name
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encode_data
@@ -493,12 +501,13 @@ def connect(
     app: str | App | None = None,
     settings: Settings | None = None,
     address: str | None = None,
+    in_process: bool | None = None,
 ) -> Client:
     """Connect to the deployment on a data directory, or start an embedded one there.
 
-    An embedded deployment runs in a separate process. All programs that connect share the
-    deployment, which stops when the last program closes its client. The caller does not need a Ray
-    connection, but may have one of its own.
+    By default, an embedded deployment runs on Ray, in separate processes. All programs that connect
+    share the deployment, which stops when the last program closes its client. The caller does not
+    need a Ray connection, but may have one of its own.
 
     Args:
         data: the data directory, or a PostgreSQL URL.
@@ -507,6 +516,9 @@ def connect(
             last start, without simulated failures.
         address: the Ray cluster on which to start the deployment; by default, a private local
             cluster.
+        in_process: run the deployment in this process, without Ray, until this process closes its
+            last client. The default is false, unless `RAYTX_IN_PROCESS` is 1, no `address` is given
+            and no deployment is running.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -518,7 +530,51 @@ def connect(
             "imports that module to load the app: move the connect() call under "
             '`if __name__ == "__main__":`'
         )
-    directory, (app_path, found) = named_directory(data), named_app(app)
+    directory = named_directory(data)
+    if _runs_here(directory, address, in_process=in_process):
+        try:
+            return connect_in_process(directory, app, settings)
+        except DefiniteError as error:
+            # Without an explicit choice, share the deployment that another program has started.
+            if in_process or error.code != ErrorCode.DATA_DIR_IN_USE or not _is_running(directory):
+                raise
+    return _connect_to_other_process(directory, app, settings, address)
+
+
+def connect_in_process(
+    directory: Path, app: str | App | None, settings: Settings | None, *, copies_code: bool = True
+) -> Client:
+    place = place_at(directory)
+    deployment = share_or_start(place, *app_in_process(app), settings, copies_code=copies_code)
+    try:
+        return Client(deployment)
+    except BaseException:
+        deployment.detach()
+        raise
+
+
+def _runs_here(directory: Path, address: str | None, *, in_process: bool | None) -> bool:
+    if in_process not in (None, True, False):
+        raise config_error(f"in_process: must be True or False, got {in_process!r}")
+    if in_process and address:
+        raise config_error(
+            "address: an in-process deployment uses no Ray cluster: omit one of them"
+        )
+    if in_process or is_hosted(place_at(directory)):
+        return True
+    return in_process is None and not address and in_process_by_default()
+
+
+def _is_running(directory: Path) -> bool:
+    """Wait until a lock's holder has published its deployment; return False if it never does."""
+    place = place_at(directory)
+    return bool(poll(place.running, lambda found: bool(found) or not place.is_taken(), END_S_MAX))
+
+
+def _connect_to_other_process(
+    directory: Path, app: str | App | None, settings: Settings | None, address: str | None
+) -> Client:
+    app_path, found = named_app(app)
     until_s = time.monotonic() + END_S_MAX
     while True:
         deployment = attach_or_start(directory, app_path, found, settings, address=address)
@@ -532,7 +588,7 @@ def connect(
             is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
             if is_final or time.monotonic() > until_s:
                 raise
-        if not is_standalone:
+        if not is_standalone and not deployment.record.in_process:
             deployment.wait_for_end()
         if deployment.place.is_shared:
             time.sleep(REJOIN_S)

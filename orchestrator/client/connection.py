@@ -120,6 +120,7 @@ def open_connection(deployment: Deployment) -> Connection:
         release=release,
         waiting_max=_open_max(deployment.settings),
     )
+    deployment.on_failure(connection.fail)
     try:
         connection.run(gateway.enter())
     except BaseException:

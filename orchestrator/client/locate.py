@@ -1,6 +1,9 @@
 """Resolves the arguments of `connect`: the app's import path and the data directory."""
 
+import inspect
+import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
@@ -10,9 +13,10 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import is_url
 
 MAIN = "__main__"
+IN_PROCESS = "RAYTX_IN_PROCESS"
 _REMEDY = (
     "put the services and sagas in a file of their own, such as shop.py (in a notebook with "
-    '%%writefile shop.py), and then call connect(..., app="shop:app")'
+    '%%writefile shop.py), and then call connect(..., app="shop:app"); or pass in_process=True'
 )
 
 
@@ -38,6 +42,37 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     # The script may not have defined the app yet. If the app is really missing, a later import
     # reports the error.
     return f"{_importable(main)}:{attribute}", found if isinstance(found, App) else None
+
+
+def app_in_process(app: str | App | None) -> tuple[str | None, App | None]:
+    """Like `named_app`, but the path is "" for an app that other processes cannot import."""
+    main = sys.modules[MAIN]
+    if isinstance(app, str) and app.partition(":")[0] == MAIN:
+        found = getattr(main, app.partition(":")[2], None)
+        app = found if isinstance(found, App) else app
+    try:
+        path, found = named_app(app)
+    except DefiniteError:
+        if not isinstance(app, App):
+            raise
+        return "", app
+    is_script = found is not None and (path or "").partition(":")[0] == _name_of(main)
+    return "" if is_script and not _has_main_guard(main) else path, found
+
+
+def in_process_by_default() -> bool:
+    """Return whether the environment selects the in-process mode, or raise E_CONFIG."""
+    value = os.environ.get(IN_PROCESS, "")
+    if value.lower() not in ("", "0", "1", "false", "true"):
+        raise config_error(f"{IN_PROCESS}: must be 1 or 0, got {value!r}")
+    return value.lower() in ("1", "true")
+
+
+def _has_main_guard(main: ModuleType) -> bool:
+    """Return whether a script tests `__name__`. Importing any other script would run it again."""
+    with suppress(OSError, TypeError):
+        return "__name__ ==" in inspect.getsource(main).replace("__name__==", "__name__ ==")
+    return False
 
 
 def named_directory(data: str | Path) -> Path:

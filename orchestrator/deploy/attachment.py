@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
+from raytx.orchestrator.deploy.app_outline import outline_of
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.orchestrator.deploy.record import (
@@ -38,7 +39,7 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall
-from raytx.orchestrator.runtime.app import App, load_app, same_app
+from raytx.orchestrator.runtime.app import App, load_app, not_importable, same_app
 from raytx.orchestrator.runtime.input_shape import Shape
 from raytx.orchestrator.runtime.own_deployment import is_actor_of
 from raytx.orchestrator.storage.engines import place_at
@@ -108,6 +109,12 @@ class Deployment:
             record = self._watch.running(RECORD_S_MAX)
         return (record or self.record).input_shapes
 
+    def on_failure(self, listener: Callable[[str], None]) -> None:
+        """Have a deployment in this process report why it cannot continue.
+
+        Clients learn of the end of any other deployment through their connections.
+        """
+
     def for_child_process(self) -> Deployment:
         return Deployment(self.place, self.record, self.app, used=self.used)
 
@@ -122,6 +129,8 @@ class Deployment:
             DefiniteError: E_CONFIG: this process is connected to another Ray cluster.
             IndefiniteError: E_UNREACHABLE: the actor is not running.
         """
+        if self.record.in_process:
+            raise config_error(f"the deployment on {self.place.data} runs without Ray actors")
         from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
         if not self._joined:
@@ -236,6 +245,22 @@ def attach_or_start(
         poll(place.is_taken, lambda is_taken: not is_taken or bool(place.running()), START_S_MAX)
 
 
+def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[str, App, str]:
+    """Return the path and the app to start, and the copy of the code if the app comes from one.
+
+    By default, the app that ran last is started again.
+    """
+    last = place.record()
+    app_path = app_path or (last.app if last else None)
+    if app_path is None:
+        raise config_error(
+            f"app: no deployment has ever run on {place.data}: give the app as "
+            "package.module:attribute"
+        )
+    code = "" if app else add_deployed_code(place, app_path)
+    return app_path, app or load_app(app_path), code
+
+
 def _attach(place: Place, *, used: bool) -> Deployment:
     record = wait_for_deployment(place)
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
@@ -252,13 +277,17 @@ def _attach(place: Place, *, used: bool) -> Deployment:
         )
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     add_deployed_code(place, record.app)
-    return Deployment(place, record, load_app(record.app), used=used)
+    return Deployment(
+        place, record, load_app(record.app) if record.app else outline_of(record), used=used
+    )
 
 
 def _find(place: Place, app_path: str | None) -> Deployment | None:
     record = place.running()
     if record is None:
         return None
+    if app_path and not record.app:
+        raise not_importable()
     if app_path is not None and not same_app(app_path, record.app):
         raise config_error(
             f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
@@ -279,15 +308,7 @@ def _start(
     settings: Settings | None,
     address: str | None,
 ) -> Deployment:
-    last = place.record()
-    app_path = app_path or (last.app if last else None)
-    if app_path is None:
-        raise config_error(
-            f"app: no deployment has ever run on {place.data}: give the app as "
-            "package.module:attribute"
-        )
-    code = "" if app else add_deployed_code(place, app_path)
-    app = app or load_app(app_path)
+    app_path, app, code = app_to_start(place, app_path, app)
     settings = settings or make_settings(**place.settings())
     record, supervisor = bring_up(
         place, app_path, settings, address=address, dashboard=False, embedded=True, code=code

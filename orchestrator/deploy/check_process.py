@@ -1,4 +1,4 @@
-"""Runs `deploy_check` in child processes, regardless of how the deployment is started.
+"""Runs `deploy_check` in child processes, unless the deployment itself runs in this process.
 
 A request builder or a validator may hang or crash. The transaction that was being checked is then
 skipped, so that it cannot keep a deployment from starting. The running deployment deals with such a
@@ -9,11 +9,11 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import msgspec
 
@@ -30,8 +30,8 @@ from raytx.orchestrator.deploy.deploy_check import (
     unfinished_in,
 )
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
-from raytx.orchestrator.import_path import code_path
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.import_path import code_path, import_path
+from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Definitions, Place, directory_errors
 
@@ -61,30 +61,57 @@ def check_deploy(
             E_STORE_REFUSED; E_DATA_DIR.
         IndefiniteError: E_UNREACHABLE if the database does not answer.
     """
-    before = stored_definitions(place)
-    if place.manifest() is None or is_unchanged(before, definitions):
-        return
-    with closing(place.read_log_of_any_release()) as log:
-        count = len(unfinished_in(log))
-    if not count and not list(open_steps(place)):
+    digest = code.digest if code else ""
+    with _previous_requests(place, definitions, digest, entries, progress) as requests:
+        if requests is not None:
+            deployed = entries_of(place.path, code) if code else code_path()
+            _run(_Task(str(place.path), requests, app_path, digest), entries, deployed, progress)
+
+
+def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
+    """Like `check_deploy`, but run the new code in this process, which has already loaded it."""
+    with _previous_requests(place, definitions, definitions.code, import_path()) as requests:
+        if requests is not None:
+            with Path(requests).open("rb") as file:
+                check_app(place, app, definitions, _read_requests(file))
+
+
+@contextmanager
+def _previous_requests(
+    place: Place,
+    definitions: Definitions | None,
+    digest: str,
+    entries: Sequence[str],
+    progress: Callable[[str], None] = lambda _: None,
+) -> Iterator[str | None]:
+    """Yield a file with the previous code's next requests, or None if no check is needed."""
+    before, count = stored_definitions(place), 0
+    if is_needed := place.manifest() is not None and not is_unchanged(before, definitions):
+        with closing(place.read_log_of_any_release()) as log:
+            count = len(unfinished_in(log))
+    if not is_needed or not (count or list(open_steps(place))):
+        yield None
         return
     progress(f"checking the code against open transactions ({count:,})")
-    digest = code.digest if code else ""
     with (
         directory_errors(place.path),
         tempfile.NamedTemporaryFile(prefix=".requests-", dir=place.path) as requests,
     ):
-        task = partial(_Task, str(place.path), requests.name)
         old = fetch_code(place, before.code) if before and before.code != digest else None
         if before and old:
+            task = _Task(str(place.path), requests.name, before.app, None)
             try:
-                _run(task(before.app, None), entries, entries_of(place.path, old), lambda _: None)
+                _run(task, entries, entries_of(place.path, old), lambda _: None)
             except DefiniteError as error:
                 progress(
                     f"requests that have not been sent yet cannot be compared: {error.message}"
                 )
-        deployed = entries_of(place.path, code) if code else code_path()
-        _run(task(app_path, digest), entries, deployed, progress)
+        yield requests.name
+
+
+def _read_requests(file: IO[bytes]) -> Iterator[NextRequests]:
+    decode = msgspec.json.Decoder(NextRequests).decode
+    return (decode(line) for line in file if line.endswith(b"\n"))
 
 
 class _Task(msgspec.Struct):
@@ -158,9 +185,7 @@ def _work(task: _Task, starting: Callable[[str], None]) -> None:
                 # Flush now, because the next transaction may crash this process.
                 file.flush()
         else:
-            decode = msgspec.json.Decoder(NextRequests).decode
-            previous = (decode(line) for line in file if line.endswith(b"\n"))
-            definitions = definitions_of(app, task.app, task.code)
+            definitions, previous = definitions_of(app, task.app, task.code), _read_requests(file)
             check_app(place, app, definitions, previous, after=task.after, starting=starting)
 
 

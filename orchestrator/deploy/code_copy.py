@@ -178,16 +178,22 @@ class CodeCopier:
         self._answer.close()
 
 
-def copy_code(data_dir: Path, app: App, working_dir: str | None = None) -> DeployedCode:
+def copy_code(
+    data_dir: Path,
+    app: App,
+    working_dir: str | None = None,
+    modules: Mapping[str, ModuleType] = sys.modules,
+) -> DeployedCode:
     """Copy the code of an app that this process has just imported.
 
+    The copy has the `modules` that are not installed, and the modules that their code mentions.
     On a cluster, the whole folder `working_dir` is copied instead. If `working_dir` is "", nothing
     is copied.
 
     Raises E_DATA_DIR if the copy cannot be written, and E_CONFIG if the folder is too large.
     """
     if working_dir is None:
-        projects = _projects(data_dir.resolve(), sys.modules)
+        projects = _projects(data_dir.resolve(), modules)
     else:
         projects = [_whole_folder(Path(working_dir), data_dir.resolve())] if working_dir else []
     folder = data_dir / FOLDER

@@ -30,7 +30,6 @@ from raytx.orchestrator.rpc.framing import (
     frame,
 )
 from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, ForwardedCall
-from raytx.orchestrator.rpc.server import is_same_user
 from raytx.orchestrator.rpc.transport import (
     CALL_S_MAX,
     SharedCall,
@@ -39,6 +38,7 @@ from raytx.orchestrator.rpc.transport import (
 )
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
+from raytx.orchestrator.storage.system import is_same_user
 from raytx.orchestrator.wire.address import ActorAddress
 
 # The delay between attempts to reconnect to an embedded deployment that is restarting.
@@ -177,7 +177,12 @@ class GatewayTransport:
 
     def _note_absence(self, *, restarts: bool) -> None:
         path, now_s = self._place.data, time.monotonic()
-        if not self._record.keeper and not is_alive(self._record.owner):
+        if self._record.in_process and self._stays and not restarts:
+            self._ended(
+                f"the deployment on {path} has stopped, together with the client of process "
+                f"{self._record.owner.pid} that ran it: connect again"
+            )
+        elif not self._record.keeper and not is_alive(self._record.owner):
             self._ended(
                 f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
                 f"{self._place.path}/logs)"

@@ -42,6 +42,11 @@ def reload_code(
             did not restart.
     """
     record = wait_for_deployment(place)
+    if record.in_process:
+        raise config_error(
+            f"the deployment on {place.data} runs inside process {record.owner.pid}: restart that "
+            "program to run new code"
+        )
     if record.on_cluster:
         from raytx.orchestrator.deploy.remote_control import reload_cluster  # noqa: PLC0415 - psycopg is an extra
 

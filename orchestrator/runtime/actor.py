@@ -108,6 +108,10 @@ class Actor:
         """Return the msgpack-encoded `Address` at which processes on a host can connect."""
         return await self._endpoint.address(host)
 
+    async def close_endpoint(self) -> None:
+        """Close the actor's connections, as the exit of its process would."""
+        await self._endpoint.close()
+
     def _status(
         self, role: str, *, epoch: int, restarts: int, detail: Any = None, **more: Any
     ) -> bytes:

@@ -224,6 +224,8 @@ def load_app(path: str) -> App:
     Raises:
         DefiniteError: E_CONFIG, saying what could not be found.
     """
+    if not path:
+        raise not_importable()
     import_deployed_first()
     module_name, _, attribute = path.partition(":")
     before, _loading.module = app_module_being_loaded(), module_name
@@ -247,8 +249,20 @@ def load_app(path: str) -> App:
     if is_first_import:
         # The module may have called `setcontext` after it made the app.
         object.__setattr__(found, "_decimal", decimal.getcontext())
-    use_decimal_context(found._decimal)  # noqa: SLF001 - a class of this module
+    use_decimal_context_of(found)
     return found
+
+
+def not_importable() -> DefiniteError:
+    return config_error(
+        "app: this deployment's app was defined in a notebook, a function or a script without "
+        '`if __name__ == "__main__":`, so other programs cannot import it: use the program that '
+        "defines the app, or move the app to the top level of a module"
+    )
+
+
+def use_decimal_context_of(app: App) -> None:
+    use_decimal_context(app._decimal)  # noqa: SLF001 - a class of this module
 
 
 def app_module_being_loaded() -> str:

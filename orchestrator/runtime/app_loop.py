@@ -22,6 +22,8 @@ T = TypeVar("T")
 _lock = threading.RLock()
 # This list holds at most one loop.
 _loops: list[asyncio.AbstractEventLoop] = []
+# This list holds the app loop while an in-process deployment runs that loop in a thread.
+_lent: list[asyncio.AbstractEventLoop] = []
 # The loops inherited from parent processes. They are kept open, because closing an inherited loop
 # would also unregister its sockets in the parent.
 _inherited: list[asyncio.AbstractEventLoop] = []
@@ -53,18 +55,50 @@ def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
 def run_on_app_loop(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion. Like `asyncio.run`, this cannot be used in a running loop."""
     with _lock:
-        return _app_loop().run_until_complete(work)
+        if not _lent:
+            return _app_loop().run_until_complete(work)
+        running = asyncio.run_coroutine_threadsafe(work, _lent[0])
+    return running.result()
 
 
 def take_app_loop() -> asyncio.AbstractEventLoop:
     """Hand the app loop over to the caller, which must run and close the loop."""
     with _lock:
+        if _lent:
+            return asyncio.new_event_loop()
         _app_loop()
         return _loops.pop()
 
 
+def lend_app_loop() -> asyncio.AbstractEventLoop:
+    """Let the caller run the app loop until `return_app_loop`. New clients still bind to it."""
+    with _lock:
+        _lent[:] = [_app_loop()]
+        return _lent[0]
+
+
+def return_app_loop() -> None:
+    with _lock:
+        _lent.clear()
+
+
+def leave_app_loop() -> None:
+    """Stop using the app loop as this thread's current loop, because another thread will run it."""
+    if _loops and _current_loop() is _loops[0] and not asyncio._get_running_loop():  # noqa: SLF001
+        _unset_current_loop()
+
+
+def _unset_current_loop() -> None:
+    asyncio.set_event_loop(None)
+    if sys.version_info < (3, 14):
+        # Let `get_event_loop` create a loop on demand again.
+        asyncio.get_event_loop_policy()._local._set_called = False  # type: ignore[attr-defined]  # noqa: SLF001
+
+
 def _app_loop() -> asyncio.AbstractEventLoop:
     with _lock:
+        if _lent:
+            return _lent[0]
         # The app may have closed its current loop, or may run it in a thread of its own.
         if not _loops or _loops[0].is_closed() or _loops[0].is_running():
             _loops[:] = [asyncio.new_event_loop()]
@@ -82,6 +116,8 @@ def _as_current() -> Iterator[None]:
         # Do not restore None, because that would keep asyncio from creating a loop on demand.
         if before not in (None, loop):
             asyncio.set_event_loop(before)
+        elif _lent:
+            _unset_current_loop()
 
 
 def _current_loop() -> asyncio.AbstractEventLoop | None:
@@ -113,6 +149,7 @@ def as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
 
 def _replace_after_fork() -> None:
     """Replace the inherited loop, so that parent and child do not consume each other's wake-ups."""
+    _lent.clear()
     if _loops:
         _inherited.append(_loops.pop())
         # Newer Pythons have already forgotten the parent's current loop.

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import traceback
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from ray.exceptions import RayError
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import (
@@ -597,7 +597,7 @@ class Shard(Actor):
 
     def _failed(self, error: BaseException) -> None:
         """Exit the process after an error, unless it came from a Ray call or a cancelled task."""
-        if not isinstance(error, RayError | asyncio.CancelledError):
+        if not isinstance(error, asyncio.CancelledError) and not _is_from_ray(error):
             self._exit(error)
 
     def _log_failure(self, message: str, error: BaseException) -> None:
@@ -673,6 +673,12 @@ class ServiceChannel(Channel[Command, Reply]):
             code=error.code,
             message=error.message,
         )
+
+
+def _is_from_ray(error: BaseException) -> bool:
+    # Ray is slow to import, and a process that has not imported it gets none of its errors.
+    exceptions = sys.modules.get("ray.exceptions")
+    return exceptions is not None and isinstance(error, exceptions.RayError)
 
 
 def _retry_all_later(batch: ClientBatch, log_waits_for: str) -> list[OutcomeMessage]:

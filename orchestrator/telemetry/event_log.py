@@ -3,17 +3,23 @@
 Each raytx process configures the event log at startup, never at import. An event below the
 configured level costs one comparison. All text passes through `redact`, so that secrets are not
 written.
+
+An in-process deployment must leave its program's logging alone, so it writes to an `EventSink`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import sys
 from collections.abc import Iterator
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
+from io import TextIOWrapper
+from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -130,6 +136,47 @@ class _Sinks:
     handlers: tuple[int, ...] = ()
 
 
+class EventSink:
+    """Writes events to a file of the event log, and warnings and errors to the logger "raytx"."""
+
+    def __init__(self, directory: Path, level: LogLevel) -> None:
+        self.threshold = _LEVELS.get(level.value, _OFF)
+        if self.threshold != _OFF:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            _drop_old(_IN_PROCESS, directory)
+        path = directory / f"{_IN_PROCESS}-{os.getpid()}.jsonl"
+        self._file = _PrivateFile(path, "a", FILE_BYTES_MAX, FILES_KEPT, delay=True)
+        self._file.namer = lambda name: re.sub(r"\.jsonl(\.\d+)$", r"\1.jsonl", name)
+
+    def write(self, role: str, level: str, fields: dict[str, Any]) -> None:
+        head = {"time": _iso(datetime.now(UTC)), "level": level, "role": role, "pid": os.getpid()}
+        line = msgspec.json.encode({**head, **fields}).decode()
+        self._file.handle(logging.makeLogRecord({"msg": line}))
+        if _LEVELS[level] >= logging.WARNING:
+            trace = f"\n{fields['traceback']}" if fields.get("traceback") else ""
+            text = " ".join([role, *_words_of({**fields, "traceback": ""})])
+            logging.getLogger("raytx").log(_LEVELS[level], "%s%s", text, trace)
+
+    def close(self) -> None:
+        self.threshold = _OFF
+        self._file.close()
+
+
+class _PrivateFile(RotatingFileHandler):
+    def _open(self) -> TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="utf-8", opener=partial(os.open, mode=0o600))
+
+
+_IN_PROCESS = "in-process"
+# The sink and role of the current context. If this is None, events go to the process's own sinks.
+_REDIRECTED: ContextVar[tuple[EventSink, str] | None] = ContextVar("events", default=None)
+
+
+def send_events_to(sink: EventSink, role: str) -> None:
+    """Redirect the events of the current context, and of the contexts that are copied from it."""
+    _REDIRECTED.set((sink, role))
+
+
 def configure_logging(
     role: str, data_dir: Path | None, level: LogLevel, *, stderr: bool = True
 ) -> None:
@@ -160,7 +207,8 @@ def redact_user_lines() -> None:
 
 def debug_enabled() -> bool:
     """Return whether DEBUG events are written; check this before computing their fields."""
-    return _Sinks.threshold <= _LEVELS["DEBUG"]
+    redirected = _REDIRECTED.get()
+    return (redirected[0] if redirected else _Sinks).threshold <= _LEVELS["DEBUG"]
 
 
 def log_event(
@@ -179,7 +227,8 @@ def log_event(
 
     Extra `fields` must be JSON-serialisable. By convention, `message` holds text for people.
     """
-    if _LEVELS[level] < _Sinks.threshold:
+    redirected = _REDIRECTED.get()
+    if _LEVELS[level] < (redirected[0] if redirected else _Sinks).threshold:
         return
     known = {
         "event": event,
@@ -194,7 +243,10 @@ def log_event(
         name if name not in _FIXED else f"{name}_": redact(value, name)
         for name, value in fields.items()
     }
-    logger.opt(depth=1).bind(raytx={**known, **extra}).log(level, event)
+    if redirected:
+        redirected[0].write(redirected[1], level, {**known, **extra})
+    else:
+        logger.opt(depth=1).bind(raytx={**known, **extra}).log(level, event)
 
 
 def _remove_handlers() -> None:
@@ -229,12 +281,16 @@ def _as_json(record: Record) -> str:
 
 def _as_text(record: Record) -> str:
     fields = _fields_of(record)
-    words = [_iso(record["time"]), f"{record['level'].name:<7}", _Sinks.role, fields["event"]]
-    for name, value in fields.items():
-        if name != "event" and value not in ("", 0, None):
-            words.append(f"{name}={value}")
+    words = [_iso(record["time"]), f"{record['level'].name:<7}", _Sinks.role, *_words_of(fields)]
     record["extra"]["raytx_text"] = " ".join(words)
     return "{extra[raytx_text]}\n"
+
+
+def _words_of(fields: dict[str, Any]) -> Iterator[str]:
+    yield fields["event"]
+    for name, value in fields.items():
+        if name != "event" and value not in ("", 0, None):
+            yield f"{name}={value}"
 
 
 def _to_stderr(line: str) -> None:

@@ -35,7 +35,8 @@ class Watchdog:
     """Watches the event loop on which it is created, and any work added with `watch`.
 
     `stuck_after_ms` must be far above the slowest disk commit. `end` receives the name of the stuck
-    work, the duration and the thread's stack, and must terminate the process.
+    work, the duration and the thread's stack, and must terminate the process. `guards_gil` adds a
+    kernel timer that kills the process if no Python thread can run.
     """
 
     def __init__(
@@ -44,8 +45,9 @@ class Watchdog:
         *,
         clock: Callable[[], float] = time.monotonic,
         end: Callable[[str, int, str], None] | None = None,
+        guards_gil: bool = True,
     ) -> None:
-        self._stuck_after_ms = stuck_after_ms
+        self._stuck_after_ms, self._guards_gil = stuck_after_ms, guards_gil
         self._pause_s = stuck_after_ms / 1_000 / CHECKS
         self._clock, self._end = clock, end or _end
         self._loop = asyncio.get_running_loop()
@@ -63,7 +65,7 @@ class Watchdog:
         self._watched.append(_Watched(what, progress, thread))
 
     def start(self) -> None:
-        guard = _Guard(self._stuck_after_ms / 1_000)
+        guard = _Guard(self._stuck_after_ms / 1_000) if self._guards_gil else _NoGuard()
         guard.arm()
         self._checked_s = self._clock()
         threading.Thread(target=self._run, args=(guard,), name="watchdog", daemon=True).start()
@@ -88,7 +90,7 @@ class Watchdog:
         on_loop = [work for work in self._watched if work.thread() == self._loop_thread]
         return None if sent is None else (sent, *(work.progress() for work in on_loop))
 
-    def _run(self, guard: _Guard) -> None:
+    def _run(self, guard: _Guard | _NoGuard) -> None:
         try:
             while not self._closed.wait(self._pause_s) and not self._loop.is_closed():
                 guard.arm()
@@ -176,6 +178,12 @@ class _Guard:
 
     def disarm(self) -> None:
         signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+class _NoGuard:
+    def arm(self) -> None: ...
+
+    def disarm(self) -> None: ...
 
 
 def _stack(thread: int) -> str:

@@ -12,7 +12,7 @@ from raytx.cli.commands import build_cli
 from raytx.cli.options import Json
 from raytx.cli.output import report_errors
 from raytx.loadgen.chaos.options import ChaosOptions, KeptData, Serializable
-from raytx.loadgen.load_command import load_cli, quiet_stdout, show
+from raytx.loadgen.load_command import InProcess, load_cli, quiet_stdout, show
 from raytx.loadgen.workloads.apps import SHOP_APP, example_app
 from raytx.loadgen.workloads.retail import parse_lines
 
@@ -70,6 +70,7 @@ def demo(
     data: KeptData = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
     serializable: Serializable = False,  # noqa: FBT002
+    in_process: InProcess = False,  # noqa: FBT002
 ) -> None:
     """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all checks pass.
 
@@ -80,7 +81,11 @@ def demo(
         from raytx.loadgen.demo import run_demo  # noqa: PLC0415 - as above
 
         summary = run_demo(
-            example_app("retail", serializable=serializable), out, data=data, seed=seed
+            example_app("retail", serializable=serializable),
+            out,
+            data=data,
+            seed=seed,
+            in_process=in_process,
         )
     raise typer.Exit(0 if summary.ok else 1)
 

@@ -126,6 +126,7 @@ def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
 def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
     found = {"data": data, "pid": record.owner.pid}
     found |= {name: getattr(record, name) for name in (*_RUN_FIELDS, *_APP_FIELDS)}
+    found |= {"in_process": True} if record.in_process else {}
     return found | {"host": record.host} if record.on_cluster else found
 
 
@@ -134,10 +135,13 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
     supervisor = "supervisor" if record.keeper else "embedded, supervisor"
     joined = "" if record.own_head else " (joined)"
     host = f" on {record.host}" if record.on_cluster else ""
+    app = record.app or "(not importable)"
     lines = [
         f"deployment  {data}  ({record.namespace})",
-        f"app         {record.app}: log, {shards}, services {', '.join(record.services)}",
-        f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}{host}",
+        f"app         {app}: log, {shards}, services {', '.join(record.services)}",
+        f"in process  pid {record.owner.pid}, without Ray"
+        if record.in_process
+        else f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}{host}",
     ]
     if record.dashboard:
         lines.append(

@@ -21,7 +21,7 @@ from raytx.cli.options import (
     app_path,
 )
 from raytx.cli.output import ReasonLines, print_result
-from raytx.orchestrator.admin.deployed import existing, import_app
+from raytx.orchestrator.admin.deployed import app_or_outline, existing
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import (
     FlowView,
@@ -80,7 +80,7 @@ def show(
     Example: raytx show 01a20528b877ed0000000100000003e2
     """
     place = existing(data)
-    deployed = import_app(place, app_path(place, app, str(context.obj)))
+    deployed = app_or_outline(place, app_path(place, app, str(context.obj)))
     found = timeline(place.path, deployed, transaction)
     if deployed.serializable and not found.ended_ms and not found.wait:
         found = with_lock_waits(found, _statuses(place))

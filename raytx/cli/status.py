@@ -43,7 +43,7 @@ def status(
     observed = observe(place, record, actors)
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
-    advice = [*advise(observed), *code_advice(changed)]
+    advice = [*advise(observed), *code_advice(changed, in_process=record.in_process)]
     result: dict[str, Any] = {
         "deployment": output.deployment_json(record, place.data),
         "healthy": is_healthy(observed, advice),
@@ -71,12 +71,13 @@ def status(
     print_result(result, text, as_json=as_json)
 
 
-def code_advice(changed: Sequence[str]) -> list[Advice]:
+def code_advice(changed: Sequence[str], *, in_process: bool = False) -> list[Advice]:
     if not changed:
         return []
     more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
     what = f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running"
-    return [Advice(Severity.WARN, what, "`raytx reload` deploys the new code")]
+    how = "restarting the program" if in_process else "`raytx reload`"
+    return [Advice(Severity.WARN, what, f"{how} deploys the new code")]
 
 
 def advice_text(advice: Sequence[Advice]) -> RenderableType:

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from raytx.orchestrator.admin.deployed import import_app, open_log
+from raytx.orchestrator.admin.deployed import app_or_outline, open_log
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
 from raytx.orchestrator.admin.typed_times import parse_moment
@@ -60,7 +60,7 @@ class Queries:
     def app(self) -> App:
         record = self.place.record()
         self._app_run = record.run if record else ""
-        return import_app(self.place, self._app_path)
+        return app_or_outline(self.place, self._app_path)
 
     @property
     def is_app_outdated(self) -> bool:

@@ -33,6 +33,7 @@ from raytx.orchestrator.deploy.code_copy import (
     read_code,
     remove_other_code,
 )
+from raytx.orchestrator.deploy.launch import Supervision
 from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
@@ -99,7 +100,7 @@ def _supervise(
     settings = Settings.model_validate_json(options.settings)
     configure_logging("keeper", options.data, settings.log_level)
     code = _deployed_code(options, place.path)
-    from raytx.orchestrator.deploy.supervisor.deployment import Supervision, start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
+    from raytx.orchestrator.deploy.supervisor.deployment import start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
 
     unused, reload = os.eventfd(0) if options.embedded else None, os.eventfd(0)
     signal.signal(RELOAD_SIGNAL, lambda *_: os.eventfd_write(reload, 1))

@@ -34,14 +34,12 @@ from raytx.orchestrator.deploy.code_copy import (
     pack_code,
 )
 from raytx.orchestrator.deploy.deploy_check import definitions_of
+from raytx.orchestrator.deploy.launch import Supervision, checked_app, new_record
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
-    Supervision,
     check_own_address,
-    checked_app,
-    new_record,
     node_of,
     node_problems,
     nodes_with,

@@ -10,11 +10,10 @@ import contextlib
 import os
 import socket
 import time
-import uuid
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import ray
@@ -22,11 +21,17 @@ from msgspec.structs import replace
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raytx.orchestrator.core.admission import newest
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
+from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.deploy.check_process import check_deploy
-from raytx.orchestrator.deploy.code_copy import DeployedCode
-from raytx.orchestrator.deploy.deploy_check import definitions_of, stored_definitions
+from raytx.orchestrator.deploy.deploy_check import definitions_of
+from raytx.orchestrator.deploy.launch import (
+    Supervision,
+    checked_app,
+    launches_of,
+    new_record,
+    prepare_place,
+    refusal_of,
+)
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
 from raytx.orchestrator.deploy.supervisor.ray_head import (
@@ -47,7 +52,6 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
 )
 from raytx.orchestrator.errors import (
     DefiniteError,
-    ErrorCode,
     IndefiniteError,
     RaytxError,
     config_error,
@@ -56,32 +60,19 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.runtime.input_shape import shape_of
-from raytx.orchestrator.runtime.participant import (
-    NOT_ON_A_DIRECTORY,
-    ParticipantSpec,
-    refuse_own_tables,
-)
-from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import (
-    DIRECTORY_SCHEMA,
     Definitions,
     DeploymentRecord,
     DirectoryLock,
     Place,
-    split_settings,
     starting_again,
     stopped,
 )
-from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.telemetry.tracer import check_tracing
-from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
-from raytx.orchestrator.transaction_log.names import check_faults
 from raytx.orchestrator.user_code import describe_failure
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
@@ -98,24 +89,6 @@ _SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
 _T = TypeVar("_T")
 # An entry of `ray.nodes()`.
 Node = dict[str, Any]
-
-
-class Supervision(NamedTuple):
-    """How a supervisor runs its deployment.
-
-    Attributes:
-        stays: whether the deployment keeps running without users, as with `raytx up`.
-        unused: see `Gateway`.
-        code: the copy of the code that this process imports from, or None for the original files.
-        reload_error: why the last reload failed.
-        must_stop: see `Place.hold`.
-    """
-
-    stays: bool = False
-    unused: Callable[[], None] | None = None
-    code: DeployedCode | None = None
-    reload_error: str = ""
-    must_stop: Callable[[], None] = lambda: None
 
 
 _IN_THIS_PROGRAM = Supervision()
@@ -216,7 +189,7 @@ def start_deployment(
     place = place_at(data_dir)
     app = checked_app(app_path, settings)
     code = supervision.code
-    warnings = [*_prepare(place, app), *(code.warnings if code else [])]
+    warnings = [*prepare_place(place, app), *(code.warnings if code else [])]
     definitions = definitions_of(app, app_path, code.digest if code else "")
     check = partial(
         check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
@@ -259,27 +232,6 @@ def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -
         # Check the code again, because the actors of a killed supervisor may have begun more
         # transactions since the first check.
         check()
-
-
-def _prepare(place: Place, app: App) -> list[str]:
-    """Prepare a data location for the app, and return any warnings.
-
-    A location where the app cannot run is refused.
-    """
-    if not place.is_shared:
-        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
-    warnings = place.check_location()
-    place.prepare()
-    return warnings
-
-
-def checked_app(app_path: str, settings: Settings | None) -> App:
-    """Import an app and validate its settings and the per-service options, or raise E_CONFIG."""
-    app = load_app(app_path)
-    for service in app.services:
-        service.check_settings()
-    check_faults(settings.faults if settings else (), app)
-    return app
 
 
 def open_gateway(
@@ -370,40 +322,6 @@ def _modules(app: App, app_path: str) -> list[str]:
     return [name for name in dict.fromkeys(modules) if name.startswith("raytx.")]
 
 
-def new_record(
-    place: Place,
-    log_uuid: str,
-    app: App,
-    app_path: str,
-    settings: Settings,
-    *,
-    supervision: Supervision,
-) -> DeploymentRecord:
-    """Return the record of a new run. Raises E_CONFIG if the tracing setup cannot be loaded."""
-    check_tracing(settings.tracing)
-    run = uuid.uuid4().hex[:12]
-    return DeploymentRecord(
-        schema=DIRECTORY_SCHEMA,
-        protocol=PROTOCOL_VERSION,
-        state="starting",
-        namespace=f"raytx-{log_uuid[:8]}-{run}",
-        run=run,
-        app=app_path,
-        app_path=import_path(),
-        **split_settings(settings),
-        owner=this_process(),
-        host=os.uname().nodename,
-        keeper=supervision.stays,
-        code=supervision.code.digest if supervision.code else "",
-        reload_error=supervision.reload_error,
-        services=[service.name for service in app.services],
-        shards=settings.shards,
-        input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
-        # Keep the previous definitions until the new run is serving.
-        definitions=stored_definitions(place),
-    )
-
-
 def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> DeploymentRecord:
     return replace(
         record,
@@ -456,7 +374,8 @@ class Launcher:
 
     def create(self, name: str, node: str = "") -> None:
         """Create an actor, preferably on the given node. Raises ValueError if the actor exists."""
-        _, actor_class, spec = next(one for one in self._launches() if one[0] == name)
+        launches = launches_of(self.place, self.record, self._app)
+        _, actor_class, spec = next(one for one in launches if one.name == name)
         options: dict[str, Any] = {
             "name": name,
             "namespace": self.record.namespace,
@@ -512,17 +431,6 @@ class Launcher:
             else:
                 yield name, status
 
-    def _launches(self) -> Iterator[tuple[str, type, msgspec.Struct]]:
-        """Yield the name, the class and the argument of each actor."""
-        record = self.record
-        common = (self.place.data, record.namespace, record.run, self.settings.pack())
-        yield LOG_ACTOR, TransactionLog, LogSpec(*common)
-        for service in self._app.services:
-            participant = ParticipantSpec(service.name, record.app, *common)
-            yield service_actor(service.name), service.actor_class(), participant
-        for index in range(record.shards):
-            yield shard_actor(index), Shard, ShardSpec(index, record.shards, record.app, *common)
-
     def _options(self, actor_class: type) -> dict[str, Any]:
         """Return the options that put an actor on a node with the configured resource.
 
@@ -556,13 +464,8 @@ class Launcher:
 
 
 def _refusal(name: str, detail: str) -> DefiniteError:
-    """Rebuild the error of an actor that refuses to serve, using the detail in its status."""
-    code, _, message = detail.partition(": ")
-    if message.startswith("app: "):
-        return _fails_in_actor(message)
-    if code in (ErrorCode.CONFIG, ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION):
-        return DefiniteError(ErrorCode(code), f"{name}: {message}")
-    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {detail}")
+    _, _, message = detail.partition(": ")
+    return _fails_in_actor(message) if message.startswith("app: ") else refusal_of(name, detail)
 
 
 def _import_problem(answer: Any) -> str:

@@ -35,6 +35,7 @@ class Client:
             app=shop.app,
             settings=Settings(),
             owned=True,
+            record=SimpleNamespace(in_process=False),
             data_dir=shop.path,
             statuses=lambda _timeout_s: [],
         )
@@ -62,7 +63,7 @@ class Run:
         monkeypatch.setattr(load, "connect", self._connect)
 
     @contextmanager
-    def _connect(self, _data, *, app, settings):
+    def _connect(self, _data, *, app, settings, in_process):
         shop = Shop(self.path, incarnation=f"shard-{time.time_ns()}")
         shop.now_ms = time.time_ns() // 1_000_000
         client = Client(shop, self.at)

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from typing import Any, NamedTuple
+from typing import Any
 
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
+from raytx.orchestrator.deploy.launch import Supervision
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -21,14 +22,6 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.sqlite.schema import create_log
-
-
-class Supervision(NamedTuple):
-    stays: bool = False
-    unused: Any = None
-    code: Any = None
-    reload_error: str = ""
-    must_stop: Any = None
 
 
 class Deployment:

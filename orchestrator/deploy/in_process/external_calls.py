@@ -1,0 +1,63 @@
+"""The one thread that runs the external calls of all services in this process.
+
+An app's asyncio clients are bound to the app loop, and outlive any actor or deployment. Every
+service of every in-process deployment must therefore make its calls on that same loop.
+"""
+
+import asyncio
+import os
+import threading
+from contextlib import suppress
+
+from raytx.actors.runtime.async_calls import CLOSE_S_MAX, CallThread
+from raytx.orchestrator.runtime.app_loop import lend_app_loop, return_app_loop
+from raytx.orchestrator.telemetry.watchdog import LoopProbe
+
+
+class AppLoopThread(CallThread):
+    """Runs the app loop from the first call until the last deployment has stopped."""
+
+    def __init__(self) -> None:
+        super().__init__("raytx-calls")
+        self._lock = threading.Lock()
+        self._users: set[object] = set()
+
+    def join(self, user: object) -> None:
+        with self._lock:
+            self._users.add(user)
+
+    def leave(self, user: object) -> None:
+        with self._lock:
+            self._users.discard(user)
+            if self._users or self._loop is None or self._thread is None:
+                return
+            # Stop one iteration later, so that cancelled calls can run their `finally` blocks.
+            self._loop.call_soon_threadsafe(self._loop.call_soon, self._loop.stop)
+            # Limit the wait, because a library may block the thread forever.
+            self._thread.join(CLOSE_S_MAX)
+            self._loop = self._thread = self._probe = None
+            return_app_loop()
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                loop = lend_app_loop()
+                self._thread = threading.Thread(
+                    target=_run, args=(loop,), name=self._name, daemon=True
+                )
+                self._thread.start()
+                self._loop, self._probe = loop, LoopProbe(loop)
+            return self._loop
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        # These exceptions stop the loop if a task raises them, but the other calls must go on.
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            return
+
+
+CALLS = AppLoopThread()
+# Threads do not survive a fork.
+os.register_at_fork(after_in_child=CALLS.__init__)  # type: ignore[misc]

@@ -1,0 +1,207 @@
+"""Does a supervisor's work for a deployment that runs in the caller's process.
+
+The host locks the data location, checks the app, writes the deployment's record and opens the
+gateway. Clients, including those of this process, then connect as they do to any deployment.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from contextvars import Context
+from functools import partial
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.definitions.settings import Settings, make_settings
+from raytx.orchestrator.deploy.check_process import check_loaded_app
+from raytx.orchestrator.deploy.code_copy import DeployedCode, copy_code, remove_other_code
+from raytx.orchestrator.deploy.deploy_check import definitions_of
+from raytx.orchestrator.deploy.in_process.actor_group import ActorGroup
+from raytx.orchestrator.deploy.in_process.loaded_code import digest_of_loaded
+from raytx.orchestrator.deploy.launch import (
+    Supervision,
+    check_settings,
+    launches_of,
+    new_record,
+    prepare_place,
+)
+from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
+from raytx.orchestrator.rpc.gateway import Gateway
+from raytx.orchestrator.runtime.app import App, use_decimal_context_of
+from raytx.orchestrator.runtime.app_loop import leave_app_loop
+from raytx.orchestrator.storage.place import (
+    Definitions,
+    DeploymentRecord,
+    DirectoryLock,
+    Place,
+    stopped,
+)
+from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
+from raytx.orchestrator.transaction_log.reader import wait_until_finished
+
+# How long to wait for the services to apply decided transactions. Any that remain are finished at
+# the next start.
+FINISH_S_MAX = 5.0
+
+
+class Host:
+    """One run of a deployment in this process.
+
+    Attributes:
+        app_path: the app's import path, or "" if other processes cannot import the app.
+        failure: why the deployment cannot continue, or "".
+    """
+
+    def __init__(self, place: Place, app: App, app_path: str) -> None:
+        self.place, self.app, self.app_path, self.failure = place, app, app_path, ""
+        self.record: DeploymentRecord
+        self._listeners: list[Callable[[str], None]] = []
+        self._group: ActorGroup | None = None
+        self._lock: DirectoryLock | None = None
+        # `_serving` is closed before the actors are stopped, and `_held` afterwards.
+        self._serving, self._held = ExitStack(), ExitStack()
+        self._stopping = threading.Lock()
+
+    def start(self, settings: Settings | None, *, copies_code: bool = True) -> None:
+        """Run the deployment. After an error, the caller must still call `stop`.
+
+        Raises:
+            DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
+            IndefiniteError: E_UNREACHABLE if the database or an actor does not answer.
+        """
+        place, app = self.place, self.app
+        use_decimal_context_of(app)
+        leave_app_loop()
+        check_settings(app, settings)
+        warnings = prepare_place(place, app)
+        self._lock = place.lock()
+        self._held.callback(self._lock.release)
+        _refuse_surviving_actors(place)
+        place.hold(partial(self.fail, "it was stopped or taken over from another machine"))
+        self._held.callback(place.release)
+        code = self._copy_code() if copies_code else None
+        definitions = self._definitions(code)
+        check_loaded_app(place, app, definitions)
+        clean_up(place)
+        manifest = place.create_stores(app.by_service)
+        settings = settings or make_settings(**place.settings())
+        record = new_record(
+            place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
+        )
+        self.record = replace(record, in_process=True, warnings=warnings)
+        place.begin_run(record.run)
+        place.write_record(self.record)
+        self._held.callback(self._note_stop)
+        self._serve(settings, definitions)
+        if code is not None:
+            remove_other_code(place.path, code.digest)
+
+    def crash(self, actor: str) -> None:
+        if self._group is not None:
+            self._group.crash(actor)
+
+    def on_failure(self, listener: Callable[[str], None]) -> None:
+        self._listeners.append(listener)
+        if self.failure:
+            listener(self.failure)
+
+    def fail(self, reason: str) -> None:
+        """Fail all requests of this process's clients, and stop the deployment."""
+        self.announce_end(
+            f"{reason}. Accepted transactions are durable, and continue when you connect again"
+        )
+        # Stop in another thread, because stopping waits for the thread that reports the failure.
+        with suppress(RuntimeError):
+            threading.Thread(target=self.stop, name="raytx-stop", daemon=True).start()
+
+    def announce_end(self, reason: str) -> None:
+        self.failure = self.failure or f"the deployment on {self.place.data} has stopped: {reason}"
+        for listener in list(self._listeners):
+            listener(self.failure)
+
+    def finish(self) -> None:
+        """Give the open transactions a few seconds to end."""
+        if not self.failure:
+            with suppress(RaytxError):
+                wait_until_finished(self.place, FINISH_S_MAX)
+
+    def stop(self) -> bool:
+        """Stop the deployment, and return whether the data location has been released.
+
+        The location stays locked while a handler is still running, because that handler could
+        write to its database. This method can be called again.
+        """
+        with self._stopping:
+            self._serving.close()
+            if self._group is not None and not self._group.stop():
+                self._note_stop()
+                return False
+            self._group = self._lock = None
+            self._held.close()
+            return True
+
+    def leave_to_parent(self) -> None:
+        """After a fork, release the child's copy of the lock, and never touch the stores."""
+        if self._lock is not None:
+            self._lock.release()
+        # Keep this object forever. Freeing a SQLite connection in the child would roll back the
+        # parent's transaction in the memory that both processes share.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+
+    def _copy_code(self) -> DeployedCode | None:
+        """Copy the app's modules, which the next deploy check compares with its own code."""
+        top = self.app_path.partition(":")[0].partition(".")[0]
+        if not top:
+            return None
+        module = sys.modules.get(top) or sys.modules["__main__"]
+        return copy_code(self.place.path, self.app, modules={top: module})
+
+    def _definitions(self, code: DeployedCode | None) -> Definitions:
+        found = definitions_of(self.app, self.app_path, code.digest if code else "")
+        return replace(found, source=f"{found.source}-{digest_of_loaded(self.app)}")
+
+    def _serve(self, settings: Settings, definitions: Definitions) -> None:
+        events = EventSink(self.place.path / "logs", settings.log_level)
+        self._held.callback(events.close)
+        launches = launches_of(self.place, self.record, self.app)
+        group = self._group = ActorGroup(self.app, launches, events, self.fail)
+        try:
+            group.start()
+        except RaytxError:
+            if self.failure:
+                raise unreachable_error(self.failure) from None
+            raise
+        gateway = Gateway(group.ports_of_other_loop, group.statuses, lambda _: "")
+        self._serving.callback(gateway.close)
+        if not gateway.address.path:
+            raise unreachable_error("this process cannot listen on a Unix socket: see the warning")
+        self.record = replace(
+            self.record, state="serving", gateway=gateway.address, definitions=definitions
+        )
+        self.place.write_record(self.record)
+        context = Context()
+        context.run(send_events_to, events, "keeper")
+        context.run(log_event, "serving", status="serving", run=self.record.run)
+        for text in self.record.warnings:
+            context.run(log_event, "exposed", level="WARNING", message=text)
+
+    def _note_stop(self) -> None:
+        # The directory may have been removed, or the database may be unavailable.
+        with suppress(RaytxError):
+            self.place.write_record(stopped(self.record))
+
+
+def _refuse_surviving_actors(place: Place) -> None:
+    """Refuse data whose actors Ray may restart, since an actor kills the owner of its store."""
+    last = place.record()
+    if last is not None and last.state != "stopped" and last.address and not last.own_head:
+        raise DefiniteError(
+            ErrorCode.DATA_DIR_IN_USE,
+            f"actors of the last deployment on {place.data} may still run on the Ray cluster "
+            f"{last.address}: remove them with `raytx down --data {place.data}`",
+        )

@@ -1,0 +1,139 @@
+"""The steps of starting a deployment that are the same on Ray and in the caller's process."""
+
+import os
+import uuid
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.deploy.code_copy import DeployedCode
+from raytx.orchestrator.deploy.deploy_check import stored_definitions
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.input_shape import shape_of
+from raytx.orchestrator.runtime.participant import (
+    NOT_ON_A_DIRECTORY,
+    ParticipantSpec,
+    refuse_own_tables,
+)
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    DeploymentRecord,
+    Place,
+    split_settings,
+)
+from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.telemetry.tracer import check_tracing
+from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
+from raytx.orchestrator.transaction_log.names import check_faults
+
+
+class Supervision(NamedTuple):
+    """How a supervisor runs its deployment.
+
+    Attributes:
+        stays: whether the deployment keeps running without users, as with `raytx up`.
+        unused: see `Gateway`.
+        code: the copy of the code that this process imports from, or None for the original files.
+        reload_error: why the last reload failed.
+        must_stop: see `Place.hold`.
+    """
+
+    stays: bool = False
+    unused: Callable[[], None] | None = None
+    code: DeployedCode | None = None
+    reload_error: str = ""
+    must_stop: Callable[[], None] = lambda: None
+
+
+class Launch(NamedTuple):
+    """An actor's name, its class, and the argument of its constructor."""
+
+    name: str
+    actor_class: type
+    spec: msgspec.Struct
+
+
+def prepare_place(place: Place, app: App) -> list[str]:
+    """Prepare a data location for the app, and return any warnings.
+
+    A location where the app cannot run is refused.
+    """
+    if not place.is_shared:
+        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
+    warnings = place.check_location()
+    place.prepare()
+    return warnings
+
+
+def checked_app(app_path: str, settings: Settings | None) -> App:
+    """Import an app and validate its settings and the per-service options, or raise E_CONFIG."""
+    app = load_app(app_path)
+    check_settings(app, settings)
+    return app
+
+
+def check_settings(app: App, settings: Settings | None) -> None:
+    for service in app.services:
+        service.check_settings()
+    check_faults(settings.faults if settings else (), app)
+
+
+def new_record(
+    place: Place,
+    log_uuid: str,
+    app: App,
+    app_path: str,
+    settings: Settings,
+    *,
+    supervision: Supervision,
+) -> DeploymentRecord:
+    """Return the record of a new run. Raises E_CONFIG if the tracing setup cannot be loaded."""
+    check_tracing(settings.tracing)
+    run = uuid.uuid4().hex[:12]
+    return DeploymentRecord(
+        schema=DIRECTORY_SCHEMA,
+        protocol=PROTOCOL_VERSION,
+        state="starting",
+        namespace=f"raytx-{log_uuid[:8]}-{run}",
+        run=run,
+        app=app_path,
+        app_path=import_path(),
+        **split_settings(settings),
+        owner=this_process(),
+        host=os.uname().nodename,
+        keeper=supervision.stays,
+        code=supervision.code.digest if supervision.code else "",
+        reload_error=supervision.reload_error,
+        services=[service.name for service in app.services],
+        shards=settings.shards,
+        input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
+        # Keep the previous definitions until the new run is serving.
+        definitions=stored_definitions(place),
+    )
+
+
+def launches_of(place: Place, record: DeploymentRecord, app: App) -> Iterator[Launch]:
+    settings = Settings.model_validate(record.all_settings)
+    common = (place.data, record.namespace, record.run, settings.pack())
+    yield Launch(LOG_ACTOR, TransactionLog, LogSpec(*common))
+    for service in app.services:
+        participant = ParticipantSpec(service.name, record.app, *common)
+        yield Launch(service_actor(service.name), service.actor_class(), participant)
+    for index in range(record.shards):
+        spec = ShardSpec(index, record.shards, record.app, *common)
+        yield Launch(shard_actor(index), Shard, spec)
+
+
+def refusal_of(name: str, detail: str) -> DefiniteError:
+    """Rebuild the error of an actor that refuses to serve, using the detail in its status."""
+    code, _, message = detail.partition(": ")
+    if code in (ErrorCode.CONFIG, ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION):
+        return DefiniteError(ErrorCode(code), f"{name}: {message}")
+    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {detail}")
