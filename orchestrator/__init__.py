@@ -5,7 +5,14 @@ from typing import TYPE_CHECKING
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.definitions.tx import Abort, Event, StepFailed, Tx, WaitTimeout
+from raytx.orchestrator.definitions.tx import (
+    Abort,
+    Event,
+    ReceivedEvent,
+    StepFailed,
+    Tx,
+    WaitTimeout,
+)
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -19,6 +26,7 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
+from raytx.orchestrator.runtime.schedule import Schedule
 
 if TYPE_CHECKING:
     from raytx.orchestrator.client.client import Client, connect
@@ -54,10 +62,12 @@ __all__ = [
     "OverloadedError",
     "QueryHandle",
     "RaytxError",
+    "ReceivedEvent",
     "RefusedForNowError",
     "RetryPolicy",
     "RollbackOrder",
     "Saga",
+    "Schedule",
     "ServiceAudit",
     "Settings",
     "Snapshot",

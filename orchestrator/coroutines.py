@@ -15,7 +15,7 @@ from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError, thread_l
 T = TypeVar("T")
 
 ASYNCIO_IN_A_FLOW = (
-    "a flow cannot use asyncio: write tx.gather instead of asyncio.gather, tx.sleep_until instead "
+    "a flow cannot use asyncio: write tx.gather instead of asyncio.gather, tx.sleep instead "
     "of asyncio.sleep, and put I/O into a service"
 )
 

@@ -112,6 +112,7 @@ class ErrorCode(StrEnum):
     ABANDONED = "E_ABANDONED"
     UNKNOWN_EVENT = "E_UNKNOWN_EVENT"
     EVENT_CONFLICT = "E_EVENT_CONFLICT"
+    SCHEDULE_HELD = "E_SCHEDULE_HELD"
 
 
 class CatalogueEntry(NamedTuple):
@@ -290,6 +291,11 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
         "the flow was aborted because an event did not arrive in time",
         "submit with a new key, or catch `WaitTimeout` in the flow",
+    ),
+    ErrorCode.SCHEDULE_HELD: CatalogueEntry(
+        "a schedule has missed more than 1,000 ticks, so it starts none until an operator acts",
+        "check the machine's clock, then run `raytx catch-up NAME`, or add `--skip` to drop the "
+        "missed ticks",
     ),
     ErrorCode.ABANDONED: CatalogueEntry(
         "a flow stopped waiting for this step, because another step of the same `gather` had "

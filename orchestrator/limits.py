@@ -18,8 +18,9 @@ FLOW_BYTES_MAX = 16 * 1024 * 1024
 # Limits on an event's encoded body, and on the item that distinguishes events with one name.
 EVENT_BYTES_MAX = 64 * 1024
 ITEM_CHARS_MAX = 256
-# The maximum duration of one wait of a flow.
-FLOW_WAIT_MS_MAX = 90 * 24 * 3_600_000
+# The maximum duration of one wait of a flow, and of the delay of a started transaction.
+FLOW_WAIT_DAYS_MAX = 400
+FLOW_WAIT_MS_MAX = FLOW_WAIT_DAYS_MAX * 24 * 3_600_000
 # Limits on the number of keys that one locking step may lock, and on the size of its lock row.
 LOCK_KEYS_MAX = 10_000
 LOCK_ROW_BYTES_MAX = 4 * 1024 * 1024

@@ -116,6 +116,7 @@ _OF_AUDIT: Final[Mapping[Check, Invariant]] = {
     Check.ATOMICITY: Invariant.ATOMIC,
     Check.DURABILITY: Invariant.KEPT,
     Check.EXACTLY_ONCE: Invariant.EXACTLY_ONCE,
+    Check.STARTS: Invariant.EXACTLY_ONCE,
     Check.CONSERVATION: Invariant.CONSERVED,
     Check.ONE_DECISION: Invariant.DECIDED,
     Check.TRANSACTION_LOG: Invariant.LEGAL,

@@ -102,6 +102,8 @@ class FlowFacts(msgspec.Struct):
     # stored for the flow.
     wait: tuple[str, str] | None = None
     events: set[tuple[str, str]] = set()
+    # The names of the events that end the wait, if the flow is in `tx.receive`.
+    any_of: tuple[str, ...] = ()
 
     def stage(self, record: Staged) -> str:
         is_next = record.number == self.stages and self.wait is None
@@ -109,6 +111,7 @@ class FlowFacts(msgspec.Struct):
         self.steps.update(step.name for step in record.steps)
         self.abandoned_ms |= dict.fromkeys(record.abandoned, record.at_ms)
         self.wait = None if record.wait is None else (record.wait.event, record.wait.item)
+        self.any_of = record.wait.any_of if record.wait else ()
         return "" if is_next else f"stage {record.number} is not the next one, or the flow sleeps"
 
     def signal(self, record: Signalled) -> str:
@@ -120,6 +123,9 @@ class FlowFacts(msgspec.Struct):
         wait, self.wait = self.wait, None
         if wait is None or record.stage != self.stages - 1:
             return f"its flow does not sleep in stage {record.stage}"
+        if self.any_of:
+            has_event = any(event in self.any_of for event, _ in self.events)
+            return "it has no event" if record.by_event and not has_event else ""
         if not is_cancelled and record.by_event != (wait in self.events):
             return "it has no event" if record.by_event else "its event had arrived in time"
         return ""
@@ -145,6 +151,8 @@ class Logged(msgspec.Struct, gc=False):
     # Whether the transaction ended while the stores were being opened.
     moving: bool = False
     flow: FlowFacts | None = None
+    # Whether the transaction sleeps before its first step, which a saga can do too.
+    is_delayed: bool = False
 
     @property
     def committed(self) -> bool:
@@ -267,6 +275,7 @@ class _Reading:
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
         logged.flow = FlowFacts() if record.is_flow else None
+        logged.is_delayed = record.start_ms > 0
         other = self.found.by_key.setdefault(record.key, logged)
         if other is not logged:
             text = f"key {record.key!r} is bound to {other.transaction} and to {transaction}"
@@ -307,7 +316,8 @@ class _Reading:
     def _flow_record(self, known: Logged, record: Staged | Woken | Signalled) -> str:
         """Apply a flow's record; return the reason if the record is illegal."""
         if known.flow is None:
-            return "its transaction is not a flow"
+            is_delay = known.is_delayed and not isinstance(record, Signalled)
+            return "" if is_delay else "its transaction is not a flow"
         if isinstance(record, Woken):
             self._report.counts["woken_by_event" if record.by_event else "woken_without_event"] += 1
             return known.flow.wake(record, is_cancelled=known.decision is not None)

@@ -23,6 +23,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 ABSENT: Final = ""
 # The state reported for a lock row, which a serializable service has instead of a PREPARED row.
@@ -38,6 +39,8 @@ class Check(StrEnum):
     DURABILITY = "durability"
     # There is one row for each (transaction, step).
     EXACTLY_ONCE = "exactly_once"
+    # Each start or signal of a committed flow took effect once, and those of other flows did not.
+    STARTS = "starts"
     # The services' own checks, such as the sum of all balances.
     CONSERVATION = "conservation"
     # A transaction has a decision if and only if its state says that it is decided.
@@ -470,7 +473,9 @@ def _flow_steps(
     commits = set((decided and decided.commits) or ())
     if decided and decided.decision is Decision.COMMIT:
         roles = dict.fromkeys(steps.keys() - commits, Role.ABANDONED)
-        steps |= _logged(end.performs, Role.AFTER_COMMIT)
+        # Starts and signals have no ledger rows; see `audit_sends`.
+        performs = [step for step in end.performs if step.service != OWN_SERVICE]
+        steps |= _logged(performs, Role.AFTER_COMMIT)
     else:
         answers = (answer for stage in voted.stages for answer in stage.answers)
         roles = {answer.step: Role.HELD for answer in answers if not answer.code}

@@ -7,8 +7,6 @@ so they are redacted here.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import msgspec
-
 from raytx.orchestrator.admin.number_text import format_duration, plural
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.metrics import total
@@ -83,7 +81,7 @@ def describe_lock(key: str | None) -> str:
 
 def awaited(wait: FlowWait) -> str:
     """Name what a flow waits for, such as `approval`, `approval "line 2"` or `a timer`."""
-    return event_name(wait.event, wait.item) if wait.event else "a timer"
+    return " or ".join(event_name(one, wait.item) for one in wait.events) or "a timer"
 
 
 def event_name(event: str, item: str) -> str:
@@ -91,7 +89,11 @@ def event_name(event: str, item: str) -> str:
 
 
 def wait_json(wait: FlowWait | None) -> dict[str, Any] | None:
-    return None if wait is None else msgspec.structs.asdict(wait) | {"item": redact(wait.item)}
+    if wait is None:
+        return None
+    found = {"event": wait.event, "item": redact(wait.item)}
+    times = {"since_ms": wait.since_ms, "until_ms": wait.until_ms}
+    return {**found, **times, **({"any_of": list(wait.any_of)} if wait.any_of else {})}
 
 
 def quoted(text: str) -> str:

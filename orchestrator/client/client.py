@@ -22,10 +22,10 @@ from raytx.orchestrator.client.locate import (
     named_directory,
 )
 from raytx.orchestrator.client.query_sender import SnapshotQuery
-from raytx.orchestrator.core.admission import check_deadline, check_key
+from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, in_ms
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, check_key, in_ms
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.definitions.tx import Event, check_item
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start

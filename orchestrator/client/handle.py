@@ -163,6 +163,7 @@ class Waiting:
         item: the item that was passed to `Tx.wait`.
         since: when the wait began, in UTC.
         until: when the wait times out, or when the timer is due.
+        events: the names of all events that end the wait. `Tx.receive` may give several.
     """
 
     transaction: str
@@ -171,6 +172,7 @@ class Waiting:
     since: datetime
     until: datetime
     encoded: tuple[StepResult, ...] = ()
+    events: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return (
@@ -585,7 +587,7 @@ def waiting_in(stored: StoredTransaction) -> Waiting | None:
     Returns None if the transaction is not a sleeping flow.
     """
     flow = stored.flow
-    if flow is None or flow.wait is None or flow.event(flow.wait.event, flow.wait.item):
+    if flow is None or flow.wait is None or flow.awaited(flow.wait):
         return None
     results = [StepResult(one.step, one.result) for one in logged_answers(flow) if not one.code]
     return _waiting(stored.begun.transaction, flow.wait, results)
@@ -593,4 +595,4 @@ def waiting_in(stored: StoredTransaction) -> Waiting | None:
 
 def _waiting(transaction: str, wait: FlowWait, results: list[StepResult]) -> Waiting:
     since, until = (_EPOCH + timedelta(milliseconds=ms) for ms in (wait.since_ms, wait.until_ms))
-    return Waiting(transaction, wait.event, wait.item, since, until, tuple(results))
+    return Waiting(transaction, wait.event, wait.item, since, until, tuple(results), wait.events)

@@ -10,10 +10,9 @@ from pydantic import BaseModel
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, has_control_characters
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire import trace_context
-from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.orchestrator.wire.messages import SubmitRequest
 from raytx.orchestrator.wire.records import Pause, Pauses
 
@@ -78,21 +77,6 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise invalid_input(f"{saga.name}: validation raised {type(error).__name__}") from None
     return saga, data, saga.business_key_of(data), saga.labels_of(data) if saga.labels else ()
-
-
-def check_key(key: object) -> str | None:
-    """Return an error message if the idempotency key is invalid, or None if it is valid."""
-    if not isinstance(key, str):
-        return f"key: must be text, got {type(key).__name__}"
-    try:
-        size = len(key.encode())
-    except UnicodeEncodeError:
-        return "key: must be valid UTF-8"
-    if not 1 <= size <= KEY_BYTES_MAX:
-        return f"key: must be 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {size}"
-    if has_control_characters(key):
-        return "key: must be text without control characters"
-    return None
 
 
 def check_deadline(duration_ms: object) -> None:

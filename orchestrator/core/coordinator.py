@@ -35,7 +35,7 @@ from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
 from raytx.orchestrator.core.flows.stages import FlowStages
-from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
@@ -45,7 +45,7 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.saga import Saga, check_key
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.labels import Labels
@@ -54,10 +54,13 @@ from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,
     Inquiry,
+    Kind,
     OutcomeMessage,
     OutcomeStatus,
+    Parent,
     Reply,
     SignalRequest,
+    Status,
     SubmitRequest,
     Until,
 )
@@ -133,7 +136,7 @@ class Coordinator:
         # The callers waiting for a CancelledKey record to be appended, by the record's id.
         self._cancelling: dict[str, Subscriber] = {}
         self._timers = Timers()
-        self._open = OpenTransactions()
+        self._open = OpenTransactions(reserved_max=open_max // 4)
         self._call = CoreCall()
         self._delivery = Delivery(self._call, self._timers, service_limits)
         shared = self._call, self._delivery, self._open
@@ -153,7 +156,9 @@ class Coordinator:
         self._operator_actions = OperatorActions(
             self._call, self._open, self._protocol, self._recovery
         )
-        self._stages = FlowStages(self._call, self._delivery, self._protocol, self._recovery)
+        self._stages = FlowStages(
+            self._call, self._delivery, self._protocol, self._recovery, self._newest
+        )
         self._sleepers = Sleepers(*shared, self._protocol, self._recovery, open_max=open_max)
         self._signals = Signals(self._call, sagas)
 
@@ -214,7 +219,7 @@ class Coordinator:
             self._join(txn, subscriber)
         elif transaction:
             self._call.look_up(Lookup(subscriber, "", transaction))
-        elif (problem := admission.check_key(key)) is not None:
+        elif (problem := check_key(key)) is not None:
             self._call.reject(caller, ErrorCode.INVALID_KEY, problem)
         elif (partition := partition_of_key(key)) not in self._open.epochs:
             self._call.ask_to_retry(caller)
@@ -270,7 +275,7 @@ class Coordinator:
             self._call.answer(caller, lookup.default or unknown)
         elif isinstance(request, SignalRequest):
             self._signals.signal(caller, request, stored, is_brief=lookup.is_brief)
-        elif request is None or stored.flow is None or stored.decided is not None:
+        elif request is None or not stored.begun.may_sleep or stored.decided is not None:
             self._answer(stored, [lookup.subscriber])
         elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:
             self._operator_actions.act_on_sleeper(caller, request)
@@ -395,6 +400,11 @@ class Coordinator:
         return sum(not txn.ended for txn in self._open.by_id.values())
 
     @property
+    def waiting_parents(self) -> int:
+        """The number of committed flows that only wait to start or signal others."""
+        return self._open.parent_count
+
+    @property
     def counts(self) -> Counts:
         return self._protocol.finishing.counts
 
@@ -447,8 +457,10 @@ class Coordinator:
         service_limits = self._protocol.service_limits
         if len(self._open) >= self._open_max:
             return dict.fromkeys(self._needs, _SHARD_IS_FULL)
-        if not self._open.waiting and not service_limits.may_find_overload(
-            self._waiting_max, self._outside_max
+        if (
+            not self._open.waiting
+            and not self._open.parents
+            and not service_limits.may_find_overload(self._waiting_max, self._outside_max)
         ):
             return {}
         return {
@@ -463,36 +475,45 @@ class Coordinator:
     def _submit(self, caller: ReplyTo, request: SubmitRequest) -> None:
         running = self._open.by_key.get(request.key)
         if running is not None:
-            self._join(running, Subscriber(caller, input_fingerprint(request.saga, request.input)))
+            self._join(running, _submitter(caller, request))
             return
         admitted = self._admit(caller, request)
         if isinstance(admitted, Transaction):
-            admitted.callers.append(caller)
+            if request.origin is None:
+                admitted.callers.append(caller)
+            else:
+                admitted.subscribers.append(
+                    Subscriber(caller, admitted.begun.fingerprint, until_accepted=True)
+                )
             self._call.append(admitted.begun)
         elif admitted.status is OutcomeStatus.RETRY or admitted.code == ErrorCode.INVALID_KEY:
             self._call.answer(caller, admitted)
         else:
             # This request may be a retry of an accepted submit, so refuse it only if the log does
             # not know its key.
-            subscriber = Subscriber(caller, input_fingerprint(request.saga, request.input))
-            self._call.look_up(Lookup(subscriber, request.key, "", admitted))
+            self._call.look_up(Lookup(_submitter(caller, request), request.key, "", admitted))
 
     def _admit(self, caller: ReplyTo, request: SubmitRequest) -> Transaction | OutcomeMessage:
         """Create a new transaction, or return the reason for refusing it.
 
         The input is decoded last, so that a refusal for lack of capacity costs little.
         """
-        if (problem := admission.check_key(request.key)) is not None:
+        if (problem := check_key(request.key)) is not None:
             return rejection(caller, ErrorCode.INVALID_KEY, problem)
         partition = partition_of_key(request.key)
         if partition not in self._open.epochs:
             return retry_message(caller.number)
         if (refused := self._refusal(caller, request.saga)) is not None:
             return refused
-        if request.saga not in self._overloads:
-            self._overloads[request.saga] = self._overload_of(request.saga)
-        overload = self._overloads[request.saga]
-        if overload is not None or len(self._open) >= self._open_max:
+        slots = len(self._open)
+        if type(request.origin) is Parent:
+            # Parents that wait never keep their children out.
+            overload, slots = self._overload_for_children(request.saga), slots - self._open.reserved
+        else:
+            if request.saga not in self._overloads:
+                self._overloads[request.saga] = self._overload_of(request.saga)
+            overload = self._overloads[request.saga]
+        if overload is not None or slots >= self._open_max:
             service, why = overload or ("", _SHARD_IS_FULL)
             return rejection(
                 caller,
@@ -535,6 +556,11 @@ class Coordinator:
 
     def _overload_of(self, saga: str) -> Overload | None:
         """Return the overload that blocks this saga, or None if there is none."""
+        if (count := len(self._open.parents.get(saga, ()))) >= self._waiting_max * PARKED_PER_SLOT:
+            return Overload("", f"{count} transactions of {saga} are waiting to start others")
+        return self._overload_for_children(saga)
+
+    def _overload_for_children(self, saga: str) -> Overload | None:
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
         return self._protocol.service_limits.find_overload(
@@ -561,13 +587,15 @@ class Coordinator:
             saga.version,
             request.input,
             wall_ms,
-            wall_ms + duration_ms,
+            max(wall_ms, request.start_ms) + duration_ms,
             duration_ms,
             business_key,
             request.traceparent,
             flow is not None,
             after_abort,
             labels,
+            request.origin,
+            request.start_ms,
         )
         txn = Transaction(begun, saga, self._open.epochs[partition], flow)
         txn.deadline_ms = self._call.now_ms + duration_ms
@@ -596,7 +624,7 @@ class Coordinator:
     def _answer(self, stored: StoredTransaction, subscribers: list[Subscriber]) -> None:
         """Answer callers from a stored transaction, without ever resuming a flow."""
         has_ended = stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
-        if stored.flow is None or has_ended or stored.begun.transaction in self._open.by_id:
+        if not stored.begun.may_sleep or has_ended or stored.begun.transaction in self._open.by_id:
             self._recovery.answer(stored, subscribers, self.watermark_ms)
         else:
             self._sleepers.answer(stored, subscribers)
@@ -616,6 +644,12 @@ class Coordinator:
             self._on_key_cancelled(record, result)
         elif isinstance(record, Parked) and result.status is _STORED:
             self._recovery.on_parked(record)
+        elif isinstance(record, Parked) and result.status is AppendStatus.ALREADY_SENT:
+            # The step has taken effect, although its acknowledgement was lost.
+            if txn := self._open.by_id.get(record.transaction):
+                self._protocol.on_reply(
+                    txn, Reply(txn.id, record.step, Kind.PERFORM, 0, Status.ACK)
+                )
         elif isinstance(record, (Act, Resolved)):
             self._operator_actions.on_appended(record, result)
 
@@ -627,7 +661,7 @@ class Coordinator:
             self._protocol.start(txn)
             return
         subscribers, txn.subscribers = txn.subscribers, []
-        if result.status is _STORED:
+        if result.status is _STORED and not record.start_ms:
             fitting = [
                 subscriber for subscriber in subscribers if subscriber.fits(record.fingerprint)
             ]
@@ -636,8 +670,24 @@ class Coordinator:
             for subscriber in subscribers:
                 self._join(txn, subscriber)
             return
+        self._not_started(txn, result, subscribers)
+
+    def _not_started(
+        self, txn: Transaction, result: AppendResult, subscribers: list[Subscriber]
+    ) -> None:
+        """Forget a transaction that is delayed or was not stored, and answer its callers."""
         self._open.forget(txn)
-        if result.status is AppendStatus.FULL:
+        record = txn.begun
+        if result.status is _STORED:
+            # The log has put the delayed transaction to sleep.
+            records = FlowRecords([record.delay()], wake_ms=record.start_ms)
+            self._answer(StoredTransaction(record, txn.state, flow=records), subscribers)
+            self._sleepers.expect(record.start_ms - self._call.wall_ms)
+        elif result.status is AppendStatus.ALREADY_SENT:
+            self._call.accept(subscribers[0].caller, "")
+            for subscriber in subscribers[1:]:
+                self._call.ask_to_retry(subscriber.caller)
+        elif result.status is AppendStatus.FULL:
             for caller in txn.callers:
                 self._call.reject_disk_full(caller)
             for subscriber in subscribers:
@@ -744,3 +794,8 @@ class Coordinator:
             self._delivery.arm_tick(self._call.now_ms)
         for caller in (*txn.callers, *(subscriber.caller for subscriber in txn.subscribers)):
             self._call.ask_to_retry(caller)
+
+
+def _submitter(caller: ReplyTo, request: SubmitRequest) -> Subscriber:
+    fingerprint = input_fingerprint(request.saga, request.input)
+    return Subscriber(caller, fingerprint, until_accepted=request.origin is not None)

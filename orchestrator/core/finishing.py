@@ -28,7 +28,8 @@ from raytx.orchestrator.core.transaction import (
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import Ended, Parked, TransactionState
+from raytx.orchestrator.wire.records import Ended, Parked, Sent, TransactionState
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _COMMITTING, _ABORTING = (
@@ -103,6 +104,9 @@ class Finishing:
             return
         if progress.result is None:
             txn.set_result(progress, reply.result)
+        if progress.step.service == OWN_SERVICE and reply.result:
+            # The log lacks this record if the step has joined an existing transaction or event.
+            self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
         if progress.parked and (progress.resolved or not txn.ended):
             progress.parked = False
             self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
@@ -231,6 +235,9 @@ class Finishing:
 
     def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         policy = progress.step.finish_retry
+        if progress.step.service == OWN_SERVICE and reply.code != progress.error_code:
+            # Park the step afresh, so that the operator sees why its target refuses it now.
+            progress.parked &= reply.status is not Status.NO
         progress.error_code, progress.error_message = reply.code, reply.message
         self._delivery.log_step(txn, "retry", progress, reply)
         # Only a perform, or a commit at an external provider, can be refused. Such a refusal needs

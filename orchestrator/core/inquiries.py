@@ -108,7 +108,7 @@ def _may_roll_back(records: FlowRecords, step: str) -> bool:
     abandoned = records.abandoned()
     if step not in abandoned:
         return False
-    if not records.stages[0].reversed_rollback:
+    if not records.rolls_back_in_reverse:
         return True
     for stage in reversed(records.stages):
         names = {one.name for one in stage.steps}

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # This many parked or waiting transactions count as one open transaction at admission.
 PARKED_PER_SLOT = 8
@@ -16,20 +18,32 @@ class OpenTransactions:
     waiting transaction takes an eighth of a slot. Such transactions therefore rarely keep new ones
     out, while memory use stays bounded.
 
+    A parent that only waits to start its children takes no slot, because the children need the
+    slots. Such parents reserve up to `reserved_max` slots instead, which clients cannot use.
+
     Attributes:
-        waiting: ids of the waiting transactions, by saga.
+        waiting: ids of the waiting transactions, by saga, except for parents.
+        parents: ids of the parents that wait, by saga.
+        parent_count: the number of those parents.
+        reserved: how many slots those parents have reserved; the length includes these slots.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reserved_max: int = 0) -> None:
         self.epochs: dict[int, int] = {}
         self.by_id: dict[str, Transaction] = {}
         self.by_key: dict[str, Transaction] = {}
         self.waiting: dict[str, set[str]] = {}
+        self.parents: dict[str, set[str]] = {}
+        self.parent_count = self.reserved = 0
+        self._reserved_max = reserved_max
         # The ids of parked and waiting transactions.
         self._idle: set[str] = set()
 
     def __len__(self) -> int:
-        return len(self.by_id) - len(self._idle) + len(self._idle) // PARKED_PER_SLOT
+        idle = len(self._idle)
+        return (
+            len(self.by_id) - idle + (idle - self.parent_count) // PARKED_PER_SLOT + self.reserved
+        )
 
     def add(self, txn: Transaction) -> None:
         self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
@@ -44,17 +58,17 @@ class OpenTransactions:
     def update_slot(self, txn: Transaction) -> None:
         """Recompute whether a transaction takes a whole slot or is idle."""
         is_open, saga = txn.id in self.by_id, txn.begun.saga
-        is_waiting = is_open and txn.is_waiting
-        if is_waiting or (is_open and txn.is_parked):
+        is_parent = is_open and _waits_to_send(txn)
+        is_waiting = is_open and not is_parent and txn.is_waiting
+        if is_parent or is_waiting or (is_open and txn.is_parked):
             self._idle.add(txn.id)
         else:
             self._idle.discard(txn.id)
-        if is_waiting:
-            self.waiting.setdefault(saga, set()).add(txn.id)
-        elif saga in self.waiting:
-            self.waiting[saga].discard(txn.id)
-            if not self.waiting[saga]:
-                del self.waiting[saga]
+        _set_member(self.waiting, saga, txn.id, is_member=is_waiting)
+        if is_parent or self.parents:
+            _set_member(self.parents, saga, txn.id, is_member=is_parent)
+            self.parent_count = sum(map(len, self.parents.values()))
+            self.reserved = min(-(-self.parent_count // PARKED_PER_SLOT), self._reserved_max)
 
     def is_idle(self, transaction: str) -> bool:
         """Whether a transaction is parked or waiting, and so takes only a part of a slot."""
@@ -78,3 +92,23 @@ class OpenTransactions:
     def holds(self, transaction: str) -> bool:
         """Whether the shard owns the partition of this transaction id."""
         return partition_of(transaction) in self.epochs
+
+
+def _waits_to_send(txn: Transaction) -> bool:
+    """Whether a start or signal of the transaction is held up, and no other step is under way."""
+    if txn.decided is None or txn.flow is None or not (txn.waits or txn.may_be_parked):
+        return False
+    left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
+    others = [one for one in left if one.step.service != OWN_SERVICE]
+    return len(others) < len(left) and all(one.waits or one.parked for one in others)
+
+
+def _set_member(
+    groups: dict[str, set[str]], saga: str, transaction: str, *, is_member: bool
+) -> None:
+    if is_member:
+        groups.setdefault(saga, set()).add(transaction)
+    elif saga in groups:
+        groups[saga].discard(transaction)
+        if not groups[saga]:
+            del groups[saga]

@@ -44,7 +44,7 @@ from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.not_yet import is_confirmed, restore_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.states import Phase, RunEvent, RunState, Trust
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent, Trust
 from raytx.orchestrator.core.transaction import Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.flow import Flow
@@ -406,10 +406,12 @@ class Recovery:
             flow.is_marked = _mark_of(stored) in _FAULTS
         if stored.decided is not None:
             txn.plan_finish(stored.decided)
+            for sent in stored.flow.sent if stored.flow else ():
+                txn.move_step(txn.steps[sent.step], StepEvent.SKIP)
         if saga is None and flow is None:
             txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
         for resolved in stored.resolved:
-            if resolved.step in txn.steps:
+            if resolved.step in txn.steps and txn.steps[resolved.step].phase is not Phase.DONE:
                 txn.resolve(txn.steps[resolved.step])
         if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
             txn.reopen_for_results()
@@ -600,8 +602,10 @@ def _deadline_of(stored: StoredTransaction, wall_ms: int) -> int:
     """Return the transaction's deadline in Unix ms.
 
     A flow gets a new deadline at each wake. If such a flow is parked, its deadline counts from now
-    instead.
+    instead. The deadline of a delayed saga counts from its wake.
     """
+    if stored.woken_ms:
+        return stored.woken_ms + stored.begun.duration_ms
     if stored.flow is None or not stored.flow.wakes:
         return stored.begun.deadline_ms
     return (wall_ms if _mark_of(stored) else stored.flow.wakes[-1].at_ms) + WAKE_DEADLINE_MS

@@ -21,6 +21,7 @@ from raytx.orchestrator.limits import (
     NESTING_MAX,
     STEPS_MAX,
     escape_control_characters,
+    has_control_characters,
     is_deeper,
     is_open_ended,
 )
@@ -39,6 +40,7 @@ from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
 from raytx.orchestrator.values.readers import describe, input_reader
 from raytx.orchestrator.values.schemas import why_unreadable
+from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 
 __all__ = [
     "DEADLINE_MS_DEFAULT",
@@ -51,6 +53,8 @@ __all__ = [
     "RollbackOrder",
     "Saga",
     "Step",
+    "check_function",
+    "check_key",
     "decode_plain",
     "describe",
     "encode_plain",
@@ -182,7 +186,7 @@ class Step:
             raise _definition(
                 f"step {self.name!r}: `after` must be a list of names: write after=[{self.after!r}]"
             )
-        _check_function(f"step {self.name!r}: `request`", self.request, "the Context")
+        check_function(f"step {self.name!r}: `request`", self.request, "the Context")
         object.__setattr__(self, "is_performed", bool(self.after_commit or self.after_abort))
         object.__setattr__(self, "label", self.name)
         if self.after_commit and self.after_abort:
@@ -489,6 +493,21 @@ class Saga:
         return invalid_input(f"{self.name}: the input is nested deeper than {NESTING_MAX} levels")
 
 
+def check_key(key: object) -> str | None:
+    """Return an error message if the idempotency key is invalid, or None if it is valid."""
+    if not isinstance(key, str):
+        return f"key: must be text, got {type(key).__name__}"
+    try:
+        size = len(key.encode())
+    except UnicodeEncodeError:
+        return "key: must be valid UTF-8"
+    if not 1 <= size <= KEY_BYTES_MAX:
+        return f"key: must be 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {size}"
+    if has_control_characters(key):
+        return "key: must be text without control characters"
+    return None
+
+
 def in_ms(duration: int | timedelta) -> int:
     """Convert a `timedelta` to milliseconds, rounding up; return other values unchanged."""
     if isinstance(duration, timedelta):
@@ -536,14 +555,14 @@ def _check_parts(saga: Saga) -> None:
                 f"{where}: `steps` contains a {type(step).__name__}: write Step(name=..., ...)"
             )
     if saga.business_key is not None:
-        _check_function(f"{where}: `business_key`", saga.business_key, "the input")
+        check_function(f"{where}: `business_key`", saga.business_key, "the input")
     if saga.labels is not None:
-        _check_function(f"{where}: `labels`", saga.labels, "the input")
+        check_function(f"{where}: `labels`", saga.labels, "the input")
     if saga.example is not None:
-        _check_function(f"{where}: `example`", saga.example, "a number")
+        check_function(f"{where}: `example`", saga.example, "a number")
 
 
-def _check_function(what: str, function: Any, argument: str) -> None:
+def check_function(what: str, function: Any, argument: str) -> None:
     """Refuse anything but a plain function of one argument."""
     if not callable(function):
         raise _definition(

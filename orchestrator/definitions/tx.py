@@ -26,12 +26,14 @@ from raytx.orchestrator.coroutines import (
     interrupt,
     unfinished,
 )
-from raytx.orchestrator.definitions.saga import NAME
+from raytx.orchestrator.definitions.saga import NAME, Saga, check_key
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.flow_log import FlowLogger, flow_logger
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
     EVENT_BYTES_MAX,
     FLOW_STEPS_MAX,
+    FLOW_WAIT_DAYS_MAX,
     FLOW_WAIT_MS_MAX,
     ITEM_CHARS_MAX,
     REQUEST_BYTES_MAX,
@@ -45,11 +47,15 @@ from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.readers import describe, encoded_reader
 from raytx.orchestrator.values.schemas import why_unreadable
-from raytx.orchestrator.wire.records import UNANSWERED, StepAnswer
+from raytx.orchestrator.wire.records import UNANSWERED, StepAnswer, encode
+from raytx.orchestrator.wire.sends import OWN_SERVICE, SignalStep, StartStep
 
 RequestT = TypeVar("RequestT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
 BodyT = TypeVar("BodyT", bound=BaseModel)
+BodyT2 = TypeVar("BodyT2", bound=BaseModel)
+BodyT3 = TypeVar("BodyT3", bound=BaseModel)
+BodyT_co = TypeVar("BodyT_co", bound=BaseModel, covariant=True)
 T = TypeVar("T")
 T2 = TypeVar("T2")
 T3 = TypeVar("T3")
@@ -62,6 +68,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 # A function that has caught this many `FlowError`s is assumed to be in an endless loop.
 _MISUSES_MAX = 100
+_DEFAULT_WAIT_MS = timedelta(days=90) // _MS
 
 
 class NoResult:
@@ -112,12 +119,12 @@ class WaitTimeout(Abort):
     """An event did not arrive in time. If uncaught, this error aborts the flow.
 
     Attributes:
-        event: the event's name.
+        event: the event's name; after `Tx.receive`, the name of the first event.
         item: as given to `Tx.wait`.
     """
 
-    def __init__(self, event: str, item: str = "") -> None:
-        which = f"{event!r} for {item!r}" if item else repr(event)
+    def __init__(self, event: str, item: str = "", *others: str) -> None:
+        which = f"{event!r} for {item!r}" if item else " or ".join(map(repr, (event, *others)))
         super().__init__(ErrorCode.WAIT_TIMEOUT, f"the event {which} did not arrive in time")
         self.event, self.item = event, item
 
@@ -188,6 +195,21 @@ class Event(Generic[BodyT]):
         return payload
 
 
+@dataclass(frozen=True, slots=True)
+class ReceivedEvent(Generic[BodyT_co]):
+    """An event that `Tx.receive` has taken.
+
+    Attributes:
+        event: the event's name.
+        item: the item with which the event was sent.
+        body: the event's body.
+    """
+
+    event: str
+    item: str
+    body: BodyT_co
+
+
 def encode_again(event: Event[Any], payload: bytes) -> bytes:
     """Like `Event.encode`, but for a body that the sender has already encoded."""
     validate = partial(codec_of(event.model).decode, is_new=True)
@@ -233,6 +255,8 @@ class WaitFor(msgspec.Struct, eq=False):
     item: str = ""
     timeout_ms: int = 0
     until_ms: int = 0
+    # The events of a `receive`. Once one is taken, `event` and `item` identify that event.
+    any_of: tuple[str, ...] = ()
     # None if the wait timed out.
     body: bytes | None = None
 
@@ -260,18 +284,29 @@ class Asked:
         "fatal",
         "gathers",
         "has_branch_contexts",
+        "has_log",
         "has_waited",
         "is_closing_branches",
         "is_replaying",
         "is_running",
+        "key",
         "now_ms",
         "performs",
+        "sagas",
         "steps",
         "targets",
     )
 
-    def __init__(self, targets: Mapping[str, Target], events: Mapping[str, Event[Any]]) -> None:
-        self.targets, self.events = targets, events
+    def __init__(
+        self,
+        targets: Mapping[str, Target],
+        events: Mapping[str, Event[Any]],
+        sagas: Mapping[str, Saga],
+        key: str,
+    ) -> None:
+        self.targets, self.events, self.sagas, self.key = targets, events, sagas, key
+        # Only a shard writes log lines; the tools that rerun a flow do not.
+        self.has_log = False
         self.now_ms = 0
         self.steps: list[FlowStep] = []
         self.performs: list[FlowStep] = []
@@ -377,16 +412,35 @@ class Asked:
     def new_step(
         self, target: Target, request: Any, name: str | None, retry: RetryPolicy, site: CallSite
     ) -> FlowStep:
-        payload = self._encoded(target, request)
+        step = self._numbered(target[:3], self._encoded(target, request), name, retry, site)
+        if self.is_replaying:
+            step.given = request
+        return step
+
+    def send(self, request: StartStep | SignalStep, site: CallSite) -> None:
+        """Add a step that raytx itself performs after the commit."""
+        operation = "start" if isinstance(request, StartStep) else "signal"
+        target = OWN_SERVICE, operation, "perform"
+        self.performs.append(self._numbered(target, encode(request), None, FINISH_RETRY, site))
+
+    def _numbered(
+        self,
+        target: tuple[str, str, str],
+        payload: bytes,
+        name: str | None,
+        retry: RetryPolicy,
+        site: CallSite,
+    ) -> FlowStep:
         if len(payload) > REQUEST_BYTES_MAX:
             self.refuse(
                 f"the request has {len(payload)} bytes, but the limit is {REQUEST_BYTES_MAX}"
             )
         if len(self.steps) + len(self.performs) >= FLOW_STEPS_MAX:
             self.refuse(
-                f"a flow has at most {FLOW_STEPS_MAX} steps: batch more items into each request"
+                f"a flow has at most {FLOW_STEPS_MAX} steps: batch more items into each request, "
+                "or leave the rest to another transaction with tx.start"
             )
-        service, operation, part = target[:3]
+        service, operation, part = target
         name = operation if name is None else self._name(name)
         self._counts[name] = count = self._counts.get(name, 0) + 1
         step = FlowStep(
@@ -398,8 +452,6 @@ class Asked:
             site,
             retry if retry is FINISH_RETRY else self.policy("finish_retry", retry),
         )
-        if self.is_replaying:
-            step.given = request
         for begun in self.gathers:
             begun.append(step)
         return step
@@ -409,11 +461,59 @@ class Asked:
             self.refuse(f"`{name}` must be a RetryPolicy; got {policy!r}")
         return policy
 
-    def duration_ms(self, timeout: timedelta) -> int:
+    def duration_ms(self, timeout: timedelta, name: str = "timeout") -> int:
         if not isinstance(timeout, timedelta) or timeout > FLOW_WAIT_MS_MAX * _MS:
-            self.refuse(f"`timeout` must be a timedelta of at most 90 days; got {timeout!r}")
+            self.refuse(
+                f"`{name}` must be a timedelta of at most {FLOW_WAIT_DAYS_MAX} days; "
+                f"got {timeout!r}"
+            )
         # Use at least 1 ms, because the time left until a date may be negative.
         return max(timeout // _MS, 1)
+
+    def time_ms(self, when: datetime, name: str) -> int:
+        if not isinstance(when, datetime) or when.utcoffset() is None:
+            self.refuse(
+                f"`{name}` must be a datetime with a time zone, such as tx.now + "
+                f"timedelta(days=1); got {when!r}"
+            )
+        at_ms = -((_EPOCH - when) // _MS)
+        if at_ms - self.now_ms > FLOW_WAIT_MS_MAX:
+            self.refuse(
+                f"{when} is more than {FLOW_WAIT_DAYS_MAX} days away: split the sleep into "
+                "several shorter ones"
+            )
+        return at_ms
+
+    def own_event(self, event: Event[Any]) -> str:
+        if not isinstance(event, Event) or self.events.get(event.name) != event:
+            self.refuse(f"{getattr(event, 'name', event)!r} is not in the flow's events=[...]")
+        return event.name
+
+    def newest(self, saga: Saga | str) -> Saga:
+        name = saga.name if isinstance(saga, Saga) else saga
+        if not isinstance(name, str):
+            self.refuse(f"`saga` must be a Flow, a Saga or the name of one; got {saga!r}")
+        if name not in self.sagas:
+            self.refuse(f"{name!r} is not in the app's sagas=[...]: {', '.join(self.sagas)}")
+        return self.sagas[name]
+
+    def other_key(self, key: str) -> str:
+        if problem := check_key(key):
+            self.refuse(problem)
+        if key == self.key:
+            self.refuse(f"key: {key!r} is this transaction's own key; use the key of another one")
+        return str.__str__(key)
+
+    def payload(self, encode: Callable[[Any], bytes], given: Any) -> bytes:
+        try:
+            return encode(given)
+        except DefiniteError as error:
+            problem = error.message
+        # Refuse outside of the handler, so that the traceback has only the caller's error.
+        return self.refuse(problem)
+
+    def is_silent(self) -> bool:
+        return self.is_replaying or not self.is_running or not self.has_log
 
     def track(self, coroutine: Coroutine[Any, Any, T], origin: CallSite | FlowStep) -> Pending[T]:
         self.awaitables[coroutine] = origin
@@ -422,7 +522,7 @@ class Asked:
     def never_awaited(self) -> CallSite | None:
         for coroutine in unfinished(self.awaitables):
             origin = self.awaitables[coroutine]
-            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            if _is_new(coroutine):
                 if isinstance(origin, CallSite):
                     return origin
                 if not origin.abandoned:
@@ -474,6 +574,11 @@ class Tx:
     def now(self) -> datetime:
         """When the transaction began or, after a wait, when it woke up; in UTC."""
         return _EPOCH + self._asked.now_ms * _MS
+
+    @property
+    def log(self) -> FlowLogger:
+        """A loguru logger whose lines carry the transaction id. It is silent during replay."""
+        return flow_logger(self.transaction, self._asked.is_silent)
 
     @overload
     def step(
@@ -541,17 +646,27 @@ class Tx:
         return asked.track(self._run_step(step, target), step)
 
     @overload
-    def gather(self, first: Awaitable[T], second: Awaitable[T2], /) -> Pending[tuple[T, T2]]: ...
+    def gather(
+        self, first: Awaitable[T], second: Awaitable[T2], /, *, limit: int | None = None
+    ) -> Pending[tuple[T, T2]]: ...
 
     @overload
     def gather(
-        self, first: Awaitable[T], second: Awaitable[T2], third: Awaitable[T3], /
+        self,
+        first: Awaitable[T],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        /,
+        *,
+        limit: int | None = None,
     ) -> Pending[tuple[T, T2, T3]]: ...
 
     @overload
-    def gather(self, *branches: Awaitable[T]) -> Pending[tuple[T, ...]]: ...
+    def gather(
+        self, *branches: Awaitable[T], limit: int | None = None
+    ) -> Pending[tuple[T, ...]]: ...
 
-    def gather(self, *branches: Any) -> Pending[tuple[Any, ...]]:
+    def gather(self, *branches: Any, limit: int | None = None) -> Pending[tuple[Any, ...]]:
         """Run steps, or coroutines that await steps, in parallel.
 
         Branches advance in lockstep: no branch sends its next step until the current steps of all
@@ -559,6 +674,10 @@ class Tx:
 
         If a branch raises, `gather` raises the same exception, and the steps of all branches are
         rolled back at once. If any of those steps was a locking step, the flow must abort.
+
+        Args:
+            branches: steps or coroutines.
+            limit: how many branches run at a time; by default, all. They begin in order.
 
         Returns:
             An awaitable of the branches' results, in the order of the arguments.
@@ -570,7 +689,11 @@ class Tx:
                     f"tx.gather takes steps or coroutines, not a {type(branch).__name__}: unpack "
                     "a list or generator with *"
                 )
-        return asked.track(self._run_branches(branches, site), site)
+        if limit is not None and (type(limit) is not int or limit < 1):
+            # Close the branches, or Python would warn that they were never awaited.
+            asked.close_branches([(branch, call) for branch in branches], site)
+            asked.refuse(f"`limit` must be a whole number, at least 1; got {limit!r}")
+        return asked.track(self._run_branches(branches, site, limit), site)
 
     @overload
     def after_commit(
@@ -616,6 +739,49 @@ class Tx:
             )
         asked.performs.append(asked.new_step(target, request, name, finish_retry, caller_site()))
 
+    def start(
+        self,
+        saga: Saga | str,
+        input: Any,  # noqa: A002 - as in `Client.submit`
+        *,
+        key: str,
+        at: datetime | None = None,
+    ) -> None:
+        """Start another transaction, exactly once, if and only if this transaction commits.
+
+        Args:
+            saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
+            input: the saga's input, as a model or plain data.
+            key: the new transaction's key. If the key is in use with the same input, nothing new is
+                started. With another input, the step is parked with E_KEY_CONFLICT.
+            at: when to run the first step, at most 400 days after `now`. Until then the new
+                transaction sleeps, and can be cancelled.
+        """
+        asked = self._asked.checked()
+        child, key = asked.newest(saga), asked.other_key(key)
+        at_ms = 0 if at is None else max(asked.time_ms(at, "at"), 1)
+        payload = asked.payload(child.encode_input, input)
+        asked.send(StartStep(key, child.name, payload, at_ms), caller_site())
+
+    def signal(self, event: Event[Any], body: Any, *, key: str, item: str = "") -> None:
+        """Send an event to another flow, exactly once, if and only if this transaction commits.
+
+        If that flow refuses the event, for example because the flow has ended, the step is parked.
+
+        Args:
+            event: an event of the other flow.
+            body: the event's body, as a model or plain data.
+            key: the key of the other flow.
+            item: distinguishes events with the same name.
+        """
+        asked = self._asked.checked()
+        if not isinstance(event, Event):
+            asked.refuse(f"`event` must be an Event; got {event!r}")
+        if problem := check_item(item):
+            asked.refuse(problem)
+        key, payload = asked.other_key(key), asked.payload(event.encode, body)
+        asked.send(SignalStep(key, event.name, str.__str__(item), payload), caller_site())
+
     def wait(
         self, event: Event[BodyT], *, timeout: timedelta | None = None, item: str = ""
     ) -> Pending[BodyT]:
@@ -626,7 +792,7 @@ class Tx:
 
         Args:
             event: one of the flow's `events`.
-            timeout: at most 90 days, which is the default.
+            timeout: at most 400 days; by default, 90 days.
             item: distinguishes events with the same name, such as one approval for each seller.
 
         Returns:
@@ -636,32 +802,85 @@ class Tx:
             WaitTimeout: the event did not arrive in time.
         """
         asked, site = self._asked.checked(), caller_site()
-        if not isinstance(event, Event) or asked.events.get(event.name) != event:
-            asked.refuse(f"{getattr(event, 'name', event)!r} is not in the flow's events=[...]")
+        name = asked.own_event(event)
         if problem := check_item(item):
             asked.refuse(problem)
-        timeout_ms = FLOW_WAIT_MS_MAX if timeout is None else asked.duration_ms(timeout)
-        wait = WaitFor(site, event.name, str.__str__(item), timeout_ms)
+        timeout_ms = _DEFAULT_WAIT_MS if timeout is None else asked.duration_ms(timeout)
+        wait = WaitFor(site, name, str.__str__(item), timeout_ms)
         return asked.track(self._run_wait(wait, event), site)
+
+    @overload
+    def receive(
+        self, first: Event[BodyT], second: Event[BodyT2], /, *, timeout: timedelta | None = None
+    ) -> Pending[ReceivedEvent[BodyT | BodyT2]]: ...
+
+    @overload
+    def receive(
+        self,
+        first: Event[BodyT],
+        second: Event[BodyT2],
+        third: Event[BodyT3],
+        /,
+        *,
+        timeout: timedelta | None = None,
+    ) -> Pending[ReceivedEvent[BodyT | BodyT2 | BodyT3]]: ...
+
+    @overload
+    def receive(
+        self, *events: Event[BodyT], timeout: timedelta | None = None
+    ) -> Pending[ReceivedEvent[BodyT]]: ...
+
+    @overload
+    def receive(
+        self, *events: Event[Any], timeout: timedelta | None = None
+    ) -> Pending[ReceivedEvent[Any]]: ...
+
+    def receive(
+        self, *events: Event[Any], timeout: timedelta | None = None
+    ) -> Pending[ReceivedEvent[Any]]:
+        """Take the oldest of these events that the flow has not taken yet, whatever its item.
+
+        The flow sleeps if there is no such event. An event that arrives after the timeout is kept
+        for the next call.
+
+        Args:
+            events: some of the flow's `events`.
+            timeout: at most 400 days; by default, 90 days. With a timeout of zero, only an event
+                that has already arrived is taken.
+
+        Returns:
+            An awaitable of the event, with its name, item and body.
+
+        Raises:
+            WaitTimeout: none of the events arrived in time.
+        """
+        asked, site = self._asked.checked(), caller_site()
+        if not events:
+            asked.refuse("tx.receive needs at least one event")
+        names = tuple(dict.fromkeys(map(asked.own_event, events)))
+        timeout_ms = _DEFAULT_WAIT_MS if timeout is None else asked.duration_ms(timeout)
+        wait = WaitFor(site, names[0], "", timeout_ms, any_of=names)
+        return asked.track(self._run_receive(wait), site)
+
+    def sleep(self, duration: timedelta) -> Pending[None]:
+        """Sleep for a while, counted from this call rather than from `now`.
+
+        Args:
+            duration: at most 400 days.
+        """
+        asked, site = self._asked.checked(), caller_site()
+        wait = WaitFor(site, timeout_ms=asked.duration_ms(duration, "duration"))
+        return asked.track(self._sleep(wait), site)
 
     def sleep_until(self, when: datetime) -> Pending[None]:
         """Sleep until a time, such as `tx.now + timedelta(days=1)`.
 
         Args:
-            when: the time to wake. It must have a time zone and be at most 90 days after `now`.
+            when: the time to wake. It must have a time zone and be at most 400 days after `now`.
         """
         asked, site = self._asked.checked(), caller_site()
-        if not isinstance(when, datetime) or when.utcoffset() is None:
-            asked.refuse(
-                "`when` must be a datetime with a time zone, such as tx.now + timedelta(days=1); "
-                f"got {when!r}"
-            )
-        until_ms = -((_EPOCH - when) // _MS)
-        if until_ms - asked.now_ms > FLOW_WAIT_MS_MAX:
-            asked.refuse(
-                f"{when} is more than 90 days away: split the sleep into several shorter ones"
-            )
-        return asked.track(self._sleep(WaitFor(site, until_ms=max(until_ms, 0))), site)
+        until_ms = max(asked.time_ms(when, "when"), 0)
+        return asked.track(self._sleep(WaitFor(site, until_ms=until_ms)), site)
 
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
         for begun in self._asked.awaiting().gathers:
@@ -686,8 +905,14 @@ class Tx:
             raise WaitTimeout(wait.event, wait.item)
         return event.read(wait.body)
 
+    async def _run_receive(self, wait: WaitFor) -> ReceivedEvent[Any]:
+        await self._sleep(wait)
+        if wait.body is None:
+            raise WaitTimeout(wait.event, "", *wait.any_of[1:])
+        return ReceivedEvent(wait.event, wait.item, self._asked.events[wait.event].read(wait.body))
+
     async def _run_branches(
-        self, branches: tuple[Coroutine[Any, Any, Any], ...], site: CallSite
+        self, branches: tuple[Coroutine[Any, Any, Any], ...], site: CallSite, limit: int | None
     ) -> tuple[Any, ...]:
         """Advance the branches in lockstep, so that the order of the replies does not matter."""
         begun: list[FlowStep] = []
@@ -698,7 +923,7 @@ class Tx:
         }
         results: list[Any] = [None] * len(branches)
         try:
-            while steps := self._resume_all(running, results, begun):
+            while steps := self._resume_all(running, results, begun, limit):
                 await Ask(steps)
         except Exception:
             self._asked.abandon(begun, site)
@@ -713,19 +938,27 @@ class Tx:
         running: dict[int, tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
         results: list[Any],
         begun: list[FlowStep],
+        limit: int | None,
     ) -> list[FlowStep]:
-        """Resume each branch once. Returns the steps that they await, or raises the first error."""
+        """Resume each branch once. Returns the steps that they await, or raises the first error.
+
+        With a limit, a further branch begins only if there is room and no branch has failed.
+        """
+        suspended = 0
         steps: list[FlowStep] = []
         failure: Exception | None = None
         gathers = self._asked.checked().gathers
         gathers.append(begun)
         try:
             for index, (branch, run) in list(running.items()):
+                if limit and (suspended == limit or (failure is not None and _is_new(branch))):
+                    break
                 try:
                     ask = run(branch.send, None)
                     if not isinstance(ask, Ask):
                         self._asked.refuse(ASYNCIO_IN_A_FLOW)
                     steps += ask.steps
+                    suspended += 1
                 except StopIteration as stop:
                     results[index] = stop.value
                     del running[index]
@@ -758,6 +991,10 @@ def check_item(item: object) -> str:
         f"item must be text of at most {ITEM_CHARS_MAX} characters, without control characters; "
         f"got {clipped(repr(item), 80)}"
     )
+
+
+def _is_new(coroutine: Coroutine[Any, Any, Any]) -> bool:
+    return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
 
 
 def _spelled(target: Target) -> str:

@@ -63,6 +63,7 @@ from raytx.orchestrator.wire.records import (
     StepAnswer,
     StoredTransaction,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
 # How many transactions are read at once. Each input can take up to 4 MiB.
 CHUNK_SIZE: Final = 200
@@ -584,7 +585,8 @@ class _FlowReplay(_Replay):
         end = self._end()
         logged = [step for stage in self._records().stages for step in stage.steps]
         for step in (*logged, *end.locking, *end.performs):
-            self._check_deployed(step.name, step.service, step.operation)
+            if step.service != OWN_SERVICE:
+                self._check_deployed(step.name, step.service, step.operation)
         kinds = self._definition.operations if self._definition else {}
         for service, row in self._service_rows:
             if row.is_open:
@@ -618,8 +620,28 @@ class _FlowReplay(_Replay):
             self._replay()
         else:
             for step in self._end().performs:
-                if step.name not in self._rows and step.name not in self._parked:
+                if step.name in self._rows or step.name in self._parked:
+                    continue
+                if step.service == OWN_SERVICE:
+                    self._check_start(step)
+                else:
                     self._as_read(step, step.request, must_fit=True)
+
+    def _check_start(self, step: LoggedStep) -> None:
+        """Check that the new code accepts a transaction that the flow has yet to start."""
+        send = decode_send(step.request)
+        done = [one.step for one in self._records().sent] + [
+            one.step for one in self._stored.resolved
+        ]
+        if not isinstance(send, StartStep) or step.name in done:
+            return
+        if (child := self._app.by_saga.get(send.saga)) is None:
+            raise self._refusal(
+                f"step {step.name!r} has yet to start {send.saga}, which the app no longer has",
+                f"keep {send.saga} in the app's `sagas`",
+            )
+        what = f"input that step {step.name!r} gives to {send.saga}"
+        self._read_whole(what, "keep that input model compatible", child.decode_input, send.input)
 
     def _is_next(self, step: Step) -> bool:
         return self._decision is not None and super()._is_next(step)
@@ -645,7 +667,9 @@ class _FlowReplay(_Replay):
         last = records.stages[-1]
         wakes = [woken for woken in records.wakes if woken.stage < last.number]
         reached = FlowRecords(records.stages, wakes, records.events)
-        with closing(FlowRun(self._saga, self._stored.begun, None, reached)) as run:
+        with closing(
+            FlowRun(self._saga, self._stored.begun, None, reached, self._app.by_saga)
+        ) as run:
             following: Next = run.start(last.at_ms)
             while isinstance(following, Send) and (answers := self._lock_answers(following)):
                 following = run.answer(answers, last.at_ms)

@@ -22,6 +22,8 @@ from raytx.orchestrator.wire.records import (
     DueSleeper,
     LoadRequest,
     Pauses,
+    ScheduleMove,
+    ScheduleState,
     StoredTransaction,
     TakeReply,
     TakeRequest,
@@ -41,6 +43,7 @@ _LOADED = msgspec.msgpack.Decoder(list[StoredTransaction | str] | None)
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
 _DUE = msgspec.msgpack.Decoder(list[DueSleeper])
+_SCHEDULE = msgspec.msgpack.Decoder(ScheduleState | None)
 _PAUSES = msgspec.msgpack.Decoder(Pauses)
 
 
@@ -106,6 +109,7 @@ class RemoteLog:
         self._due = make_port(LOG_ACTOR, "due")
         self._owner = make_port(LOG_ACTOR, "owner")
         self._pauses = make_port(LOG_ACTOR, "pauses")
+        self._move_schedule = make_port(LOG_ACTOR, "move_schedule")
         self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
 
     async def append(self, request: AppendRequest) -> AppendReply:
@@ -147,6 +151,10 @@ class RemoteLog:
 
     async def pauses(self, payload: bytes = b"") -> Pauses:
         return _PAUSES.decode(await self._pauses.call(payload))
+
+    async def move_schedule(self, move: ScheduleMove) -> ScheduleState | None:
+        state: ScheduleState | None = _SCHEDULE.decode(await self._move_schedule.call(encode(move)))
+        return state
 
     async def waiting_for(self) -> str:
         """Return why the log is waiting for its database, or "" if it is not waiting."""

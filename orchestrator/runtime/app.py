@@ -15,6 +15,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.old_names import OLD_NAMES, current_name
+from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
@@ -22,6 +23,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.user_code import describe_failure, failed_in_app, use_decimal_context
 
 
@@ -35,6 +37,7 @@ class App:
             count transactions of the first saga as orders.
         opening: the transactions that create the seed data for the sagas' examples, in order, as
             (saga name, input). `raytx.testing` and `raytx load --workload MODULE:SAGA` run them.
+        schedules: the schedules that start transactions of these sagas.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the saga, step
@@ -44,7 +47,10 @@ class App:
     services: Sequence[Participant]
     sagas: Sequence[Saga]
     opening: Sequence[tuple[str, Any]] = ()
+    schedules: Sequence[Schedule] = field(default=(), kw_only=True)
     by_service: Mapping[str, Participant] = field(init=False)
+    # The newest version of each saga, by name.
+    by_saga: Mapping[str, Saga] = field(init=False, repr=False)
     # The decimal context of the thread that imported the app's module.
     _decimal: decimal.Context = field(init=False, repr=False, default_factory=decimal.getcontext)
 
@@ -73,6 +79,8 @@ class App:
             self._check_locks(saga)
             if isinstance(saga, Flow):
                 self._check_flow(saga)
+        object.__setattr__(self, "by_saga", newest(self.sagas))
+        self._check_schedules()
 
     @property
     def serializable(self) -> frozenset[str]:
@@ -116,6 +124,18 @@ class App:
                     ErrorCode.SAGA_DEFINITION, f"the app's opening transaction {number}: {text}"
                 ) from None
         return found
+
+    def _check_schedules(self) -> None:
+        _check_members("schedules", "cron", self.schedules, ErrorCode.SAGA_DEFINITION)
+        names = [schedule.name for schedule in self.schedules]
+        for schedule in self.schedules:
+            if names.count(schedule.name) > 1:
+                problem = "two schedules have this name: rename one"
+            elif schedule.saga_name not in self.by_saga:
+                problem = f"saga {schedule.saga_name!r} is not in the app: add it to App(sagas=...)"
+            else:
+                continue
+            raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"schedule {schedule.name!r}: {problem}")
 
     def _check_step(self, saga: Saga, step: Step) -> None:
         where = f"saga {saga.name!r}, step {step.name!r}"

@@ -43,6 +43,8 @@ from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.shard.log_load import Found, Loader
 from raytx.orchestrator.shard.metrics import ShardMeter
+from raytx.orchestrator.shard.relay import Relay
+from raytx.orchestrator.shard.scheduler import Scheduler
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
@@ -69,6 +71,7 @@ from raytx.orchestrator.wire.records import (
     TakeRequest,
     encode,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 if TYPE_CHECKING:
     from raytx.orchestrator.runtime.app import App
@@ -123,6 +126,14 @@ class Shard(Actor):
             _result_bytes, self._process.new_id
         )
         self._services: dict[str, BatchingClient[Command, Reply]] = {}
+        self._relay = Relay(
+            f"relay-{self._incarnation}",
+            (spec.index, spec.shards),
+            self._make_port,
+            self._handle,
+            self._receive,
+        )
+        self._schedulers: list[Scheduler] = []
         self._exempt: list[str] = []
         # The highest log sequence that this shard has seen, and the database history of that
         # sequence.
@@ -218,7 +229,8 @@ class Shard(Actor):
                 message=f"{self._core.open_count} open transactions",
             )
         self._core.drain_until_ms = self._now_ms() + lease_ms
-        return msgspec.msgpack.encode(self._core.open_count)
+        # A parent cannot start its children during the drain, and will do so after the restart.
+        return msgspec.msgpack.encode(self._core.open_count - self._core.waiting_parents)
 
     async def status(self) -> bytes:
         """Return role, state, open transactions, metrics, breakers and refusals as msgpack.
@@ -245,6 +257,7 @@ class Shard(Actor):
             crowded=crowded,
             refusals=self._meter.refusals,
             lock_waits=lock_waits,
+            schedules=[scheduler.report() for scheduler in self._schedulers],
         )
 
     async def _recover(self) -> None:
@@ -266,6 +279,7 @@ class Shard(Actor):
             partitions,
             os.getpid(),
             self._spec.run,
+            schedules={schedule.name: schedule.rule for schedule in app.schedules},
         )
         taken = await call_until_answered(lambda: self._log.take(request))
         if not taken.epochs:
@@ -295,10 +309,18 @@ class Shard(Actor):
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self._apply(self._core.take_partitions(epochs, taken.open, self._now_ms()))
         self._start_serving()
-        self._spawn(self._poll_sleepers(has_flows=any(isinstance(one, Flow) for one in app.sagas)))
+        self._start_timers(app)
         if is_shared:
             self._spawn(self._confirm())
             self._spawn(self._confirm_regularly(self._confirm))
+
+    def _start_timers(self, app: App) -> None:
+        self._spawn(self._poll_sleepers(has_flows=any(isinstance(one, Flow) for one in app.sagas)))
+        for schedule in app.schedules if self._spec.index == 0 else ():
+            saga = app.saga(schedule.saga_name)
+            scheduler = Scheduler(schedule, saga, self._log, self._relay, self._process.wall_ms)
+            self._schedulers.append(scheduler)
+            self._spawn(scheduler.run())
 
     def _make_core(self, app: App) -> Coordinator:
         return Coordinator(
@@ -380,9 +402,18 @@ class Shard(Actor):
         for service, commands in effects.commands.items():
             if service in self._services:
                 self._services[service].send(commands, urgent=service in effects.urgent)
+            elif service == OWN_SERVICE:
+                self._relay.send(commands)
         for service, transaction, step in effects.withdrawn:
             if service in self._services:
                 self._services[service].forget((transaction, step))
+            elif service == OWN_SERVICE:
+                self._relay.forget((transaction, step))
+
+    def _receive(self, replies: list[Reply]) -> None:
+        if self._spans is not None:
+            self._spans.received(replies)
+        self._apply(self._core.receive(replies, self._now_ms()))
 
     def _notice(self, notice: LogEvent) -> None:
         self._meter.notice(notice)
@@ -421,7 +452,10 @@ class Shard(Actor):
                     code=outcome.code,
                 )
         for peer, messages in by_peer.items():
-            self._clients.put(peer, messages)
+            if peer == self._relay.name:
+                asyncio.get_running_loop().call_soon(self._relay.deliver, messages)
+            else:
+                self._clients.put(peer, messages)
 
     def _appended(self, results: Sequence[tuple[Record, AppendResult]], reply: AppendReply) -> None:
         self._core.watermark_ms = max(self._core.watermark_ms, reply.watermark_ms)
@@ -637,10 +671,7 @@ class ServiceChannel(Channel[Command, Reply]):
         return batch.conversation, batch.replies, 0
 
     def deliver(self, results: list[Reply]) -> None:
-        shard = self._shard
-        if shard._spans is not None:
-            shard._spans.received(results)
-        shard._apply(shard._core.receive(results, shard._now_ms()))
+        self._shard._receive(results)
 
     @staticmethod
     def settles(result: Reply, operation: Command) -> bool:

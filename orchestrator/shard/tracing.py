@@ -5,6 +5,9 @@ the spans of the transaction and its steps, under ids derived from the transacti
 therefore leaves no span without its parent. If the shard crashes after writing the spans but before
 `Ended` is durable, its successor writes the spans again under the same ids. A sleeping flow is
 dropped from memory, and its spans are rebuilt from its records when the flow wakes.
+
+A started transaction has its own trace, which links to the parent's step, because a series would
+otherwise form one endless trace.
 """
 
 from __future__ import annotations
@@ -21,7 +24,15 @@ from opentelemetry.trace import Span, SpanKind, StatusCode
 from raytx.orchestrator.core.effects import Effects, LogEvent
 from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status, SubmitRequest
+from raytx.orchestrator.wire.messages import (
+    Command,
+    Kind,
+    Parent,
+    Reply,
+    Status,
+    SubmitRequest,
+    Tick,
+)
 from raytx.orchestrator.wire.records import (
     AppendResult,
     AppendStatus,
@@ -38,6 +49,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
 
 # The maximum number of events in one open span. A limit is needed because a parked step is retried
@@ -99,6 +111,10 @@ class _Traced:
                 "raytx.saga_version": begun.version,
             },
         )
+        if isinstance(begun.origin, Parent):
+            self.root.attributes["raytx.parent"] = begun.origin.transaction
+        elif isinstance(begun.origin, Tick):
+            self.root.attributes["raytx.schedule"] = begun.origin.schedule
         self.steps: dict[str, _Open] = {}
         # The attempt under way, by step.
         self.attempts: dict[str, tuple[Kind, int, Span]] = {}
@@ -231,7 +247,8 @@ class ShardSpans:
                     self._decided_before(traced, stored)
                 continue
             if result.status is AppendStatus.FENCED or (
-                isinstance(record, Begun) and result.status is not AppendStatus.STORED
+                isinstance(record, Begun)
+                and (result.status is not AppendStatus.STORED or record.start_ms)
             ):
                 del self.open[record.transaction]
             elif (
@@ -300,6 +317,8 @@ class ShardSpans:
             return
         step.ended_ns = self._clock_ns()
         step.attributes["raytx.status"] = f"{reply.kind.name} {reply.status.name}"
+        if reply.result and step.attributes["raytx.service"] == OWN_SERVICE:
+            step.attributes["raytx.target"] = reply.result.decode()
         if reply.code:
             step.attributes["raytx.code"] = reply.code
         if under_way is not None and under_way[:2] == (reply.kind, reply.attempt):
@@ -366,7 +385,12 @@ class ShardSpans:
         for name, step in traced.steps.items():
             self._attempt_ended(traced, name, UNANSWERED, "")
             self._tracer.write(step.whole(name, below, span_id_of(transaction, name)))
-        self._tracer.write(root.whole(traced.begun.saga, traced.under, span_id_of(transaction)))
+        whole, origin = (
+            root.whole(traced.begun.saga, traced.under, span_id_of(transaction)),
+            traced.begun.origin,
+        )
+        cause = parse(origin.traceparent) if isinstance(origin, Parent) else None
+        self._tracer.write(whole._replace(cause=cause))
 
 
 def open_shard_spans(path: str, actor: str, data_dir: Path) -> ShardSpans | None:

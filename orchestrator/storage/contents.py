@@ -67,6 +67,7 @@ _META: Final = (
     "base_sequence",
     "last_record",
     "watermark_ms",
+    "schedules",
     "pauses_version",
     "retention",
     PURGED,

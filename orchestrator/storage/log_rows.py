@@ -24,12 +24,14 @@ from raytx.orchestrator.wire.records import (
     Act,
     Begun,
     Decided,
+    FlowRecord,
     FlowRecords,
     Parked,
     Pause,
     Pauses,
     Record,
     Resolved,
+    Sent,
     Signalled,
     Staged,
     StoredTransaction,
@@ -44,7 +46,7 @@ AFTER_HEX = "g"
 # The fixed terms of the time index. Sagas, codes and services add their own terms.
 COMMITTED, ABORTED = "committed", "aborted"
 # The values of the `kind` column of `flow_records`.
-FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2}
+FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2, Sent: 4}
 # The `kind` of a stage that abandons steps.
 ABANDONING = 3
 STAGE_KINDS = (FLOW_KINDS[Staged], ABANDONING)
@@ -110,7 +112,7 @@ def crc_of(sequence: int, data: bytes) -> int:
     return zlib.crc32(data, sequence & 0xFFFFFFFF)
 
 
-def flow_kind(record: Staged | Woken | Signalled) -> int:
+def flow_kind(record: FlowRecord) -> int:
     is_abandoning = isinstance(record, Staged) and record.abandoned
     return ABANDONING if is_abandoning else FLOW_KINDS[type(record)]
 
@@ -131,7 +133,7 @@ def load_stored(
 ) -> list[StoredTransaction]:
     """Return the stored transactions with these ids, in no particular order."""
     rows = [(_begun(begun), *rest) for begun, *rest in sql.rows_in(_STORED, transactions)]
-    flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.is_flow])
+    flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.may_sleep])
     for txn, wake_ms in sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", list(flows)):
         flows[txn] = msgspec.structs.replace(flows[txn], wake_ms=wake_ms)
     unended = [begun.transaction for begun, ended_ms, *_ in rows if not ended_ms]
@@ -153,9 +155,8 @@ def load_stored(
             # and in a copy of the data the Parked record is then the only evidence of a lossy
             # failover.
             any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
-            flows.get(begun.transaction),
         )
-        found.append(stored)
+        found.append(stored.with_records(flows[begun.transaction]) if begun.may_sleep else stored)
     return found
 
 

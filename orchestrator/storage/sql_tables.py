@@ -39,7 +39,7 @@ from raytx.orchestrator.storage.tables import (
     Sql,
     key_range,
 )
-from raytx.orchestrator.wire.records import WAKE_CANCELLED, Act, StoredTransaction, Woken
+from raytx.orchestrator.wire.records import WAKE_CANCELLED, Act, Sent, StoredTransaction, Woken
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
@@ -222,12 +222,16 @@ class SqlLogTables(LogTables):
             one.recoveries, one.taken_sequence = recoveries, taken
         for txn, records in records_of(self.sql, "resolutions", list(found)).items():
             found[txn].resolved = {record.step: record for record in records}
-        query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"
+        query, parents = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN", set()
         for txn, sequence, kind in self.sql.rows_in(query, list(found)):
             flow = found[txn]
             flow.last_sequence = max(flow.last_sequence, sequence)
             flow.stages += kind in STAGE_KINDS
             flow.has_slept |= kind == FLOW_KINDS[Woken]
+            if kind == FLOW_KINDS[Sent]:
+                parents.add(txn)
+        for txn, records in records_of(self.sql, "flow_records", sorted(parents)).items():
+            found[txn].sent = {one.step for one in records if isinstance(one, Sent)}
         return found
 
 

@@ -363,7 +363,7 @@ class OpenTransaction(msgspec.Struct, eq=False):
     `parked` and `resolved` hold records by step. A resolution stays until the service's ledger
     agrees with it. `recoveries` counts consecutive takeovers without a new record, and
     `taken_sequence` is the log's last record at the latest takeover. `stages` and `has_slept`
-    describe a flow.
+    describe a flow, and `sent` names its starts and signals that have taken effect.
     """
 
     partition: int
@@ -375,6 +375,7 @@ class OpenTransaction(msgspec.Struct, eq=False):
     taken_sequence: int = 0
     stages: int = 0
     has_slept: bool = False
+    sent: set[str] | None = None
 
     @classmethod
     def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:
@@ -384,6 +385,9 @@ class OpenTransaction(msgspec.Struct, eq=False):
         found.resolved = {one.step: one for one in stored.resolved} or None
         if stored.flow is not None:
             found.stages, found.has_slept = len(stored.flow.stages), bool(stored.flow.wakes)
+            found.sent = {one.step for one in stored.flow.sent} or None
+        elif stored.woken_ms:
+            found.stages, found.has_slept = 1, True
         return found
 
     @property

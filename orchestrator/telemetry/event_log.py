@@ -64,6 +64,7 @@ EVENTS: Final = {
     "ERROR": {
         "flow_failed": "a flow's function raised an unexpected exception or broke a rule",
         "parked": "a step needs an operator",
+        "tick_failed": "a schedule cannot start its tick; only a warning if the cause is temporary",
         "quarantined": "a step or query keeps crashing or hanging its service, so it is refused",
         "violation": "a message contradicts the ledger",
         "refused": "an actor cannot serve because its database was refused",
@@ -262,6 +263,8 @@ def _fields_of(record: Record) -> dict[str, Any]:
     if isinstance(own, dict):
         return own
     fields = {"event": "log", **_DEFAULTS, "message": redact(record["message"])}
+    if isinstance(transaction := record["extra"].get("transaction"), str):
+        fields["transaction"] = redact(transaction)
     failure = record["exception"]
     if failure is not None and failure.type is not None:
         fields["error"] = redact(f"{failure.type.__name__}: {failure.value}")

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace import (
+    Link,
     NonRecordingSpan,
     Span,
     SpanContext,
@@ -46,6 +47,8 @@ class WholeSpan(NamedTuple):
     attributes: Attributes
     events: Sequence[SpanEvent] = ()
     error: str = ""
+    # The span in another trace that caused this one.
+    cause: TraceParent | None = None
 
 
 def open_tracer(path: str, actor: str, data_dir: Path) -> Tracer | None:
@@ -150,6 +153,7 @@ class Tracer:
                 whole.name,
                 context=_context(whole.under),
                 attributes=dict(whole.attributes),
+                links=[Link(_span_context(whole.cause))] if whole.cause else None,
                 start_time=whole.began_ns,
             )
         finally:
@@ -201,10 +205,13 @@ def _context(under: TraceParent) -> Context:
     """Return a context with only the parent span, since the process's current span is unrelated."""
     if under.is_root:
         return Context()
-    parent = SpanContext(
+    return trace.set_span_in_context(NonRecordingSpan(_span_context(under)), Context())
+
+
+def _span_context(under: TraceParent) -> SpanContext:
+    return SpanContext(
         int(under.trace_id, 16),
         int(under.parent_id, 16),
         is_remote=True,
         trace_flags=TraceFlags(under.flags),
     )
-    return trace.set_span_in_context(NonRecordingSpan(parent), Context())

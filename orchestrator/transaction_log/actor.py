@@ -29,6 +29,7 @@ from raytx.orchestrator.wire.records import (
     AppendRequest,
     DueRequest,
     LoadRequest,
+    ScheduleMove,
     StoredTransaction,
     TakeRequest,
 )
@@ -42,6 +43,7 @@ _APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 _LOAD = msgspec.msgpack.Decoder(LoadRequest)
 _DUE = msgspec.msgpack.Decoder(DueRequest)
+_MOVE = msgspec.msgpack.Decoder(ScheduleMove)
 _ACT = msgspec.msgpack.Decoder(Act)
 
 
@@ -120,6 +122,7 @@ class TransactionLog(Actor):
                 "owner": self.owner,
                 "register_store": self.register_store,
                 "pauses": self.pauses,
+                "move_schedule": self.move_schedule,
                 "waiting_for": self.waiting_for,
             },
             process or LogProcess(),
@@ -223,6 +226,14 @@ class TransactionLog(Actor):
         await self._serving()
         return msgspec.msgpack.encode(self._store.pauses)
 
+    async def move_schedule(self, payload: bytes) -> bytes:
+        """Answer a `ScheduleMove` with the `ScheduleState`, or nil for an unknown schedule."""
+        move = _MOVE.decode(payload)
+        state = await (await self._serving()).call(
+            lambda store: store.move_schedule(move, self._process.wall_ms())
+        )
+        return msgspec.msgpack.encode(state)
+
     async def waiting_for(self, _payload: bytes = b"") -> bytes:
         """Return why the log is waiting for its database, even if the actor is not serving."""
         return self._waiting_for().encode()
@@ -244,6 +255,9 @@ class TransactionLog(Actor):
             epoch=self._store.tables.epoch if serving else 0,
             restarts=self._store.tables.restarts if serving else 0,
             waiting_for=self._waiting_for(),
+            schedule_states=[*map(msgspec.structs.asdict, self._store.schedules)]
+            if serving
+            else [],
         )
 
     def _waiting_for(self) -> str:

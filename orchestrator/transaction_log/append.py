@@ -10,6 +10,7 @@ The rules are applied in memory, without accessing the store:
   the timeout.
 - Of several events with the same name and item, the first wins.
 - An event that was sent after a wait's timeout never satisfies that wait.
+- A parent's step or a schedule's tick takes effect once, and a step only while its parent is open.
 - Later records of a batch see the earlier ones.
 """
 
@@ -40,9 +41,10 @@ from raytx.orchestrator.storage.tables import (
     LogMemory,
     OpenTransaction,
 )
+from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.ids import epoch_of, partition_of
-from raytx.orchestrator.wire.messages import ActKind, FlowWait
+from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
@@ -56,10 +58,13 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Ended,
+    FlowRecord,
     FlowRecords,
     Parked,
     Record,
     Resolved,
+    ScheduleMove,
+    Sent,
     Signalled,
     Staged,
     StoredTransaction,
@@ -75,6 +80,7 @@ REFUSED = AppendResult(AppendStatus.REFUSED)
 CONFLICT = AppendResult(AppendStatus.CONFLICT)
 TOO_LARGE = AppendResult(AppendStatus.TOO_LARGE)
 BETWEEN_WAITS = AppendResult(AppendStatus.BETWEEN_WAITS)
+ALREADY_SENT = AppendResult(AppendStatus.ALREADY_SENT)
 
 # How far a shard's clock may be behind the log's.
 LAG_MS_MAX = 60_000
@@ -117,6 +123,7 @@ class AppendBatch:
         changes: LogChanges,
         *,
         index: TimeIndex,
+        schedules: ScheduleStates,
         last_record: int,
         now_ms: int,
         watermark_ms: int,
@@ -125,7 +132,7 @@ class AppendBatch:
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_act = memory.last_act
         self._bound, self._stored, self._acts = known
-        self._changes, self._index = changes, index
+        self._changes, self._index, self._schedules = changes, index, schedules
         self.last_record = last_record
         self._now_ms, self._watermark_ms, self._loss_ms = now_ms, watermark_ms, loss_ms
         self._admitting = True
@@ -144,6 +151,9 @@ class AppendBatch:
         self._flow_states: dict[str, tuple[int, int]] = {}
         # The up-to-date records of the flows in `known` and of the flows that begin in this batch.
         self._flows = {txn: one.flow for txn, one in self._stored.items() if one.flow is not None}
+        for txn, one in self._stored.items():
+            if one.woken_ms:
+                self._flows[txn] = FlowRecords([one.begun.delay()], [Woken(txn, 0, one.woken_ms)])
         # Until `finish`, a sleeper is treated like any open transaction.
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
@@ -195,6 +205,8 @@ class AppendBatch:
         bound = self._bound.get(record.key)
         if bound == record.transaction:
             return STORED
+        if record.origin is not None and not self._is_pending(record.origin):
+            return ALREADY_SENT
         if bound is not None:
             return self._bound_elsewhere(bound, record.fingerprint)
         if not self._begins_now(record.transaction):
@@ -202,6 +214,36 @@ class AppendBatch:
         if not self._admitting:
             return FULL
         self._store_begun(record)
+        if record.start_ms:
+            self._stage(record.delay())
+        if record.origin is not None:
+            self._note_effect(record.origin, record.transaction, record.began_ms)
+        return STORED
+
+    def _is_pending(self, origin: Parent | Tick) -> bool:
+        """Whether a parent's step or a schedule's tick has yet to take effect."""
+        if isinstance(origin, Tick):
+            return self._schedules.is_new(origin)
+        parent = self._open.get(origin.transaction)
+        if parent is None or parent.decided is None:
+            return False
+        is_done = origin.step in (parent.sent or ()) or origin.step in (parent.resolved or ())
+        return parent.decided.decision is Decision.COMMIT and not is_done
+
+    def _note_effect(self, origin: Parent | Tick, target: str, at_ms: int) -> None:
+        if isinstance(origin, Tick):
+            self._schedules.move(ScheduleMove(origin.schedule, origin.at_ms, target))
+        else:
+            self._sent(Sent(origin.transaction, origin.step, target, at_ms))
+
+    def _sent(self, record: Sent) -> AppendResult:
+        """Store that a flow's start or signal has taken effect, unless the log knows already."""
+        if self._is_pending(Parent(record.transaction, record.step)):
+            parent = self._open[record.transaction]
+            self._park(Parked.unpark(record.transaction, record.step, record.at_ms))
+            parent.sent = parent.sent or set()
+            parent.sent.add(record.step)
+            self._store_flow_record(parent, record)
         return STORED
 
     def _cancel_key(self, record: CancelledKey) -> AppendResult:
@@ -281,6 +323,8 @@ class AppendBatch:
             return self._resolved_step(unsettled, record)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else STORED
+        if record.code and record.step in (transaction.sent or ()):
+            return ALREADY_SENT
         current = transaction.parked.get(record.step)
         if record.code == (current.code if current else ""):
             # A shard reports the parked step at every slow retry, and storing each report would
@@ -384,7 +428,7 @@ class AppendBatch:
         txn = record.transaction
         begun, flow = self._new.get(txn) or self._stored[txn].begun, self._flows[txn]
         wake_ms = max(wait.until_ms, WAKE_SIGNALLED)
-        if flow.event(wait.event, wait.item) is not None:
+        if flow.awaited(wait) is not None:
             wake_ms = WAKE_SIGNALLED
         self._flows[txn] = replace(flow, wake_ms=wake_ms)
         place = record.number, transaction.last_sequence
@@ -404,7 +448,7 @@ class AppendBatch:
             return self._woken_result(record) if is_repeat else REFUSED
         if record.stage != transaction.stages - 1 or record.at_ms < flow.wake_ms:
             return REFUSED
-        by_event = flow.event(flow.wait.event, flow.wait.item) is not None
+        by_event = flow.awaited(flow.wait) is not None
         self._store_flow_record(transaction, replace(record, by_event=by_event, known_events=None))
         self._remove_sleeper(txn, record.at_ms + WAKE_DEADLINE_MS)
         transaction.has_slept = True
@@ -420,10 +464,8 @@ class AppendBatch:
         is_retried = txn in self._stored and self._stored[txn].predates_loss
         if record.known_events is not None:
             flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
-        stored = replace(
-            self._load(txn), predates_loss=may_be_lost, retried_after_loss=is_retried, flow=flow
-        )
-        return AppendResult(AppendStatus.STORED, stored=stored)
+        stored = replace(self._load(txn), predates_loss=may_be_lost, retried_after_loss=is_retried)
+        return AppendResult(AppendStatus.STORED, stored=stored.with_records(flow))
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
         self._flows[txn] = replace(self._flows[txn], wake_ms=None)
@@ -434,6 +476,14 @@ class AppendBatch:
 
     def _signal(self, record: Signalled) -> AppendResult:
         """Store an event, and make the flow due if it is waiting for that event."""
+        if record.origin is not None and not self._is_pending(record.origin):
+            return ALREADY_SENT
+        result = self._store_event(record)
+        if record.origin is not None and result is STORED:
+            self._note_effect(record.origin, record.transaction, record.at_ms)
+        return result
+
+    def _store_event(self, record: Signalled) -> AppendResult:
         txn = record.transaction
         transaction, flow = self._open.get(txn), self._flows.get(txn)
         if flow is not None and (first := flow.event(record.event, record.item)) is not None:
@@ -449,7 +499,7 @@ class AppendBatch:
         if not self._admitting or not _has_room_for(flow, record):
             return TOO_LARGE if self._admitting else FULL
         self._store_flow_record(transaction, record)
-        if _awaits(flow.wait, record):
+        if flow.wait is not None and self._flows[txn].awaited(flow.wait) is record:
             self._make_due(txn, WAKE_SIGNALLED)
         return STORED
 
@@ -462,9 +512,7 @@ class AppendBatch:
         decided = self._ended_decision(txn)
         return UNKNOWN if decided is None else AppendResult(AppendStatus.REFUSED, decided=decided)
 
-    def _store_flow_record(
-        self, transaction: OpenTransaction, record: Staged | Woken | Signalled
-    ) -> None:
+    def _store_flow_record(self, transaction: OpenTransaction, record: FlowRecord) -> None:
         txn = record.transaction
         sequence = transaction.last_sequence = self._store(record)
         self._changes.flow_records.append((txn, sequence, flow_kind(record)))
@@ -493,7 +541,7 @@ class AppendBatch:
         sequence = self._store(record)
         self._bound[record.key], self._new[txn] = txn, record
         self._open[txn] = OpenTransaction(partition, sequence)
-        if record.is_flow:
+        if record.is_flow or record.start_ms:
             self._flows[txn] = FlowRecords()
         if record.labels:
             self._changes.labels += [(txn, *label) for label in record.labels]
@@ -516,6 +564,8 @@ class AppendBatch:
     def _store_decided(self, transaction: OpenTransaction, record: Decided) -> None:
         sequence = transaction.last_sequence = self._store(record)
         transaction.decided = record
+        if self._schedules.undecided:
+            self._schedules.on_decided(record)
         if record.decision is Decision.COMMIT:
             self._changes.committed.append(
                 (
@@ -569,7 +619,7 @@ class AppendBatch:
         if transaction is None:
             return self._stored[txn]
         decided = transaction.decided
-        return StoredTransaction(
+        stored = StoredTransaction(
             self._new.get(txn) or self._stored[txn].begun,
             _STATES[decided.decision, txn in self._ended]
             if decided
@@ -579,8 +629,8 @@ class AppendBatch:
             list(transaction.parked.values()),
             transaction.recoveries,
             list((transaction.resolved or {}).values()),
-            flow=self._flows.get(txn),
         )
+        return stored.with_records(self._flows[txn]) if txn in self._flows else stored
 
 
 # This table holds plain functions, because bound methods would form a reference cycle. The batch
@@ -596,15 +646,21 @@ _HANDLERS: Final[Mapping[type, Callable[[AppendBatch, Any], AppendResult]]] = {
     Staged: AppendBatch._stage,  # noqa: SLF001
     Woken: AppendBatch._wake,  # noqa: SLF001
     Signalled: AppendBatch._signal,  # noqa: SLF001
+    Sent: AppendBatch._sent,  # noqa: SLF001
 }
 
 
 def _awaits(wait: FlowWait | None, event: Signalled) -> bool:
-    return wait is not None and (wait.event, wait.item) == (event.event, event.item)
+    """Whether this is a `Tx.wait` for exactly this event."""
+    if wait is None or wait.any_of:
+        return False
+    return (wait.event, wait.item) == (event.event, event.item)
 
 
 def _is_late(flow: FlowRecords, event: Signalled) -> bool:
     """Whether an event was sent after the flow's latest wait for that event had timed out."""
+    if flow.wait is not None and event.event in flow.wait.any_of:
+        return False
     if flow.wait is not None and _awaits(flow.wait, event):
         return event.at_ms > flow.wait.until_ms
     return any(
@@ -623,7 +679,7 @@ def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
     """
     wait = flow.stages[stage].wait
     assert wait is not None
-    if event := flow.event(wait.event, wait.item):
+    if event := flow.awaited(wait):
         return max(wait.since_ms, min(event.at_ms, wait.until_ms))
     return wait.since_ms if wait.event else max(wait.since_ms, wait.until_ms)
 

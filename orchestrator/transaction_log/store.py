@@ -26,6 +26,7 @@ from raytx.orchestrator.storage.tables import (
     SupersededError,
 )
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
+from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.wire.ids import epoch_of
@@ -42,6 +43,8 @@ from raytx.orchestrator.wire.records import (
     EpochRecord,
     Pause,
     Pauses,
+    ScheduleMove,
+    ScheduleState,
     Signalled,
     Staged,
     TakeReply,
@@ -90,6 +93,7 @@ class LogStore:
         self._memory: LogMemory
         self._watermark: Watermark
         self._sleepers: SleeperCounts
+        self._schedules: ScheduleStates
         self.last_record = 0
         # No sleeper is due before this time.
         self._first_wake_ms: float
@@ -123,6 +127,11 @@ class LogStore:
     def pauses(self) -> Pauses:
         """The current pauses; safe to read from any thread."""
         return self._memory.pauses
+
+    @property
+    def schedules(self) -> list[ScheduleState]:
+        """The state of each deployed schedule; safe to read from any thread."""
+        return list(self._schedules.by_name.values())
 
     def owner(self, partition: int) -> Owner | None:
         """The owner of a partition; safe to call from any thread."""
@@ -214,6 +223,12 @@ class LogStore:
         """Durably pause or resume a saga or a service; returns whether anything changed."""
         return self._on_reserved_space(lambda: self._change_pause(act, now_ms))
 
+    def move_schedule(self, move: ScheduleMove, now_ms: int) -> ScheduleState | None:
+        """Durably advance a schedule, and return its state; None if it is not deployed."""
+        if move.name in self._schedules.by_name and move != ScheduleMove(move.name):
+            self._on_reserved_space(lambda: self._move_schedule(move, now_ms))
+        return self._schedules.by_name.get(move.name)
+
     def purge(self, now_ms: int, limit: int) -> int:
         """Delete some transactions that ended before the watermark; see `LogTables.purge`."""
         with self._writing():
@@ -245,6 +260,7 @@ class LogStore:
                 known,
                 changes,
                 index=self._index,
+                schedules=self._schedules,
                 last_record=self.last_record,
                 now_ms=now_ms,
                 watermark_ms=self._watermark.ms,
@@ -274,6 +290,7 @@ class LogStore:
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
         with self._writing() as changes:
             self._watermark.advance(now_ms)
+            self._schedules.deploy(request.schedules, now_ms)
             restarts = self._count_take(request, changes)
             owners = self._new_owners(request)
             changes.owners = [(partition, *owner) for partition, owner in owners.items()]
@@ -331,6 +348,7 @@ class LogStore:
             yield changes
             self._watermark.save(changes)
             self._sleepers.save(changes)
+            self._schedules.save(changes)
             self.tables.write(changes)
             self.tables.commit()
         except SupersededError:
@@ -360,6 +378,7 @@ class LogStore:
         self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
         self._sleepers = SleeperCounts(self.tables)
+        self._schedules = ScheduleStates(self.tables)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
 
@@ -379,6 +398,16 @@ class LogStore:
         pauses = Pauses(version, [paused[key] for key in sorted(paused)])
         self._memory = self._memory._replace(pauses=pauses)
         return True
+
+    def _move_schedule(self, move: ScheduleMove, now_ms: int) -> None:
+        with self._writing() as changes:
+            self._schedules.move(move)
+            # The tick may have joined a transaction that was already decided.
+            for stored in self.tables.stored([move.transaction]) if move.transaction else ():
+                if stored.decided is not None:
+                    self._schedules.on_decided(stored.decided)
+            if move.act is not None:
+                changes.acts.append(act_row(self._memory.last_act + 1, move.act, now_ms))
 
     def _save_store(self, name: str, uuid: str, sequence: int) -> None:
         with self._writing() as changes:

@@ -36,9 +36,11 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Ended,
+    FlowRecord,
     Parked,
     Record,
     Resolved,
+    Sent,
     Signalled,
     Staged,
     TransactionState,
@@ -165,7 +167,7 @@ class _Verification:
         elif isinstance(record, Resolved):
             self._resolved[sequence] = (record.transaction, record.step)
             problem = _check_resolved(sequence, record, row)
-        elif isinstance(record, (Staged, Woken, Signalled)):
+        elif isinstance(record, FlowRecord):
             problem = self._check_flow_record(sequence, record, row)
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
             problem = "it comes before its Begun record"
@@ -175,14 +177,13 @@ class _Verification:
             )
         self._counts[type(record)] += 1
 
-    def _check_flow_record(
-        self, sequence: int, record: Staged | Woken | Signalled, row: _Row
-    ) -> str:
+    def _check_flow_record(self, sequence: int, record: FlowRecord, row: _Row) -> str:
         kinds = self._kinds[row.txn]
         if kinds.get(sequence) != flow_kind(record):
             return "it is missing from the index of flow records"
-        if not isinstance(record, Woken) and 0 < row.decided_sequence < sequence:
-            return "it comes after the decision"
+        is_decided = 0 < row.decided_sequence < sequence
+        if not isinstance(record, Woken) and is_decided is not isinstance(record, Sent):
+            return f"it comes {'after' if is_decided else 'before'} the decision"
         if not isinstance(record, Staged):
             return ""
         before = sum(at < sequence and kind in STAGE_KINDS for at, kind in kinds.items())
@@ -214,7 +215,7 @@ class _Verification:
             ((Decided,), "SELECT COUNT(*) FROM transactions WHERE decided_sequence > 0"),
             ((Ended,), "SELECT COUNT(*) FROM transactions WHERE ended_sequence > 0"),
             ((Parked, Resolved, Act), "SELECT COUNT(*) FROM parkings"),
-            ((Staged, Woken, Signalled), "SELECT COUNT(*) FROM flow_records"),
+            ((Staged, Woken, Signalled, Sent), "SELECT COUNT(*) FROM flow_records"),
         ):
             rows = self._sql.value(query)
             held = sum(self._counts[kind] for kind in kinds)

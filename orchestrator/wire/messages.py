@@ -167,6 +167,22 @@ class Inquiry(Wire, frozen=True):
     key: str | None = None
 
 
+class Parent(Wire, frozen=True, tag="parent"):
+    """The after-commit step that starts a transaction or sends an event."""
+
+    transaction: str
+    step: str
+    # The step's position in the parent's trace; empty if the parent is not traced.
+    traceparent: str = ""
+
+
+class Tick(Wire, frozen=True, tag="tick"):
+    """The tick of a schedule that starts a transaction."""
+
+    schedule: str
+    at_ms: int
+
+
 class SubmitRequest(Wire, frozen=True):
     # The number of the client's request, which the answer repeats.
     number: int
@@ -177,6 +193,10 @@ class SubmitRequest(Wire, frozen=True):
     duration_ms: int
     # The caller's position in a trace; not part of the fingerprint.
     traceparent: str = ""
+    # Set if raytx itself submits. The answer is then ACCEPTED, instead of the outcome.
+    origin: Parent | Tick | None = None
+    # If this is not 0, the transaction sleeps until this time, in Unix ms.
+    start_ms: int = 0
 
 
 class CancelRequest(Wire, frozen=True):
@@ -218,6 +238,7 @@ class SignalRequest(Wire, frozen=True):
     # The event's body as msgpack.
     body: bytes
     sender: str = ""
+    origin: Parent | None = None
 
 
 class ActKind(IntEnum):
@@ -343,6 +364,17 @@ class FlowWait(Wire, frozen=True):
     # When the wait began, in Unix ms by the wall clock.
     since_ms: int
     until_ms: int
+    # For `Tx.receive`, the names of the events that end the wait, whatever their item. `event` is
+    # the first of these names.
+    any_of: tuple[str, ...] = ()
+    # For `Tx.receive`, how many events the flow had seen when the wait began. Each of those events
+    # had either been taken already or had another name.
+    seen: int = 0
+
+    @property
+    def events(self) -> tuple[str, ...]:
+        """The names of all events that can end the wait."""
+        return self.any_of or ((self.event,) if self.event else ())
 
 
 class OutcomeMessage(Wire, frozen=True):

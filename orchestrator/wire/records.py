@@ -9,7 +9,7 @@ import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.messages import ActKind, FlowWait, Wire
+from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick, Wire
 
 RECORD_SCHEMA = 1
 # Each wake gives a flow a new deadline, this long after `Woken.at_ms`.
@@ -79,6 +79,19 @@ class Begun(Wire, frozen=True, tag="begun"):
     after_abort: tuple[LoggedStep, ...] = ()
     # The names and values of the transaction's labels, sorted by name.
     labels: tuple[tuple[str, str], ...] = ()
+    # The step or tick that started the transaction; None if a client submitted it.
+    origin: Parent | Tick | None = None
+    # If this is not 0, the transaction is delayed: it sleeps until this time, in Unix ms.
+    start_ms: int = 0
+
+    @property
+    def may_sleep(self) -> bool:
+        return self.is_flow or self.start_ms > 0
+
+    def delay(self) -> Staged:
+        """Return stage 0 of a delayed transaction, which the log stores with this record."""
+        wait = FlowWait("", "", self.began_ms, self.start_ms)
+        return Staged(self.transaction, 0, self.began_ms, [], [], wait, has_branch_contexts=True)
 
 
 class StepAnswer(Wire, frozen=True):
@@ -106,8 +119,8 @@ class Staged(Wire, frozen=True, tag="stage"):
     answers: list[StepAnswer]
     steps: list[LoggedStep]
     wait: FlowWait | None = None
-    # Whether the flow rolls back in reverse order; set only in stage 0. The order is stored so that
-    # a flow can be cancelled even if its version is no longer deployed.
+    # Whether the flow rolls back in reverse order; set only in the function's first stage. The
+    # order is stored so that a flow can be cancelled even if its version is no longer deployed.
     reversed_rollback: bool = False
     # Steps of earlier stages that can no longer commit, and are rolled back before the decision.
     abandoned: list[str] = []  # noqa: RUF012
@@ -115,6 +128,8 @@ class Staged(Wire, frozen=True, tag="stage"):
     released: list[str] = []  # noqa: RUF012
     # False in data formats 4 and 5, in which the branches of a gather shared one context.
     has_branch_contexts: bool = False
+    # The name and item of each event that the flow has received since the previous stage.
+    taken: list[tuple[str, str]] = []  # noqa: RUF012
 
     @property
     def only_abandons(self) -> bool:
@@ -143,6 +158,22 @@ class Signalled(Wire, frozen=True, tag="signalled"):
     body: bytes
     sender: str
     at_ms: int
+    # The step that sent the event; None if a client sent it.
+    origin: Parent | None = None
+
+
+class Sent(Wire, frozen=True, tag="sent"):
+    """Records that a `Tx.start` or `Tx.signal` of a committed flow has taken effect.
+
+    The log stores this record together with the child's Begun or the event. The step therefore
+    never takes effect again, even after the target's key has expired.
+    """
+
+    transaction: str
+    step: str
+    # The id of the transaction that was started, joined or signalled.
+    target: str
+    at_ms: int
 
 
 class FlowEnd(Wire, frozen=True):
@@ -156,6 +187,8 @@ class FlowEnd(Wire, frozen=True):
     performs: list[LoggedStep] = []  # noqa: RUF012
     # The function's return value as msgpack.
     value: bytes = b""
+    # The name and item of each event that the flow has received since its last stage.
+    taken: list[tuple[str, str]] = []  # noqa: RUF012
 
 
 class Decided(Wire, frozen=True, tag="decided"):
@@ -272,21 +305,28 @@ class Act(Wire, frozen=True, tag="act"):
     step: str = ""
     saga: str = ""
     service: str = ""
+    # The schedule whose missed ticks were released (RESUME) or dropped (CANCEL).
+    schedule: str = ""
 
 
-Record = (
-    Begun | Decided | Ended | Parked | CancelledKey | Resolved | Act | Staged | Woken | Signalled
-)
+FlowRecord = Staged | Woken | Signalled | Sent
+Record = Begun | Decided | Ended | Parked | CancelledKey | Resolved | Act | FlowRecord
 
 
 class FlowRecords(Wire, frozen=True):
-    """A flow's records between its Begun and its decision, with each kind in log order."""
+    """A flow's stages, wakes, events and sends, with each kind in log order."""
 
     stages: list[Staged] = []  # noqa: RUF012
     wakes: list[Woken] = []  # noqa: RUF012
     events: list[Signalled] = []  # noqa: RUF012
     # When the sleeper is due, Unix ms; None while the flow is awake.
     wake_ms: int | None = None
+    sent: list[Sent] = []  # noqa: RUF012
+
+    @property
+    def rolls_back_in_reverse(self) -> bool:
+        # Stage 0 may be the delay, which precedes the function's first stage.
+        return any(stage.reversed_rollback for stage in self.stages[:2])
 
     @property
     def wait(self) -> FlowWait | None:
@@ -300,6 +340,26 @@ class FlowRecords(Wire, frozen=True):
                 return one
         return None
 
+    def awaited(self, wait: FlowWait) -> Signalled | None:
+        """Return the event that ends a wait, if that event has arrived."""
+        if not wait.any_of:
+            return self.event(wait.event, wait.item) if wait.event else None
+        for position in range(wait.seen, len(self.events)):
+            one = self.events[position]
+            if one.event in wait.any_of:
+                # An event that came after the timeout is kept for the flow's next wait.
+                return one if one.at_ms <= wait.until_ms else None
+        return None
+
+    def taken(self, end: FlowEnd | None = None) -> set[tuple[str, str]]:
+        """Return the name and item of each event that the flow is known to have taken."""
+        found = {name for stage in self.stages for name in stage.taken}
+        found.update(end.taken if end else ())
+        for wait in (self.stages[one.stage].wait for one in self.wakes if one.by_event):
+            if wait is not None and (event := self.awaited(wait)) is not None:
+                found.add((event.event, event.item))
+        return found
+
     def abandoned(self) -> dict[str, bool]:
         """The steps that stages have abandoned, and whether each is known to be rolled back."""
         found: dict[str, bool] = {}
@@ -308,16 +368,20 @@ class FlowRecords(Wire, frozen=True):
                 found |= dict.fromkeys(stage.abandoned, False) | dict.fromkeys(stage.released, True)
         return found
 
-    def extended(self, records: Iterable[Staged | Woken | Signalled]) -> FlowRecords:
+    def extended(self, records: Iterable[FlowRecord]) -> FlowRecords:
         """A copy with later records added."""
-        found = FlowRecords([*self.stages], [*self.wakes], [*self.events], self.wake_ms)
+        found = FlowRecords(
+            [*self.stages], [*self.wakes], [*self.events], self.wake_ms, [*self.sent]
+        )
         for record in records:
             if isinstance(record, Staged):
                 found.stages.append(record)
             elif isinstance(record, Woken):
                 found.wakes.append(record)
-            else:
+            elif isinstance(record, Signalled):
                 found.events.append(record)
+            else:
+                found.sent.append(record)
         return found
 
 
@@ -339,7 +403,7 @@ class StoredTransaction(Wire, frozen=True):
     # Whether a failover or restore may have lost the decision. This is set only in the reply to a
     # `TakeRequest` or a `Woken`.
     predates_loss: bool = False
-    # Set if and only if `begun.is_flow`.
+    # Set if `begun.is_flow`, and also for a delayed saga until that saga wakes.
     flow: FlowRecords | None = None
     # The log's sequence at the time of reading (see `Position`), set only in the reply to a
     # `LoadRequest`. The stamp is needed because a fenced shard can load decisions that its
@@ -347,6 +411,15 @@ class StoredTransaction(Wire, frozen=True):
     stamp: int = 0
     # Set in the reply to a `Woken` if an operator has retried the transaction after an E_FAILOVER.
     retried_after_loss: bool = False
+    # When a delayed saga woke, in Unix ms; 0 for any other transaction.
+    woken_ms: int = 0
+
+    def with_records(self, records: FlowRecords) -> StoredTransaction:
+        """Return a copy with these records. A saga that has woken keeps only its wake time."""
+        if self.begun.is_flow or records.wake_ms is not None:
+            return msgspec.structs.replace(self, flow=records)
+        woken_ms = records.wakes[-1].at_ms if records.wakes else 0
+        return msgspec.structs.replace(self, flow=None, woken_ms=woken_ms)
 
 
 class AppendStatus(IntEnum):
@@ -371,6 +444,8 @@ class AppendStatus(IntEnum):
     # The wait for this event has timed out, but the flow may wait for the event again. Nothing was
     # stored.
     BETWEEN_WAITS = 8
+    # The parent's step or the schedule's tick has already taken effect; nothing was stored.
+    ALREADY_SENT = 9
 
 
 class AppendResult(Wire, frozen=True):
@@ -476,6 +551,36 @@ class TakeRequest(Wire, frozen=True):
     deployment_run: str
     # The id of the last transaction in the previous reply, if that reply had `has_more` set.
     after: str = ""
+    # The `Schedule.rule` of each of the app's schedules, by name.
+    schedules: dict[str, str] = {}  # noqa: RUF012
+
+
+class ScheduleState(Wire, frozen=True):
+    """What the log stores about a schedule. Times are in Unix ms."""
+
+    name: str
+    rule: str
+    # Every tick up to this time has been started or skipped.
+    through_ms: int
+    # The last tick that was started, and its transaction.
+    tick_ms: int = 0
+    transaction: str = ""
+    # "COMMITTED", the code of the abort, or "" while the transaction is undecided.
+    outcome: str = ""
+    # An operator has confirmed that the ticks up to this time are really due.
+    confirmed_ms: int = 0
+
+
+class ScheduleMove(Wire, frozen=True):
+    """A request to advance a schedule's state. A request with only a name just reads the state."""
+
+    name: str
+    through_ms: int = 0
+    # The transaction of the tick at `through_ms`; empty if ticks are skipped.
+    transaction: str = ""
+    confirmed_ms: int = 0
+    # Set if an operator makes the request.
+    act: Act | None = None
 
 
 class TakeReply(Wire, frozen=True):

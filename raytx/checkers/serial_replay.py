@@ -22,7 +22,15 @@ from typing import Any, Final, NamedTuple
 from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
 from raytx.actors.runtime.state import BatchState, Items, OperationState, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
-from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
+from raytx.orchestrator.core.flows.run import (
+    Commit,
+    Fail,
+    FlowRun,
+    Next,
+    Send,
+    Sleep,
+    wait_identity,
+)
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
 from raytx.orchestrator.definitions.tx import FlowStep
@@ -424,11 +432,16 @@ class _Attempt:
     def _drive(self, flow: Flow, data: Any) -> Next:
         """Run a flow until it ends, or until it proposes a stage that differs from the log."""
         begun, logged = self._logged.begun, self._flow_records
-        stages: list[Staged] = []
+        stages = logged.stages[:1] if begun.start_ms else []
         while True:
+            # Hide the events that arrived only while the flow slept in its next `receive`.
+            waits = (one.wait for one in logged.stages[len(stages) :] if one.wait)
+            events = logged.events[: next((one.seen for one in waits if one.any_of), None)]
             # After a wait, replay only the stages that this attempt produced, so that every step
             # passes through `_call`.
-            run = FlowRun(flow, begun, data, FlowRecords(stages, logged.wakes, logged.events))
+            run = FlowRun(
+                flow, begun, data, FlowRecords(stages, logged.wakes, events), self._app.by_saga
+            )
             try:
                 following = run.start(0)
                 while isinstance(following, Send) and self._is_logged(following.record):
@@ -580,7 +593,7 @@ def _service(app: App, name: str) -> Service:
 
 
 def _identity(stage: Staged) -> object:
-    wait = stage.wait and (stage.wait.event, stage.wait.item)
+    wait = stage.wait and wait_identity(stage.wait)
     return wait, [(step.name, step.service, step.fingerprint) for step in stage.steps]
 
 

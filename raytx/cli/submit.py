@@ -33,9 +33,8 @@ from raytx.orchestrator.client import spelling
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
 from raytx.orchestrator.client.json_forms import json_outcome, needs_log
-from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga, describe
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga, check_key, describe
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -219,7 +218,8 @@ def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str,
     fields = json_outcome(app, saga, found, stored, redacted=True)
     if isinstance(found, Outcome):
         return fields | {"message": redact(found.message)}
-    event = f"the event {found.event}" + (f" of item {found.item!r}" if found.item else "")
+    event = f"the event {' or '.join(found.events)}"
+    event += f" of item {found.item!r}" if found.item else ""
     message = f"waits for {event if found.event else 'a timer'} until {fields['waiting']['until']}"
     return fields | {"status": "WAITING", "code": "", "message": message}
 

@@ -123,7 +123,7 @@ BY_SCHEDULE: Final = (
         "first_event_wins",
         "trade",
         Edit(
-            f"{_APPEND}:AppendBatch._signal",
+            f"{_APPEND}:AppendBatch._store_event",
             "if same_content(first.body, record.body) else",
             "if True else",
         ),
@@ -132,7 +132,7 @@ BY_SCHEDULE: Final = (
         "an event is accepted after its timeout",
         "timeout_closes",
         "trade",
-        Edit(f"{_APPEND}:AppendBatch._signal", "if _is_late(flow, record):", "if False:"),
+        Edit(f"{_APPEND}:AppendBatch._store_event", "if _is_late(flow, record):", "if False:"),
     ),
     _bug(
         "a step is rolled back before a stage abandons it",
@@ -208,7 +208,7 @@ BY_TEST: Final = (
         "test_a_stale_lookup_never_resumes_a_flow",
         Edit(
             f"{_CORE}.coordinator:Coordinator._answer",
-            "if stored.flow is None or",
+            "if not stored.begun.may_sleep or",
             "if stored.flow is None or stored.flow.wake_ms is None or",
         ),
     ),

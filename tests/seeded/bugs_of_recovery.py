@@ -169,7 +169,7 @@ ANSWERS: Final = (
         "a submit with the same key and another input gets the outcome of the first",
         (
             Edit(
-                f"{_CORE}._on_begun",
+                f"{_CORE}._not_started",
                 "mine = [Subscriber(caller, record.fingerprint) for caller in txn.callers]",
                 "mine = [Subscriber(caller, None) for caller in txn.callers]",
             ),

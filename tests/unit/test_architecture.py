@@ -56,7 +56,7 @@ PURE_LIBRARIES = frozenset(
 PURE = ("wire", "retry", "definitions", "core")
 PURE_OWN = frozenset(
     f"orchestrator.{name}"
-    for name in (*PURE, "coroutines", "errors", "limits", "user_code", "values")
+    for name in (*PURE, "coroutines", "errors", "flow_log", "limits", "user_code", "values")
 )
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
@@ -68,6 +68,7 @@ LAYERS = (
     "orchestrator.user_code",
     "orchestrator.time_limit",
     "orchestrator.coroutines",
+    "orchestrator.flow_log",
     "orchestrator.retry",
     "orchestrator.wire",
     "orchestrator.definitions",

@@ -110,7 +110,12 @@ class FlowProgress:
 
     @property
     def rolls_back_in_reverse(self) -> bool:
-        return bool(self.records.stages) and self.records.stages[0].reversed_rollback
+        return self.records.rolls_back_in_reverse
+
+    def ordered_records(self) -> FlowRecords:
+        """Return the records, without any events that may be out of the log's order."""
+        records = self.records
+        return FlowRecords(records.stages, records.wakes, records.events[: self.loaded_events])
 
     def stop(self) -> None:
         """Close the flow's function if it is running."""

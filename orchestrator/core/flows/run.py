@@ -12,11 +12,12 @@ next, the abandoned steps are logged as a separate stage.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.coroutines import (
     ASYNCIO_IN_A_FLOW,
     CallSite,
@@ -25,7 +26,7 @@ from raytx.orchestrator.coroutines import (
     unfinished,
 )
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import RollbackOrder
+from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
 from raytx.orchestrator.definitions.tx import (
     Abort,
     Ask,
@@ -55,6 +56,7 @@ from raytx.orchestrator.wire.records import (
     FlowEnd,
     FlowRecords,
     LoggedStep,
+    Signalled,
     Staged,
     StepAnswer,
 )
@@ -108,12 +110,14 @@ class FlowRun:
 
     The function is closed after any result other than `Send`, and only `end_of_abort` may then be
     called. With `stays_open`, the function survives a `Sleep`, and the caller must `wake` or
-    `close` it.
+    `close` it. The events in `records` must be a prefix of the log's, in the same order. `sagas`
+    has the newest version of each saga that the flow may start.
 
     Attributes:
         stages: the stages loaded from the log, followed by those proposed since.
         has_slept: whether the flow has woken from a wait.
         size: the bytes of all results and events so far.
+        has_log: whether `Tx.log` writes lines.
     """
 
     def __init__(
@@ -122,18 +126,20 @@ class FlowRun:
         begun: Begun,
         data: Any,
         records: FlowRecords,
+        sagas: Mapping[str, Saga],
+        *,
         new_context: ContextMaker = fresh_context,
     ) -> None:
         self.stages = list(records.stages)
         self.has_slept = bool(records.wakes)
         self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
         self._wakes = {woken.stage: woken for woken in records.wakes}
-        self._events = {(one.event, one.item): one.body for one in records.events}
+        self._events, self._sagas = records.events, sagas
         # The logged answers, keyed by the number of the stage that they answer.
         self._answers = {stage.number - 1: stage.answers for stage in self.stages[1:]}
         self._function: Coroutine[Any, Any, Any] | None = None
         self._locking: list[FlowStep] = []
-        self.stays_open = self._is_asleep = False
+        self.stays_open = self.has_log = self._is_asleep = False
 
     @property
     def is_asleep(self) -> bool:
@@ -142,14 +148,14 @@ class FlowRun:
 
     def start(self, wall_ms: int) -> Next:
         """Run the function from its first line, through the logged stages."""
-        self._asked = Asked(self._flow.targets, self._flow.by_event)
-        self._asked.now_ms = self._begun.began_ms
+        self._asked = Asked(self._flow.targets, self._flow.by_event, self._sagas, self._begun.key)
+        self._asked.now_ms, self._asked.has_log = self._begun.began_ms, self.has_log
         self._loop, self._context = NoEventLoop(self._asked.refuse), self._new_context()
         self._function = self._call()
         # The number of the next stage.
         self._position = self.size = self._waits = 0
-        # The events that waits have received.
-        self._delivered: set[tuple[str, str]] = set()
+        # Most flows declare no events, and need no inbox.
+        self._inbox = Inbox(self._events, self.stages) if self._flow.by_event else None
         # The abandoned steps that no stage names yet, and the abandoned steps that a stage already
         # names.
         self._unlogged: dict[str, None] = {}
@@ -161,6 +167,11 @@ class FlowRun:
         # If a stage has both kinds of steps, its compensating steps are kept here while its locking
         # steps run.
         self._held_back: list[FlowStep] = []
+        if self._begun.start_ms:
+            # Stage 0 is the delay, which the function knows nothing about.
+            if 0 not in self._wakes:
+                return self._advance(wall_ms, Sleep(self.stages[0]))
+            self._position, self._asked.now_ms = 1, self._wakes[0].at_ms
         return self._advance(wall_ms)
 
     def restart(self, wall_ms: int) -> Next:
@@ -208,10 +219,9 @@ class FlowRun:
     def wake(self, records: FlowRecords, wall_ms: int) -> Next:
         """Resume a function that stayed open during a wait; the last record is the wake."""
         self.has_slept, self._position = True, self._position - 1
-        self._wakes[self._position], wait = records.wakes[-1], self._ask.wait
-        assert wait is not None
-        if event := records.event(wait.event, wait.item):
-            self._events[wait.event, wait.item] = event.body
+        self._wakes[self._position], self._events = records.wakes[-1], records.events
+        if self._inbox is not None:
+            self._inbox.extend(records.events)
         return self._advance(wall_ms, self._follow(self._ask, wall_ms))
 
     def end_of_abort(self) -> FlowEnd:
@@ -220,6 +230,7 @@ class FlowRun:
         return FlowEnd(
             [*answers, *(step.answer for step in self._locking if step.answer)],
             [_logged(step) for step in self._locking],
+            taken=[*self._inbox.unlogged] if self._inbox else [],
         )
 
     def close(self) -> Fail | None:
@@ -361,6 +372,8 @@ class FlowRun:
         number = self._position
         self._locks_ended = bool(self._locking)
         self._sent = steps
+        if self._inbox is not None and self._inbox.logged_before(number):
+            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
         if number == len(self.stages):
             return Send(steps, self._new_stage(logged, None, wall_ms))
         stored = self.stages[number].steps
@@ -380,26 +393,38 @@ class FlowRun:
                 "would keep its locks during the wait: move the wait before that step",
                 wait.site,
             )
-        number = self._position
+        number, inbox = self._position, self._inbox
+        event = inbox.logged_before(number) if inbox else None
+        if inbox is not None and event is not None and event.event in wait.any_of:
+            self._deliver(inbox.take_logged(), wait)
+            return None
         if number == len(self.stages):
             return self._new_wait(wait, wall_ms)
         stored = self.stages[number].wait
-        if stored is None or (stored.event, stored.item) != (wait.event, wait.item):
+        if event is not None or stored is None or wait_identity(stored) != wait_identity(wait):
             return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
         woken = self._wakes.get(number)
         if woken is None:
             return Sleep(self.stages[number])
         self._position += 1
         self._asked.now_ms = woken.at_ms
-        self._waits += 1
+        # The limit on events already bounds the waits that end by receiving one.
+        self._waits += not (woken.by_event and stored.any_of)
         if woken.by_event:
-            wait.body = self._events[wait.event, wait.item]
-            self._delivered.add((wait.event, wait.item))
-            self.size += len(wait.body)
+            assert inbox is not None
+            self._deliver(inbox.take_awaited(stored), wait)
         return None
 
-    def _new_wait(self, wait: WaitFor, wall_ms: int) -> Next:
-        if (wait.event, wait.item) in self._delivered:
+    def _deliver(self, event: Signalled, wait: WaitFor) -> None:
+        wait.event, wait.item, wait.body = event.event, event.item, event.body
+        self.size += len(event.body)
+
+    def _new_wait(self, wait: WaitFor, wall_ms: int) -> Next | None:
+        inbox = self._inbox
+        if inbox is not None and (event := inbox.take_oldest(wait.any_of)):
+            self._deliver(event, wait)
+            return None
+        if inbox is not None and not wait.any_of and (wait.event, wait.item) in inbox.taken:
             item = f" for the item {wait.item!r}" if wait.item else ""
             return _fault(
                 f"the event {wait.event}{item} has already satisfied an earlier wait: give each "
@@ -415,16 +440,20 @@ class FlowRun:
         if self._unlogged:
             self._sent = []
             return Send([], self._new_stage([], None, wall_ms))
-        until_ms = wall_ms + wait.timeout_ms if wait.event else wait.until_ms
-        return Sleep(
-            self._new_stage([], FlowWait(wait.event, wait.item, wall_ms, until_ms), wall_ms)
-        )
+        until_ms = wall_ms + wait.timeout_ms if wait.timeout_ms else wait.until_ms
+        seen = inbox.seen if inbox and wait.any_of else 0
+        logged = FlowWait(wait.event, wait.item, wall_ms, until_ms, wait.any_of, seen)
+        return Sleep(self._new_stage([], logged, wall_ms))
 
     def _new_stage(self, steps: list[LoggedStep], wait: FlowWait | None, wall_ms: int) -> Staged:
         number, abandoned = self._position, list(self._unlogged)
         if abandoned:
             self._abandoned.update(abandoned)
             self._unlogged.clear()
+        taken: list[tuple[str, str]] = []
+        if self._inbox is not None:
+            taken, self._inbox.unlogged = self._inbox.unlogged, taken
+        is_first = number == (self._begun.start_ms > 0)
         record = Staged(
             self._begun.transaction,
             number,
@@ -432,9 +461,10 @@ class FlowRun:
             self._answers.get(number - 1, []),
             steps,
             wait,
-            number == 0 and self._flow.rollback_order is RollbackOrder.REVERSED,
+            is_first and self._flow.rollback_order is RollbackOrder.REVERSED,
             abandoned,
             has_branch_contexts=True,
+            taken=taken,
         )
         self.stages.append(record)
         self._position += 1
@@ -468,7 +498,7 @@ class FlowRun:
         asked = self._asked
         if site := asked.never_awaited():
             return _fault("this call was never awaited: write await before it", site)
-        if self._is_replaying:
+        if self._is_replaying or (self._inbox and self._inbox.logged_before(self._position)):
             return self._mismatch("returned", None)
         try:
             payload = self._loop.run(self._context, self._flow.encode_value, value)
@@ -487,12 +517,12 @@ class FlowRun:
         # appends.
         if (size := sum(len(step.request) for step in performs)) > FLOW_BYTES_MAX:
             message = (
-                f"the requests of tx.after_commit total {size} bytes, but the limit is "
-                f"{FLOW_BYTES_MAX}: send a reference to the data instead"
+                f"the requests of tx.after_commit, tx.start and tx.signal total {size} bytes, but "
+                f"the limit is {FLOW_BYTES_MAX}: send a reference to the data instead"
             )
             return Fail(ErrorCode.TOO_LARGE, message)
         end = self.end_of_abort()
-        return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload))
+        return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload, end.taken))
 
     def _failure(self, error: BaseException) -> Fail:
         if not isinstance(error, Abort):
@@ -529,7 +559,9 @@ class FlowRun:
         return self._mismatch(f"made a different request for {step.name}", step.site)
 
     def _mismatch(self, did: str, site: CallSite | None, logged: str = "") -> Fail:
-        stage = self.stages[self._position]
+        stage = self.stages[min(self._position, len(self.stages) - 1)]
+        if not logged and self._inbox and (event := self._inbox.logged_before(self._position)):
+            logged = f"has first received {event.event}"
         logged = (
             logged or f"has {_wait_text(stage.wait) if stage.wait else _steps_text(stage.steps)}"
         )
@@ -576,7 +608,14 @@ def _steps_text(steps: Sequence[FlowStep | LoggedStep]) -> str:
     return clipped(", ".join(f"{step.name} at {step.service}" for step in steps), 200)
 
 
+def wait_identity(wait: WaitFor | FlowWait) -> tuple[object, ...]:
+    """Return the parts of a wait that a replay must reproduce; the timeout may change."""
+    return (frozenset(wait.any_of),) if wait.any_of else (wait.event, wait.item)
+
+
 def _wait_text(wait: WaitFor | FlowWait) -> str:
     if not wait.event:
         return "a timer"
+    if wait.any_of:
+        return f"a receive of {' or '.join(wait.any_of)}"
     return f"a wait for {wait.event}" + (f" ({wait.item!r})" if wait.item else "")

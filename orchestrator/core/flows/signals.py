@@ -83,14 +83,20 @@ class Signals:
         try:
             body = self._body_of(request, stored)
         except DefiniteError as error:
-            if is_brief and stored.flow is not None:
+            if is_brief and stored.begun.is_flow:
                 self.look_up(caller, request, is_brief=False)
             else:
                 self._call.reject(caller, error.code, error.message)
             return
         sender = escape_control_characters(request.sender[:WHO_CHARS_MAX])
         record = Signalled(
-            stored.begun.transaction, request.event, request.item, body, sender, self._call.wall_ms
+            stored.begun.transaction,
+            request.event,
+            request.item,
+            body,
+            sender,
+            self._call.wall_ms,
+            request.origin,
         )
         senders = self._senders.setdefault(record, [])
         if not senders:
@@ -104,7 +110,7 @@ class Signals:
                 self.held.setdefault(record.transaction, []).append((record, until_ms))
             return
         for caller, unchecked in self._senders.pop(record, []):
-            if result.status is AppendStatus.STORED:
+            if result.status in (AppendStatus.STORED, AppendStatus.ALREADY_SENT):
                 self._call.accept(caller, record.transaction)
             elif result.status is AppendStatus.CONFLICT and unchecked is not None:
                 self.look_up(caller, unchecked, is_brief=False)
@@ -140,7 +146,7 @@ class Signals:
             DefiniteError: the event cannot be stored; the message says why.
         """
         begun, records = stored.begun, stored.flow
-        if records is None:
+        if records is None or not begun.is_flow:
             raise _not_a_flow(begun)
         if problem := check_item(request.item):
             raise invalid_input(problem)

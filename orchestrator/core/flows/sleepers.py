@@ -90,7 +90,7 @@ class Sleepers:
 
     def count_recovered(self, transactions: Iterable[StoredTransaction]) -> None:
         for one in transactions:
-            if one.flow and one.flow.wakes:
+            if one.woken_ms or (one.flow and one.flow.wakes):
                 self._quota.add(one.begun.transaction)
 
     @property
@@ -107,29 +107,32 @@ class Sleepers:
         run = txn.flow.run
         if run is not None and run.is_asleep:
             txn.flow.run = None
-            events = records.events[: txn.flow.loaded_events]
-            self._residents.keep(txn.begun, run, replace(records, events=events))
+            self._residents.keep(txn.begun, run, txn.flow.ordered_records())
         self._protocol.finishing.forget(txn)
         subscribers = [Subscriber(caller, None) for caller in txn.callers]
         if txn.deciding is not None and not txn.decision_may_be_lost:
             self._aborting[txn.id] = txn.begun.saga
             self._wake(txn.id, record.number, subscribers)
             return
-        left_ms = 0 if records.event(wait.event, wait.item) else wait.until_ms - self._call.wall_ms
+        left_ms = 0 if records.awaited(wait) else wait.until_ms - self._call.wall_ms
         if left_ms <= 0:
             self._ask_to_retry(subscribers)
+        else:
+            self._report_waiting(txn.id, records, wait, subscribers)
+        self.expect(left_ms)
+
+    def expect(self, left_ms: int) -> None:
+        """Query the log in time for a sleeper that is due before the next few polls."""
+        if left_ms <= 0:
             self.ask_soon()
-            return
-        self._report_waiting(txn.id, records, wait, subscribers)
-        if left_ms <= TIMER_MS_MAX:
+        elif left_ms <= TIMER_MS_MAX:
             due = (self._call.now_ms + left_ms) // INTERVAL_MS + 1
             self._timeouts.add(due)
             self._delivery.arm_tick(due * INTERVAL_MS)
 
     def answer(self, stored: StoredTransaction, subscribers: Iterable[Subscriber]) -> None:
-        """Answer callers about an open flow that is not in memory, or cancel that flow."""
-        identity, flow = stored.begun.transaction, stored.flow
-        assert flow is not None
+        """Answer callers about an open transaction that may be asleep, or cancel it."""
+        identity, flow = stored.begun.transaction, stored.flow or FlowRecords()
         fitting = self._recovery.fitting(stored, subscribers)
         is_cancelled = stored.decided is not None or any(one.cancel for one in fitting)
         if identity in self._waking:
@@ -198,11 +201,12 @@ class Sleepers:
         txn = self._open.by_id.get(record.transaction)
         resident, stored = self._resuming.pop(record.transaction, None), result.stored
         is_woken = result.status is AppendStatus.STORED and self._open.holds(record.transaction)
-        if txn is None and is_woken and stored is not None and stored.flow is not None:
+        if txn is None and is_woken and stored is not None:
             self.wakes += 1
             self._quota.add(record.transaction)
             if record.known_events is not None:
                 assert resident is not None
+                assert stored.flow is not None
                 records = resident.records.extended((*stored.flow.wakes, *stored.flow.events))
                 stored = replace(stored, flow=records)
             txn = self._recovery.restore_now(stored, resident.run if resident else None)

@@ -8,7 +8,7 @@ step leaves a lock row behind, the service's inquiries remove the row.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from raytx.orchestrator.core.decisions import STEP_TIMEOUTS
 from raytx.orchestrator.core.delivery import Delivery
@@ -21,6 +21,7 @@ from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.tx import FlowStep
 from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
 
@@ -34,9 +35,14 @@ class FlowStages:
     """Passes the steps that flows request to the commit protocol."""
 
     def __init__(
-        self, call: CoreCall, delivery: Delivery, protocol: TwoPhaseCommit, recovery: Recovery
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        protocol: TwoPhaseCommit,
+        recovery: Recovery,
+        newest: Mapping[str, Saga],
     ) -> None:
-        self._call, self._delivery = call, delivery
+        self._call, self._delivery, self._newest = call, delivery, newest
         self._protocol, self._recovery = protocol, recovery
         protocol.prepares.flows = self
 
@@ -45,13 +51,22 @@ class FlowStages:
         flow, wall_ms = _flow_of(txn), self._call.wall_ms
         if flow.unreleased:
             self._roll_back(txn)
+        records = flow.ordered_records()
         if flow.run is not None:
             run = flow.run
-            following = run.wake(flow.records, wall_ms) if run.is_asleep else run.restart(wall_ms)
+            following = run.wake(records, wall_ms) if run.is_asleep else run.restart(wall_ms)
             self._follow(txn, following)
             return
         assert isinstance(txn.saga, Flow)
-        flow.run = FlowRun(txn.saga, txn.begun, txn.input, flow.records, self._call.new_context)
+        flow.run = FlowRun(
+            txn.saga,
+            txn.begun,
+            txn.input,
+            records,
+            self._newest,
+            new_context=self._call.new_context,
+        )
+        flow.run.has_log = True
         flow.run.stays_open = len(flow.records.stages) >= resident_flows.STAGES_MIN
         # The function may modify the input, so steps after an abort must read the stored copy.
         txn.input = None

@@ -2,7 +2,8 @@
 
 Undecided flows that have woken share half of a shard's slots. A saga may use only as many of those
 slots as remain free. A single saga thus gets a quarter of the shard's slots, and other sagas always
-find some room. As in admission, a parked or polling flow takes an eighth of a slot.
+find some room. As in admission, a parked or polling flow takes an eighth of a slot. So does
+a committed flow that waits to start others, or such flows could accumulate without limit.
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ class WakeQuota:
     def measure(self) -> dict[str, int]:
         """Recount the woken flows, and return the remaining capacity of each of their sagas."""
         by_id, is_idle = self._open.by_id, self._open.is_idle
-        self._woken = {one for one in self._woken if one in by_id and by_id[one].decided is None}
+        self._woken = {one for one in self._woken if one in by_id}
         self._used.clear()
         for one in self._woken:
-            self._used[by_id[one].begun.saga] += 1 if is_idle(one) else PARKED_PER_SLOT
+            txn = by_id[one]
+            if txn.decided is None or one in self._open.parents.get(txn.begun.saga, ()):
+                self._used[txn.begun.saga] += 1 if is_idle(one) else PARKED_PER_SLOT
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
     def room(self, saga: str = "") -> int:

@@ -144,7 +144,7 @@ class LogContents(Contents):
             records[sequence] = decode_record(bytes(data)).record
             self._last_sequences[txn] = sequence
         for txn, *_, sequence in changes.begun:
-            flow = FlowRecords() if records[sequence].is_flow else None
+            flow = FlowRecords() if records[sequence].may_sleep else None
             self.transactions[txn] = StoredTransaction(
                 records[sequence], TransactionState.PREPARING, flow=flow
             )
@@ -171,7 +171,8 @@ class LogContents(Contents):
         for *_, txn in changes.flow_states + changes.due:
             if flow := self.transactions[txn].flow:
                 wake_ms = self.sleepers[txn][-1] if txn in self.sleepers else None
-                self._update(txn, flow=replace(flow, wake_ms=wake_ms))
+                records_now = replace(flow, wake_ms=wake_ms)
+                self.transactions[txn] = self.transactions[txn].with_records(records_now)
 
     def _write_steps(self, changes: LogChanges, records: Mapping[int, Any]) -> None:
         for txn, sequence in changes.parkings:

@@ -36,6 +36,7 @@ from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, r
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import LoggedStep, StepAnswer
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.flows import FlowCheck
 from raytx.testing.contract.harness import ContractHarness, Sample, Setup, transaction_id
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts
@@ -320,7 +321,9 @@ class _CleanRun:
         for number, (saga, given) in enumerate(self._app.opening_inputs()):
             sent = _sent(saga, given)
             if isinstance(saga, Flow):
-                last = FlowCheck(saga, self, self._seed).transact(saga.encode_input(sent))
+                last = FlowCheck(self._app, saga, self, self._seed).transact(
+                    saga.encode_input(sent)
+                )
                 refused = f"{last.code} {last.message}" if isinstance(last, Fail) else ""
             else:
                 refused = self._transact(saga, sent)
@@ -339,7 +342,7 @@ class _CleanRun:
         for saga in (saga for saga in self._app.sagas if saga.example):
             inputs = (_sent(saga, saga.sample(number)) for number in range(count))
             if isinstance(saga, Flow):
-                checks[saga] = FlowCheck(saga, self, self._seed)
+                checks[saga] = FlowCheck(self._app, saga, self, self._seed)
                 for given in inputs:
                     checks[saga].explore(saga.encode_input(given))
             else:
@@ -381,7 +384,7 @@ class _CleanRun:
         else:
             self._roll_back()
         if isinstance(last, Commit):
-            for step in last.end.performs:
+            for step in (one for one in last.end.performs if one.service != OWN_SERVICE):
                 sample = Sample(step.operation, prepares=False, request=step.request)
                 self.recorded[step.service].samples.setdefault(sample)
                 if keep:

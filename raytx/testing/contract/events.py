@@ -10,6 +10,7 @@ from typing import Any
 from raytx.orchestrator.definitions.tx import Event
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.notes import same_content
+from raytx.orchestrator.wire.messages import FlowWait
 from raytx.testing.simulation.workload import sample_bodies
 
 BODIES_MAX = 12
@@ -45,6 +46,11 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
             if not any(same_content(body, other) for other in bodies):
                 bodies.append(body)
     return list(dict.fromkeys(bodies))[:BODIES_MAX]
+
+
+def sample_item(wait: FlowWait, number: int) -> str:
+    """Return the item of an event for a wait. Each `receive` needs an item of its own."""
+    return f"item-{number}" if wait.any_of else wait.item
 
 
 def _variants(value: Any, schema: dict[str, Any], definitions: dict[str, Any]) -> Iterator[Any]:

@@ -1,7 +1,7 @@
 """The contract check of a flow, which explores and replays the paths through its function.
 
 A path is a sequence of choices: each compensating step is sent or refused, and each wait gets one
-of its event's sample bodies or times out. The production `FlowRun` drives the function.
+of its events' sample bodies or times out. The production `FlowRun` drives the function.
 """
 
 from __future__ import annotations
@@ -21,7 +21,15 @@ from typing import Any, Protocol
 import msgspec
 
 from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
-from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
+from raytx.orchestrator.core.flows.run import (
+    Commit,
+    Fail,
+    FlowRun,
+    Next,
+    Send,
+    Sleep,
+    wait_identity,
+)
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.definitions.tx import FlowStep
@@ -30,7 +38,7 @@ from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.user_code import location_of
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
-from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of
+from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of, sample_item
 from raytx.testing.contract.harness import BEGAN_MS
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
 from raytx.testing.contract.side_effects import NondeterminismCheck, collector_paused
@@ -47,7 +55,7 @@ _INSTEAD = {
     "the time": "use tx.now",
     "a random number": "get it from the input or a step, or derive it from tx.transaction",
     "a value that differs": "use hashlib, or a field of the input",
-    "a blocking sleep": "write await tx.sleep_until(tx.now + timedelta(...))",
+    "a blocking sleep": "write await tx.sleep(timedelta(...))",
 }
 _SAME_PROCESS = (
     "a flow may depend only on its input, `tx`, and the results of steps and waits: use tx.now "
@@ -111,7 +119,8 @@ class _Choices:
 class FlowCheck:
     """Checks one flow, and sends the flow's requests to the services as it runs."""
 
-    def __init__(self, flow: Flow, services: Services, seed: int) -> None:
+    def __init__(self, app: App, flow: Flow, services: Services, seed: int) -> None:
+        self._app = app
         self._flow, self._services, self._verdicts = flow, services, Verdicts(seed)
         self._nondeterminism = NondeterminismCheck(sleeps=True)
         self._paths: list[Path] = []
@@ -160,13 +169,13 @@ class FlowCheck:
         self._expect(Rule.RUNS, _fault(last, path) or _never_awaited(warned), path)
         if not self._verdicts.found:
             for count in range(len(path.records) + 1):
-                problem = _replay(flow, path, count)
+                problem = _replay(self._app, flow, path, count)
                 self._expect(Rule.DETERMINISTIC, problem and f"{problem}; {_SAME_PROCESS}", path)
         return last
 
     def _follow(self, path: Path, choices: _Choices) -> Next:
         watched, now_ms = self._nondeterminism.run, BEGAN_MS
-        run = FlowRun(self._flow, path.begun, None, FlowRecords())
+        run = FlowRun(self._flow, path.begun, None, FlowRecords(), self._app.by_saga)
         move: Next = watched(partial(run.start, now_ms))
         while isinstance(move, Send | Sleep):
             if move.record is not None:
@@ -179,7 +188,8 @@ class FlowCheck:
                 break
             else:
                 now_ms = self._wake(move.record, path, choices)
-                run = FlowRun(self._flow, path.begun, None, FlowRecords().extended(path.records))
+                records = FlowRecords().extended(path.records)
+                run = FlowRun(self._flow, path.begun, None, records, self._app.by_saga)
                 move = watched(partial(run.start, now_ms))
         return move
 
@@ -200,19 +210,23 @@ class FlowCheck:
         """Add the records that end a wait, and return the time of the wake."""
         wait, transaction = stage.wait, stage.transaction
         assert wait is not None
-        body = self._body(wait, choices) if wait.event else None
+        event, body = self._event(wait, choices) if wait.event else ("", None)
         if body is not None:
-            path.records.append(Signalled(transaction, wait.event, wait.item, body, "", BEGAN_MS))
+            item = sample_item(wait, stage.number)
+            path.records.append(Signalled(transaction, event, item, body, "", BEGAN_MS))
         at_ms = max(wait.since_ms + 1, wait.until_ms if body is None else 0)
         path.records.append(Woken(transaction, stage.number, at_ms, body is not None))
         ended = "time is up" if body is None else short(decode_plain(body))
-        path.story.append(f"event {wait.event}: {ended}" if wait.event else f"timer: {ended}")
+        path.story.append(f"event {event}: {ended}" if event else f"timer: {ended}")
         return at_ms
 
-    def _body(self, wait: FlowWait, choices: _Choices) -> bytes | None:
-        options = [*bodies_of(self._flow.by_event[wait.event]), None]
-        body: bytes | None = choices.choose(wait.event, options)
-        return body
+    def _event(self, wait: FlowWait, choices: _Choices) -> tuple[str, bytes | None]:
+        """Choose the name and body of the event that ends a wait; a timeout has no body."""
+        by_event = self._flow.by_event
+        options = [(name, body) for name in wait.events for body in bodies_of(by_event[name])]
+        timeout = " or ".join(wait.events), None
+        chosen: tuple[str, bytes | None] = choices.choose(wait.events, [*options, timeout])
+        return chosen
 
     def _unreached_events(self) -> Iterator[str]:
         records = (record for path in self._paths for record in path.records)
@@ -254,12 +268,12 @@ def refusal_codes(step: FlowStep) -> list[str]:
     return [SIMULATED_DECLINE, *named]
 
 
-def _replay(flow: Flow, path: Path, count: int) -> str:
+def _replay(app: App, flow: Flow, path: Path, count: int) -> str:
     """Replay a flow's first `count` records, and compare its next move with the recorded run.
 
     Returns the difference, or "" if there is none.
     """
-    run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]))
+    run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]), app.by_saga)
     following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
     try:
         move = run.start(BEGAN_MS)
@@ -291,10 +305,13 @@ def replay_for_parent() -> None:
     """Replay the paths that are read from stdin, and print any problems as the last line."""
     decode = msgspec.msgpack.Decoder(tuple[str, str, int, list[Path]]).decode
     where, name, version, paths = decode(sys.stdin.buffer.read())
-    flow = load_app(where).saga(name, version)
+    app = load_app(where)
+    flow = app.saga(name, version)
     assert isinstance(flow, Flow)
     # Replaying all records also covers every shorter prefix.
-    problems = [_replay(flow, path, 0) or _replay(flow, path, len(path.records)) for path in paths]
+    problems = [
+        _replay(app, flow, path, 0) or _replay(app, flow, path, len(path.records)) for path in paths
+    ]
     sys.stdout.write(f"\n{msgspec.json.encode(problems).decode()}\n")
     sys.stdout.flush()
     # Exit immediately, because the app's module may have started threads or may print at exit.
@@ -346,7 +363,7 @@ def _other_request(step: FlowStep, path: Path) -> str:
 
 
 def _outline(stage: Staged) -> Any:
-    return [step.name for step in stage.steps], stage.wait and (stage.wait.event, stage.wait.item)
+    return [step.name for step in stage.steps], stage.wait and wait_identity(stage.wait)
 
 
 def _ending(move: Next) -> str:

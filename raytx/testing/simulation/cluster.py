@@ -21,6 +21,7 @@ from raytx.testing.simulation.world import ViolationError
 
 BOOT_MS = 20
 LEAD_UP_EVENTS = 30
+REFUSALS_OF_EVENTS = (ErrorCode.TOO_LATE, ErrorCode.UNKNOWN, ErrorCode.EVENT_CONFLICT)
 # These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
@@ -32,6 +33,8 @@ class SimulatedCluster(Network):
     planned = 0
     # The simulated time spent doing nothing but waiting for a scheduled caller action.
     idle_ms = 0
+    # Random callers reuse inputs and cancel flows, so a correct app can get these refusals.
+    refusals_to_resolve: tuple[str, ...] = (*REFUSALS_OF_EVENTS, ErrorCode.KEY_CONFLICT)
 
     @property
     def client(self) -> Any:
@@ -90,7 +93,9 @@ class SimulatedCluster(Network):
         log = self.served_log()
         held = log.held().values() if log else ()
         parked = [describe_error(one) for stored in held for one in stored.parked if one.code]
-        return list(dict.fromkeys([*self.mistakes, *parked]))
+        shard = self.roles.get("shard-0")
+        ticks = shard.schedule_errors() if isinstance(shard, SimulatedShard) else []
+        return list(dict.fromkeys([*self.mistakes, *parked, *ticks]))
 
     def explained(self, failure: str) -> str:
         """Prefix the text of a failure with the app's own errors, which are the usual cause."""

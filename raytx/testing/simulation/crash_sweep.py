@@ -22,8 +22,9 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Point
+from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Staged
-from raytx.testing.contract.events import bodies_of
+from raytx.testing.contract.events import bodies_of, sample_item
 from raytx.testing.contract.report import short
 from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.failure_catalogue import Marks
@@ -47,6 +48,8 @@ CASES_MAX = 48
 # A flow is cancelled after this many waits, because it may be looping until it gets an event that
 # no sample body matches.
 WAITS_MAX = 32
+# Every order of the events is tried for this many waits of `tx.receive`.
+ORDERED_WAITS_MAX = 4
 # Long enough to send a prepare, and then to log a cancel.
 CANCEL_MS = 100
 ON_TIME, EARLY, LATE, NEVER = "on time", "early", "late", "never"
@@ -102,6 +105,8 @@ class Reached(NamedTuple):
     # The run's position when the step was logged or the wait began. It is 0 for a locking step.
     points: int = 0
     messages: int = 0
+    # The events of a `tx.receive`.
+    any_of: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,14 +309,16 @@ class _Follower:
         if decided is None or decided.flow is None:
             return
         self.reached += [Reached(s.name, s.service, s.operation) for s in decided.flow.locking]
-        if decided.code == ErrorCode.FLOW_FAILED:
-            self._cluster.violation(Guarantee.NO_BUG, decided.message)
+        # This includes the transactions that the flow has started.
+        for one in self._cluster.decisions.values():
+            if one.code == ErrorCode.FLOW_FAILED:
+                self._cluster.violation(Guarantee.NO_BUG, one.message)
 
     def _stored(self, key: str, record: Milestone) -> None:
         cluster = self._cluster
         if key != KEY:
             if isinstance(record, Staged) and record.wait and record.wait.event:
-                self._send(record.transaction, self._on_time(record.wait.event, record.wait.item))
+                self._answer_other(key, record, record.wait)
             return
         self._transaction = record.transaction
         if isinstance(record, Begun):
@@ -337,18 +344,18 @@ class _Follower:
                 self._cancel_during(step.service)
         if wait is None:
             return
-        self.reached.append(Reached(wait.event, "", wait.item, *at))
+        self.reached.append(Reached(wait.event, "", wait.item, *at, wait.any_of))
         number, self._waits = self._waits, self._waits + 1
         if number >= WAITS_MAX:
             cluster.plan(0, lambda: cluster.client.cancel(KEY))
         elif wait.event:
             delivery = self._deliveries.get(number)
             # After a fault, the flow may take a different path than this case expects.
-            if delivery is None or delivery.event != wait.event:
-                delivery = self._on_time(wait.event, wait.item)
-            delivery = delivery._replace(item=wait.item)
+            if delivery is None or delivery.event not in wait.events:
+                delivery = self._on_time(stage.transaction, wait.event)
+            delivery = delivery._replace(item=sample_item(wait, stage.number))
             if delivery.timing == LATE:
-                self._late = Signal(stage.transaction, wait.event, wait.item, delivery.body)
+                self._late = Signal(stage.transaction, delivery.event, delivery.item, delivery.body)
             elif delivery.timing == ON_TIME:
                 self._send(stage.transaction, delivery)
 
@@ -359,9 +366,20 @@ class _Follower:
             cluster.freeze(process, CANCEL_MS)
         cluster.plan(CANCEL_MS // 2, lambda: cluster.client.cancel(KEY))
 
-    def _on_time(self, event: str, item: str) -> EventArrival:
-        assert isinstance(self._flow, Flow)
-        return EventArrival(0, event, item, ON_TIME, bodies_of(self._flow.by_event[event])[0])
+    def _answer_other(self, key: str, stage: Staged, wait: FlowWait) -> None:
+        """Send a rival or a started flow its event, or cancel the flow if it seems to loop."""
+        cluster = self._cluster
+        if stage.number >= 2 * WAITS_MAX:
+            cluster.plan(0, lambda: cluster.client.cancel(key))
+            return
+        delivery = self._on_time(stage.transaction, wait.event)
+        self._send(stage.transaction, delivery._replace(item=sample_item(wait, stage.number)))
+
+    def _on_time(self, transaction: str, event: str) -> EventArrival:
+        begun = self._cluster.log.contents.transactions[transaction].begun
+        flow = self._cluster.sagas[begun.saga, begun.version]
+        assert isinstance(flow, Flow)
+        return EventArrival(0, event, "", ON_TIME, bodies_of(flow.by_event[event])[0])
 
     def _send(self, transaction: str, delivery: EventArrival) -> None:
         self._cluster.send_event(Signal(transaction, delivery.event, delivery.item, delivery.body))
@@ -478,6 +496,7 @@ def _variations(
     if compensating := [at for at in new if at.service not in workload.app.serializable]:
         # A cancel may be the only way to roll back a fallback or the last step.
         yield replace(case, cancelled=compensating[-1].name), compensating[-1]
+    yield from _other_orders(flow, case, waits)
     for at in reached:
         name = (at.name, at.service)
         if name in varied or not at.name:
@@ -495,6 +514,20 @@ def _variations(
                 yield changed, None if timing == EARLY else at
         elif refusing is None or at.service in refusing:
             yield replace(case, refused=(*case.refused, at.name)), at
+
+
+def _other_orders(
+    flow: Flow, case: Case, waits: Sequence[Reached]
+) -> Iterator[tuple[Case, Reached | None]]:
+    """Yield the cases in which another event ends a `tx.receive` after the last varied wait."""
+    if any(one.timing != ON_TIME for one in case.deliveries) or case.refused or case.cancelled:
+        return
+    varied = max((one.wait for one in case.deliveries), default=-1)
+    receives = [(number, at) for number, at in enumerate(waits) if at.any_of]
+    for number, at in receives[:ORDERED_WAITS_MAX] if not case.rival else ():
+        for event in at.any_of[1:] if number > varied else ():
+            delivery = EventArrival(number, event, "", ON_TIME, bodies_of(flow.by_event[event])[0])
+            yield replace(case, deliveries=(*case.deliveries, delivery)), at
 
 
 def _count(report: SweepReport, kind: str, result: TrialResult) -> bool:

@@ -19,6 +19,7 @@ from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.isolation import anomalies, differences_from_serial_run
 from raytx.testing.simulation.outside import row_of
+from raytx.testing.simulation.starts import broken_history, missing_ticks, repeated_effects
 from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Answer, flows_of
 
@@ -61,6 +62,8 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
         yield from _needless_aborts(cluster)
+        if flows_of(cluster.app) or cluster.horizon.schedules:
+            yield from ((Guarantee.EXACTLY_ONCE, text) for text in _starts(cluster, log))
         if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation_and_waits(cluster, log, readers)
         yield from (
@@ -115,7 +118,8 @@ def _atomicity(
             rows.setdefault(found.row.transaction, []).append(found)
     for txn, stored in log.transactions.items():
         yield from _judge(cluster, stored, rows.pop(txn, []), purged=txn < oldest)
-        if stored.state not in (TransactionState.COMMITTED, TransactionState.ABORTED):
+        has_ended = stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
+        if not has_ended and not cluster.horizon.is_beyond(stored):
             yield Guarantee.LIVE, f"{txn} is {stored.state.name} at rest"
     for txn, unknown in rows.items():
         yield from (
@@ -174,6 +178,16 @@ def _isolation_and_waits(
             anomalies(cluster, records, states, log.transactions),
         )
         yield from ((Guarantee.SERIALIZABLE, text) for text in found)
+
+
+def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
+    records = [one.record for one in cluster.stores.read_records()]
+    yield from broken_history(cluster.ended | log.transactions, oldest_id(log.watermark_ms))
+    yield from repeated_effects(records)
+    # A release that lacks a schedule makes the log forget that schedule's ticks.
+    if len(records) == log.meta["last_record"] and not cluster.options.bad_release:
+        for schedule in cluster.horizon.schedules:
+            yield from missing_ticks(schedule, records)
 
 
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:

@@ -68,7 +68,8 @@ def anomalies(
     """Check the transactions of the list-append workload, if the app includes that workload."""
     names = {saga.name for saga in world.app.sagas if issubclass(saga.input, Operations)}
     begun = [one.record for one in records if isinstance(one.record, Begun)]
-    commits = [one for one in begun if world.decisions[one.transaction].decision is Decision.COMMIT]
+    committed = {txn for txn, one in world.decisions.items() if one.decision is Decision.COMMIT}
+    commits = [one for one in begun if one.transaction in committed]
     # The check needs unique values, so skip it if an input has committed twice. That can happen
     # under two keys, or after a key has expired.
     if not names or len({one.input for one in commits}) < len(commits):

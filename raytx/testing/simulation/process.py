@@ -501,7 +501,7 @@ class SimulatedProcess(Process):
 
     def load_app(self, _path: str) -> App:
         app = with_few_attempts(self.cluster.app, self.cluster.options.attempts_max)
-        return released(app, self.cluster.bad_release)
+        return self.cluster.horizon.deployed(released(app, self.cluster.bad_release))
 
     def is_shared(self, _data: str) -> bool:
         return False
@@ -605,6 +605,8 @@ _NO_WATCHDOG = _NoWatchdog()
 def _request_name(call: SimulatedCall, payload: Any) -> str:
     if call.method != "exchange":
         return call.method
+    if call.caller.role.startswith("shard-") and call.role.startswith("shard-"):
+        return "relayed"
     if call.caller.role == "client":
         return "poll" if REQUESTS.decode(payload).empty else "exchange"
     return "commands" if COMMANDS.decode(payload).commands else "poll"

@@ -7,20 +7,23 @@ given(app).submitted("place_order", order)
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
 from typing import Any
 
 from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
 from raytx.actors.runtime.operation import Refused
+from raytx.orchestrator.admin.audit_sends import sends_of
+from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
 from raytx.orchestrator.definitions.tx import Event, check_item
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.wire.records import Begun, Staged
+from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.records import Begun, Decision, Staged, StoredTransaction
+from raytx.testing.simulation.cluster import BOOT_MS
 from raytx.testing.simulation.process import PROVIDER_FAULTS
 from raytx.testing.simulation.scripted_cluster import (
     EVERY_ROLE,
@@ -33,7 +36,7 @@ from raytx.testing.simulation.scripted_cluster import (
     ScriptedCluster,
 )
 from raytx.testing.simulation.simulator import run_opening, tell
-from raytx.testing.simulation.workload import Signal
+from raytx.testing.simulation.workload import Signal, flows_of
 from raytx.testing.simulation.world import ViolationError
 
 AT_A_STAGE, AT_A_WAKE = "at a stage", "at a wake"
@@ -48,6 +51,7 @@ POINTS = (
     AT_A_WAKE,
 )
 _AT_ONCE = timedelta()
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,9 @@ class SentEvent:
         item = f" ({self.item!r})" if self.item else ""
         return f"a wait of {self.key} for {self.event}{item}"
 
+    def ends(self, wait: FlowWait) -> bool:
+        return self.event in wait.any_of or (wait.event, wait.item) == (self.event, self.item)
+
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
@@ -92,6 +99,9 @@ class Scenario:
     events: tuple[SentEvent, ...] = ()
     # Each refusal is a step's name and the code to refuse it with.
     refusals: tuple[tuple[str, str], ...] = ()
+    # When the scenario begins, in Unix ms, and how long it lasts. 0 means the default.
+    now_ms: int = 0
+    lasting_ms: int = 0
 
     def submitted(
         self,
@@ -147,8 +157,9 @@ class Scenario:
         Args:
             event: one of the flow's `events`, or its name.
             body: the event's body, as a model or plain data.
-            key: the key of the transaction; by default, the one that was submitted last.
-            item: the item that the flow passes to `tx.wait`.
+            key: the key of the transaction, which a flow or schedule may have started; by default,
+                the one that was submitted last.
+            item: the item that the flow passes to `tx.wait`, or gets from `tx.receive`.
             after: the time from the start of the wait to the event. The delay may exceed the wait's
                 timeout.
             early: whether to count `after` from the start of the transaction instead.
@@ -156,19 +167,31 @@ class Scenario:
         Raises:
             DefiniteError: E_UNKNOWN_EVENT or E_INVALID_INPUT.
         """
-        if not self.submissions:
+        if not self.submissions and not (key and self.app.schedules):
             raise invalid_input("call submitted(...) before signalled(...)")
         key = key or self.submissions[-1].key
-        flow = self._saga_of(key)
+        name = event if isinstance(event, str) else event.name
+        flow = self._saga_of(key, name)
         if not isinstance(flow, Flow):
             raise DefiniteError(
                 ErrorCode.UNKNOWN_EVENT, f"event: {flow.name} is a Saga; only a Flow has events"
             )
         if problem := check_item(item):
             raise invalid_input(problem)
-        known = flow.event_named(event if isinstance(event, str) else event.name)
+        known = flow.event_named(name)
         added = SentEvent(key, known.name, item, known.encode(body), _delay_ms(after), early)
         return replace(self, events=(*self.events, added))
+
+    def lasting(self, duration: timedelta) -> Scenario:
+        """Run the app's schedules and all started transactions for a simulated time, then stop.
+
+        Without this call, no schedule runs, and only three generations of started transactions do.
+
+        Args:
+            duration: the time from the start of the scenario. A transaction that still sleeps then
+                has the outcome "WAITING".
+        """
+        return replace(self, lasting_ms=max(_delay_ms(duration, "duration"), 1))
 
     def crash(
         self, role: str, when: str, *, nth: int = 1, what: str = "", power: bool = False
@@ -264,6 +287,10 @@ class Scenario:
         cluster = ScriptedCluster(
             run_opening(self.app), faults, self.refusing, dict(self.refusals), self.shards
         )
+        if self.now_ms:
+            cluster.jumped_ms = self.now_ms - BOOT_MS - cluster.wall_ms
+        if self.lasting_ms:
+            cluster.horizon.end_at(self.app, cluster.wall_ms + BOOT_MS + self.lasting_ms)
         unsent = list(self.events)
         cluster.on_milestone.append(partial(_at_milestone, cluster, unsent))
         try:
@@ -295,14 +322,18 @@ class Scenario:
             AssertionError: the outcome differs. The message includes the trace.
         """
         ended = self.run()
-        ended.expect(self.submissions[0].key, status, code, **states)
+        ended.expect("", status, code, **states)
         return ended
 
     def _roles(self) -> tuple[str, ...]:
         return ("log", *self.app.by_service, *(f"shard-{index}" for index in range(self.shards)))
 
-    def _saga_of(self, key: str) -> Saga:
+    def _saga_of(self, key: str, event: str) -> Saga:
+        """Return the saga that was submitted with a key, or else a flow that has the event."""
         names = {one.key: one.saga for one in reversed(self.submissions)}
+        flows = [one for one in flows_of(self.app) if event in one.by_event]
+        if key not in names and flows:
+            return self.app.saga(flows[0].name)
         _check("key", key, tuple(reversed(names)))
         return self.app.saga(names[key])
 
@@ -317,6 +348,20 @@ class Ended:
         cluster.stop()
         self._cluster, self._scenario = cluster, scenario
         self._outcomes = {one.key: one.outcome for one in cluster.answers if not one.cancel}
+        # After a long run, the log has purged the earlier transactions.
+        self._stored = cluster.ended | cluster.stores.read_log().transactions
+        keys = {one.key for one in scenario.submissions}
+        own = [
+            one
+            for _, one in sorted(self._stored.items())
+            if one.begun.origin or one.begun.key in keys
+        ]
+        for stored in own:
+            if stored.begun.transaction not in cluster.initial.decisions:
+                self._outcomes.setdefault(stored.begun.key, _outcome_of(stored))
+        self._started = [
+            one.begun.key for one in own if one.begun.origin and one.begun.key in self._outcomes
+        ]
 
     def __repr__(self) -> str:
         outcomes = (f"{key}: {outcome.status.name}" for key, outcome in self._outcomes.items())
@@ -326,6 +371,11 @@ class Ended:
     def story(self) -> str:
         """The trace, line by line."""
         return tell(self._cluster.trace)
+
+    @property
+    def started(self) -> list[str]:
+        """The keys of the transactions that flows and schedules have started, oldest first."""
+        return list(self._started)
 
     @property
     def signals(self) -> list[str]:
@@ -338,7 +388,8 @@ class Ended:
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
         """
-        outcome = self._outcomes[key]
+        key = key or self._first_key()
+        outcome = self._outcome(key)
         found = {step: self.state(key, step) for step in states}
         if outcome.status.name != status or (code and outcome.code != code) or found != states:
             failure = (
@@ -349,7 +400,7 @@ class Ended:
             raise _failure(self._cluster, failure)
 
     def outcome(self, key: str = "") -> str:
-        """Return the status of a transaction's outcome: "COMMITTED", "ABORTED" or "REJECTED"."""
+        """Return a transaction's status: "COMMITTED", "ABORTED", "REJECTED" or "WAITING"."""
         return self._outcome(key).status.name
 
     def state(self, key: str, step: str) -> str:
@@ -357,11 +408,17 @@ class Ended:
         return self.steps(key).get(step, "")
 
     def steps(self, key: str = "") -> dict[str, str]:
-        """Return the last state of every step that has had a ledger row, by step name."""
+        """Return the last state of every step that has had a ledger row, by step name.
+
+        A start or signal of a committed flow is "DONE", or has the code with which it was refused.
+        """
         transaction, cluster = self._outcome(key).transaction, self._cluster
         # After a long wait, the ledgers may have purged the rows already.
         rows = (cluster.stores.history_of(name, transaction) for name in cluster.app.by_service)
-        return {row.step: row.state for row in chain(*rows)}
+        states = {row.step: row.state for row in chain(*rows)}
+        for step in sends_of(self._stored[transaction]) if transaction in self._stored else ():
+            states[step] = str(cluster.resolved_sends.get((transaction, step), "DONE"))
+        return states
 
     def results(self, key: str = "") -> dict[str, Any]:
         """Return the results of the steps, by step, as the caller got them."""
@@ -373,11 +430,12 @@ class Ended:
         Raises:
             AssertionError: the transaction has not committed.
         """
-        key = key or self._scenario.submissions[0].key
-        outcome, saga = self._outcomes[key], self._scenario._saga_of(key)  # noqa: SLF001 - same module
+        key = key or self._first_key()
+        outcome = self._outcome(key)
         if outcome.status is not OutcomeStatus.COMMITTED:
             failure = f"{key} has no value: {outcome.status.name} {outcome.code} {outcome.message}"
             raise AssertionError(self._cluster.explained(failure))
+        saga = self._scenario.app.saga(self._stored[outcome.transaction].begun.saga)
         return saga.read_value(outcome.value) if isinstance(saga, Flow) else None
 
     def stored(self, service: str) -> dict[str, Any]:
@@ -390,17 +448,42 @@ class Ended:
         return self._cluster.stores.read_service(service).audit().totals
 
     def _outcome(self, key: str) -> OutcomeMessage:
-        return self._outcomes[key or self._scenario.submissions[0].key]
+        key = key or self._first_key()
+        _check("key", key, tuple(self._outcomes))
+        return self._outcomes[key]
+
+    def _first_key(self) -> str:
+        return next(chain((one.key for one in self._scenario.submissions), self._started), "")
 
 
-def given(app: App, *, shards: int = 1) -> Scenario:
+def given(app: App, *, shards: int = 1, now: datetime | None = None) -> Scenario:
     """Begin a scenario: a deployment of the app after its opening transactions.
 
     Args:
         app: the app to deploy.
         shards: the number of shards.
+        now: the simulated time at which the scenario begins, with a time zone.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if `now` has no time zone, or is before 1971.
     """
-    return Scenario(app, shards=shards)
+    if now is None:
+        return Scenario(app, shards=shards)
+    if not isinstance(now, datetime) or now.utcoffset() is None or now.year <= _EPOCH.year:
+        raise invalid_input(f"now: must be a datetime with a time zone, after 1970; got {now!r}")
+    return Scenario(app, shards=shards, now_ms=_delay_ms(now - _EPOCH))
+
+
+def _outcome_of(stored: StoredTransaction) -> OutcomeMessage:
+    """Return the outcome of a transaction that no caller has received."""
+    txn, decided = stored.begun.transaction, stored.decided
+    if decided is None:
+        return OutcomeMessage(0, txn, OutcomeStatus.WAITING)
+    if decided.decision is Decision.ABORT:
+        return OutcomeMessage(0, txn, OutcomeStatus.ABORTED, [], decided.code, decided.message)
+    if stored.flow is None:
+        return OutcomeMessage(0, txn, OutcomeStatus.COMMITTED)
+    return FlowProgress(stored.flow).committed(decided, 0, applied=True)
 
 
 def _failure(cluster: ScriptedCluster, text: str, guarantee: str = "") -> AssertionError:
@@ -413,7 +496,7 @@ def _at_milestone(
 ) -> None:
     wait = record.wait if isinstance(record, Staged) else None
     for one in [one for one in unsent if one.key == key]:
-        if one.early or (wait and (wait.event, wait.item) == (one.event, one.item)):
+        if one.early or (wait and one.ends(wait)):
             unsent.remove(one)
             signal = Signal(record.transaction, one.event, one.item, one.body)
             cluster.send_event(signal, one.after_ms)
@@ -437,9 +520,9 @@ def _submit(cluster: ScriptedCluster, one: Submission) -> None:
         cluster.run_as(client, submit)
 
 
-def _delay_ms(after: timedelta) -> int:
+def _delay_ms(after: timedelta, field: str = "after") -> int:
     if not isinstance(after, timedelta) or after < _AT_ONCE:
-        raise invalid_input(f"after: must be a timedelta of 0 or more; got {after!r}")
+        raise invalid_input(f"{field}: must be a timedelta of 0 or more; got {after!r}")
     return after // timedelta(milliseconds=1)
 
 

@@ -19,10 +19,11 @@ from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.shard import log_append, log_load
+from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import actor as log_actor
 from raytx.orchestrator.transaction_log import store as log_store
 from raytx.orchestrator.transaction_log import watermark
-from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus
 from raytx.orchestrator.wire.records import (
     AppendResult,
     Decided,
@@ -30,12 +31,14 @@ from raytx.orchestrator.wire.records import (
     Record,
     StoredTransaction,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.horizon import NEVER_MS
 from raytx.testing.simulation.invariants import findings
 from raytx.testing.simulation.operator import LATER_MS, SimulatedOperator
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
@@ -176,6 +179,7 @@ def _limits(limits: Sequence[tuple[ModuleType, str, float]]) -> Iterator[None]:
 
 
 def _run(cluster: SimulatedCluster, workload: Workload) -> None:
+    cluster.horizon.include_ticks(cluster.app, cluster.wall_ms)
     cluster.boot()
     cluster.faulty = True
     cluster.watched = cluster.options.crash > 0
@@ -215,6 +219,10 @@ def settle(cluster: SimulatedCluster) -> None:
             _check_asleep(cluster)
             _skip(cluster)
             end_ms, asleep_ms = end_ms + asleep_ms, 0
+            if cluster.horizon.end_ms < NEVER_MS:
+                # A run for a stated time always ends, however many wakes that time includes.
+                end_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS
+        _resolve_refused_sends(cluster)
         if cluster.now_ms - cluster.idle_ms >= end_ms:
             cluster.violation(
                 Guarantee.LIVE,
@@ -228,16 +236,40 @@ def settle(cluster: SimulatedCluster) -> None:
 def at_rest(cluster: SimulatedCluster) -> bool:
     """Return whether every caller is answered and every transaction has ended."""
     log, client = cluster.log, cluster.client
-    if log is None or not log.serving or client is None or client.waiting or cluster.planned:
+    if log is None or not log.serving or client is None or cluster.planned:
         return False
-    return not _held(cluster) and not _locks(cluster)
+    # A caller may be waiting for a flow that sleeps beyond the end of the run.
+    if client.waiting and (cluster.horizon.end_ms == NEVER_MS or cluster.has_requests_under_way()):
+        return False
+    return not wakes_ms(cluster) and not _locks(cluster)
+
+
+def wakes_ms(cluster: SimulatedCluster) -> list[int]:
+    """Return when each open transaction and each schedule is due; 0 for one that is awake."""
+    due = [(one.flow.wake_ms or 0) if one.flow else 0 for one in _held(cluster)]
+    return due + cluster.horizon.next_ticks_ms(_log(cluster))
+
+
+def _resolve_refused_sends(cluster: SimulatedCluster) -> None:
+    """Act as the operator, who must resolve a start or signal that its target has refused."""
+    log = cluster.served_log() if flows_of(cluster.app) else None
+    for txn, stored in log.held().items() if log and cluster.client else ():
+        for one in stored.parked:
+            if one.service == OWN_SERVICE and one.code in cluster.refusals_to_resolve:
+                cluster.resolved_sends[txn, one.step] = one.code
+                act = cluster.client.act, ActKind.RESOLVE, txn, one.step, "simulator", one.code
+                cluster.run_as(cluster.client, *act)
 
 
 def _held(cluster: SimulatedCluster) -> list[StoredTransaction]:
+    return [one for one in _log(cluster).held().values() if not cluster.horizon.is_beyond(one)]
+
+
+def _log(cluster: SimulatedCluster) -> LogContents:
     # Read the store if two log processes are alive. The older process may have opened the file
     # last, and the newer process does not see its records until the next write.
     contents = None if "log" in cluster.zombies else cluster.served_log()
-    return list((contents or cluster.stores.read_log()).held().values())
+    return contents or cluster.stores.read_log()
 
 
 def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
@@ -249,15 +281,11 @@ def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
     return found
 
 
-def _wakes_ms(held: Iterable[StoredTransaction]) -> list[int]:
-    """Return when each transaction is due to wake, or 0 if it is not sleeping."""
-    return [(one.flow.wake_ms or 0) if one.flow else 0 for one in held]
-
-
 def _only_sleepers(cluster: SimulatedCluster) -> bool:
-    if cluster.planned or not flows_of(cluster.app) or cluster.has_requests_under_way():
+    may_sleep = flows_of(cluster.app) or cluster.horizon.schedules
+    if cluster.planned or not may_sleep or cluster.has_requests_under_way():
         return False
-    return min(_wakes_ms(_held(cluster)), default=0) > cluster.wall_ms
+    return min(wakes_ms(cluster), default=0) > cluster.wall_ms
 
 
 def _check_asleep(cluster: SimulatedCluster) -> None:
@@ -268,7 +296,7 @@ def _check_asleep(cluster: SimulatedCluster) -> None:
         txn, flow = stored.begun.transaction, stored.flow
         assert flow is not None
         assert flow.wait is not None
-        if stored.decided or flow.event(flow.wait.event, flow.wait.item):
+        if stored.decided or flow.awaited(flow.wait):
             cluster.violation(
                 Guarantee.WOKEN, f"{txn} has its event or was cancelled, but is not due"
             )
@@ -277,7 +305,7 @@ def _check_asleep(cluster: SimulatedCluster) -> None:
 
 
 def _skip(cluster: SimulatedCluster) -> None:
-    later = [wake_ms for wake_ms in _wakes_ms(_held(cluster)) if wake_ms > cluster.wall_ms]
+    later = [wake_ms for wake_ms in wakes_ms(cluster) if wake_ms > cluster.wall_ms]
     cluster.skip_to(min(later, default=0))
 
 

@@ -22,10 +22,10 @@ from raytx.orchestrator.wire.records import (
     Staged,
     Woken,
 )
-from raytx.testing.simulation.cluster import SimulatedCluster, describe_error
+from raytx.testing.simulation.cluster import REFUSALS_OF_EVENTS, SimulatedCluster, describe_error
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.process import NetworkMessage
-from raytx.testing.simulation.schedule import SLICE_MS, settle
+from raytx.testing.simulation.schedule import SLICE_MS, settle, wakes_ms
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.workload import Signal
@@ -86,6 +86,8 @@ class ScriptedCluster(SimulatedCluster):
         messages: the number of messages that were sent since the boot.
         on_milestone: callbacks that get the transaction's key and the stored record.
     """
+
+    refusals_to_resolve = REFUSALS_OF_EVENTS
 
     def __init__(
         self,
@@ -225,8 +227,7 @@ class ScriptedCluster(SimulatedCluster):
         log = self.served_log()
         if log is None or self.has_requests_under_way():
             return 0
-        held = log.held().values()
-        return min(((one.flow and one.flow.wake_ms) or 0 for one in held), default=inf)
+        return min(wakes_ms(self), default=inf)
 
     def _report_milestones(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, result in records:

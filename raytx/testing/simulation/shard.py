@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from math import inf
@@ -17,7 +17,7 @@ from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
-from raytx.orchestrator.wire.messages import Inquiry, OutcomeStatus
+from raytx.orchestrator.wire.messages import Command, Inquiry, OutcomeStatus, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record, TakeReply
 from raytx.testing.simulation.calm_phase import (
     APPEND,
@@ -51,6 +51,9 @@ class SimulatedShard(SimulatedProcess):
             ShardSpec(index, cluster.shards, "", "", "", cluster.run, self.settings()), self
         )
         self.actor._apply = partial(self._observe, self.actor._apply)  # type: ignore[method-assign]
+        relay = self.actor._relay
+        relay.send = partial(self._send_own, relay.send)  # type: ignore[method-assign]
+        relay._receive = partial(self._receive_own, relay._receive)
         unknown = self.actor._unknown
         unknown.still_unknown = partial(self._still_unknown, unknown.still_unknown)  # type: ignore[method-assign]
 
@@ -73,7 +76,7 @@ class SimulatedShard(SimulatedProcess):
             self.appending = [item.record for item in APPEND.decode(payload).records]
         answer = await super().call(role, method, payload)
         held = self.core._open.by_id
-        if method == "exchange":
+        if method == "exchange" and not role.startswith("shard-"):
             for reply in REPLIES.decode(answer).replies:
                 if reply.transaction in held:
                     coverage.answered(held[reply.transaction], reply)
@@ -88,9 +91,15 @@ class SimulatedShard(SimulatedProcess):
                 for one in _TAKEN.decode(answer).open
                 if one.decided is None
                 and one.begun.deadline_ms <= self.wall_ms()
-                and not (one.flow and one.flow.wakes)
+                and not (one.woken_ms or (one.flow and one.flow.wakes))
             }
         return answer
+
+    def schedule_errors(self) -> list[str]:
+        reports = (scheduler.report() for scheduler in self.actor._schedulers)
+        return [
+            "{code}: schedule {name}: {message}".format(**one) for one in reports if one["code"]
+        ]
 
     def dying(self, _when: str) -> None:
         held = self.open if self.serving else None
@@ -118,9 +127,18 @@ class SimulatedShard(SimulatedProcess):
                     coverage.fire("inquiry_above_epoch")
 
     def answering(self, request: NetworkMessage, answer: bytes) -> str:
-        if request.call.method != "exchange":
+        if request.call.method != "exchange" or request.method == "relayed":
             return "answer"
         return "outcomes" if OUTCOMES.decode(answer).outcomes else "nothing"
+
+    def _send_own(self, send: Callable[[Iterable[Command]], None], own: Iterable[Command]) -> None:
+        held, limited = self.core._open.by_id, self.cluster.horizon.limited
+        send([limited(held[one.transaction].begun, one) for one in own if one.transaction in held])
+
+    def _receive_own(self, receive: Callable[[list[Reply]], None], replies: list[Reply]) -> None:
+        if self.cluster.calm is not None and any(one.status is not Status.ACK for one in replies):
+            self.cluster.calm.disturbed = True
+        receive(replies)
 
     def _observe(self, apply: Callable[[Effects], None], effects: Effects) -> None:
         self.core.check()

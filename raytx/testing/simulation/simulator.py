@@ -39,6 +39,8 @@ _ARRIVALS = frozenset(
         "due",
         "position",
         "query",
+        "relayed",
+        "move_schedule",
     }
 )
 

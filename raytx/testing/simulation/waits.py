@@ -7,6 +7,7 @@ from functools import partial
 
 from raytx.orchestrator.core.flows.sleepers import TIMER_MS_MAX
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.values.notes import same_content
@@ -32,7 +33,7 @@ class EventSender:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        self._flows: dict[str, tuple[Begun, Flow]] = {}
+        self._flows: dict[str, tuple[Begun, Saga]] = {}
         self._seen: set[tuple[str, int]] = set()
         # The waits whose event is sent only after they have ended, by transaction and stage.
         self._late: dict[tuple[str, int], FlowWait] = {}
@@ -43,7 +44,7 @@ class EventSender:
             if result.status is not AppendStatus.STORED:
                 continue
             txn = record.transaction
-            if isinstance(record, Begun) and record.is_flow and txn not in self._flows:
+            if isinstance(record, Begun) and record.may_sleep and txn not in self._flows:
                 self._begun(record)
             elif txn not in self._flows:
                 continue
@@ -55,16 +56,16 @@ class EventSender:
                 self._seen.add((txn, record.number))
                 self._sleeps(txn, record.number, record.wait)
             elif isinstance(record, Woken) and (wait := self._late.pop((txn, record.stage), None)):
-                self._send(
-                    self._cluster.rng.pick("too late", (0, 5, 500)), txn, wait.event, wait.item
-                )
+                after_ms = self._cluster.rng.pick("too late", (0, 5, 500))
+                self._send(after_ms, txn, *self._event_for(wait))
 
     def _begun(self, begun: Begun) -> None:
         cluster = self._cluster
         flow = cluster.sagas[begun.saga, begun.version]
-        assert isinstance(flow, Flow)
         self._flows[begun.transaction] = begun, flow
-        for event in flow.events:
+        if begun.start_ms and (delay := begun.delay().wait):
+            self._sleeps(begun.transaction, 0, delay)
+        for event in flow.events if isinstance(flow, Flow) else ():
             if cluster.rng.hits("early event", cluster.options.signal / 4):
                 self._send(cluster.rng.pick("early", (0, 5, 30)), begun.transaction, event.name, "")
 
@@ -74,7 +75,7 @@ class EventSender:
             return
         reaction = rng.pick("reaction", _REACTIONS)
         soon_ms = rng.pick("event after", (0, 3, 200, 2_500))
-        left_ms = wait.until_ms - cluster.wall_ms
+        left_ms, name = wait.until_ms - cluster.wall_ms, self._event_for(wait)
         if reaction == "cancel":
             key = self._flows[txn][0].key
             near_ms = max(left_ms, 0) if left_ms <= TIMER_MS_MAX else soon_ms
@@ -84,16 +85,26 @@ class EventSender:
         elif reaction == "late":
             self._late[txn, stage] = wait
         elif reaction == "at the timeout" and left_ms <= TIMER_MS_MAX:
-            self._send(max(left_ms + rng.between("race", -10, 60), 0), txn, wait.event, wait.item)
+            self._send(max(left_ms + rng.between("race", -10, 60), 0), txn, *name)
         else:
-            self._send(soon_ms, txn, wait.event, wait.item)
+            self._send(soon_ms, txn, *name)
+            # A burst lets the flow take events without sleeping for each.
+            for _ in range(rng.between("burst", 0, 3) if wait.any_of else 0):
+                self._send(soon_ms + rng.between("in burst", 0, 6), txn, *self._event_for(wait))
             if reaction != "once":
                 again_ms = soon_ms + rng.pick("event again", (0, 3, 2_000))
-                self._send(again_ms, txn, wait.event, wait.item, other=reaction != "twice")
+                self._send(again_ms, txn, *name, other=reaction != "twice")
+
+    def _event_for(self, wait: FlowWait) -> tuple[str, str]:
+        """Choose the name and item of an event that ends a wait."""
+        if not wait.any_of:
+            return wait.event, wait.item
+        rng = self._cluster.rng
+        return rng.pick("received", wait.any_of), f"item-{rng.between('item', 1, 9)}"
 
     def _send(self, after_ms: int, txn: str, event: str, item: str, *, other: bool = False) -> None:
         cluster, (_, flow) = self._cluster, self._flows[txn]
-        if event and (bodies := sample_bodies(flow.by_event[event])):
+        if event and isinstance(flow, Flow) and (bodies := sample_bodies(flow.by_event[event])):
             signal = Signal(txn, event, item, bodies[-1 if other else 0])
             cluster.plan(after_ms, partial(self._signal, signal))
 
@@ -111,7 +122,7 @@ def wrong_events(
     flows: dict[str, _Waits] = {}
     for stored in records:
         record = stored.record
-        if isinstance(record, Begun) and record.is_flow:
+        if isinstance(record, Begun) and record.may_sleep:
             flows[record.transaction] = _Waits()
         elif record.transaction in flows and (wrong := flows[record.transaction].add(record)):
             yield f"{record.transaction} {wrong}"
@@ -133,6 +144,8 @@ class _Waits:
         # out.
         self._closed: set[tuple[str, str]] = set()
         self._timed_out: set[tuple[str, str]] = set()
+        # The time of each event that the flow has not taken, in the log's order.
+        self._untaken: dict[tuple[str, str], int] = {}
 
     def add(self, record: Record) -> str:
         if isinstance(record, Staged):
@@ -140,17 +153,12 @@ class _Waits:
         if isinstance(record, Woken):
             return self._woken(record)
         if isinstance(record, Signalled):
-            name = (record.event, record.item)
-            if name in self._bodies or name in self._closed or self._decided:
-                return f"accepted {name} again, after its timeout, or after the decision"
-            wait = self._wait
-            if wait and (wait.event, wait.item) == name and record.at_ms > wait.until_ms:
-                return f"accepted {name} {record.at_ms - wait.until_ms} ms after its timeout"
-            self._bodies[name] = record.body
-        elif isinstance(record, Decided):
+            return self._signalled(record)
+        if isinstance(record, Decided):
             self._decided = record
             if self._has_slept and record.code in (ErrorCode.REPLAY, ErrorCode.FLOW_FAILED):
                 return f"had slept, and was aborted with {record.code} instead of being parked"
+            return self._take(record.flow.taken if record.flow else ())
         return ""
 
     def judge(self, signal: Signal, code: str) -> str:
@@ -165,22 +173,56 @@ class _Waits:
             return "was refused as too late, although the log has an event of that name"
         return ""
 
+    def _signalled(self, record: Signalled) -> str:
+        name, wait = (record.event, record.item), self._wait
+        is_closed = name in self._closed and not (wait and record.event in wait.any_of)
+        if name in self._bodies or is_closed or self._decided:
+            return f"accepted {name} again, after its timeout, or after the decision"
+        is_awaited = wait and not wait.any_of and (wait.event, wait.item) == name
+        if wait and is_awaited and record.at_ms > wait.until_ms:
+            return f"accepted {name} {record.at_ms - wait.until_ms} ms after its timeout"
+        self._bodies[name], self._untaken[name] = record.body, record.at_ms
+        return ""
+
     def _staged(self, record: Staged) -> str:
         if self._decided or self._wait or record.number != self._stages:
             return f"has stage {record.number} out of order, while asleep, or after the decision"
         self._stages, self._wait = self._stages + 1, record.wait
         if record.wait:
             self._has_slept = True
-            self._closed.discard((record.wait.event, record.wait.item))
+            if not record.wait.any_of:
+                self._closed.discard((record.wait.event, record.wait.item))
+        return self._take(record.taken)
+
+    def _take(self, taken: Iterable[tuple[str, str]]) -> str:
+        """Check that the flow takes each event once, and the events of one name in order."""
+        for name in taken:
+            if name != next((one for one in self._untaken if one[0] == name[0]), None):
+                return f"took {name} twice, or before an older event"
+            del self._untaken[name]
         return ""
+
+    def _received(self, wait: FlowWait, record: Woken) -> str:
+        oldest = next((one for one in self._untaken if one[0] in wait.any_of), None)
+        is_in_time = oldest is not None and self._untaken[oldest] <= wait.until_ms
+        if record.by_event != is_in_time:
+            return f"was woken {'by' if record.by_event else 'without'} an event; next is {oldest}"
+        if oldest is not None and is_in_time:
+            return self._take([oldest])
+        early_ms = wait.until_ms - record.at_ms
+        return f"was woken {early_ms} ms early" if early_ms > 0 else ""
 
     def _woken(self, record: Woken) -> str:
         wait, self._wait = self._wait, None
         if wait is None or record.stage != self._stages - 1:
             return f"was woken from stage {record.stage}, in which it does not sleep"
-        name = (wait.event, wait.item)
         if self._decided:
             return ""
+        return self._received(wait, record) if wait.any_of else self._waited(wait, record)
+
+    def _waited(self, wait: FlowWait, record: Woken) -> str:
+        name = (wait.event, wait.item)
+        self._untaken.pop(name, None)
         if record.by_event != (name in self._bodies):
             return (
                 f"was woken {'by' if record.by_event else 'without'} {name}, which contradicts "

@@ -148,7 +148,9 @@ def released(app: App, mistake: str) -> App:
     if not mistake:
         return app
     flows = [replace(flow, run=changed) for flow in flows_of(app) if mistake == "changed"]
-    return replace(app, sagas=[*flows, *(one for one in app.sagas if not isinstance(one, Flow))])
+    sagas = [*flows, *(one for one in app.sagas if not isinstance(one, Flow))]
+    schedules = [one for one in app.schedules if one.saga_name in newest(sagas)]
+    return replace(app, sagas=sagas, schedules=schedules)
 
 
 def flows_of(app: App) -> list[Flow]:

@@ -20,6 +20,7 @@ from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
 from raytx.testing.simulation.failure_coverage import FailureCoverage
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.horizon import Horizon
 from raytx.testing.simulation.outside import Outside
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
@@ -92,6 +93,8 @@ class World(ABC):
         self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
         # Steps that any shard has ever parked, durably or not.
         self.parked: set[tuple[str, str]] = set()
+        # The code of each refused start or signal that the simulator has resolved, by step.
+        self.resolved_sends: dict[tuple[str, str], str] = {}
         # Services that have replied to a command.
         self.worked: set[str] = set()
         self.trace: list[tuple[int, str, str]] = []
@@ -99,6 +102,7 @@ class World(ABC):
         self.mistakes: dict[str, int] = {}
         self.deadlocks = Deadlocks()
         self.outside = Outside()
+        self.horizon = Horizon()
         self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
 
     @abstractmethod

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.core.timers import BUCKET_MS, Timers
 from raytx.orchestrator.core.transaction import StepProgress, Transaction
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS
-from raytx.orchestrator.definitions.saga import Saga, encode_plain
+from raytx.orchestrator.definitions.saga import Saga, check_key, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy
 from raytx.orchestrator.wire.ids import (
@@ -446,8 +446,8 @@ def test_any_exception_in_a_validator_counts_as_invalid_input() -> None:
     ("key", "wrong"), [(7, "got int"), ("", "got 0"), ("é" * 129, "got 258"), ("\ud800", "UTF-8")]
 )
 def test_a_wrong_key_is_refused_with_a_message(key: object, wrong: str) -> None:
-    assert wrong in (admission.check_key(key) or "")
-    assert admission.check_key("é" * 128) is None
+    assert wrong in (check_key(key) or "")
+    assert check_key("é" * 128) is None
 
 
 def test_the_retry_delay_grows_with_the_number_of_open_transactions() -> None:

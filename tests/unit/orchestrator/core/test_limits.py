@@ -18,9 +18,8 @@ from raytx.actors.runtime.operation import NotYet, Refused
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
-from raytx.orchestrator.core.admission import check_key
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga, Step, check_key, encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,

@@ -25,12 +25,16 @@ from raytx.orchestrator.wire.records import (
     Decision,
     Ended,
     EpochRecord,
+    FlowEnd,
+    LoggedStep,
     Parked,
     Record,
     Signalled,
     TakeRequest,
     Woken,
+    encode,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
 from unit.actors.shop.shop_in_process import RETENTION_MS, START_MS
 from unit.orchestrator.deploy.test_deploy_check import (
     APP,
@@ -286,3 +290,18 @@ def test_the_modules_of_flow_functions_and_events_count_as_app_code(
     assert definitions_of(inn.load(*edits), APP, "") != before
     for name in modules:
         del sys.modules[name]
+
+
+def test_new_code_must_accept_the_starts_of_committed_flows(inn: Hostel) -> None:
+    visit = (
+        "App(services, [stay])",
+        'App(services, [stay, Flow(name="visit", input=Letter, run=book, services=[])])',
+    )
+    (parent,) = inn.run("waits", edits=(visit,))
+    request = encode(StartStep("next", "visit", encode_plain({"text": "Come back"})))
+    end = FlowEnd(performs=[LoggedStep("start", OWN_SERVICE, "start", request=request)])
+    decided = Decided(parent, Decision.COMMIT, START_MS, commits=["charge"], flow=end)
+    store(inn, approval(parent), Woken(parent, 1, START_MS + 1), decided)
+    inn.check(visit, COMMENT)
+    assert "has yet to start visit, which the app no longer has" in inn.refusal()
+    assert "input that step 'start' gives to visit" in inn.refusal(visit, *LONGER_LETTER)

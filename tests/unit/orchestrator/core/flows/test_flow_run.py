@@ -65,7 +65,7 @@ def flow_of(function, **changes):
 
 def run_of(function, **records):
     begun = Begun(ID, "key", b"", "order", 1, encode_plain({"n": 1}), BEGAN_MS, 0, 0)
-    return FlowRun(flow_of(function), begun, Number(n=1), FlowRecords(**records))
+    return FlowRun(flow_of(function), begun, Number(n=1), FlowRecords(**records), {})
 
 
 def answer(run, send, *numbers):
@@ -348,7 +348,7 @@ def calling(call):
     ("function", "says"),
     [
         (uses_gather, "write tx.gather"),
-        (uses_sleep, "tx.sleep_until"),
+        (uses_sleep, "tx.sleep instead"),
         (yields, "cannot use asyncio"),
         (forgets_await, "never awaited"),
         (waits_in_gather, "inside tx.gather"),
@@ -368,7 +368,7 @@ def calling(call):
         (calling(lambda tx: tx.wait(Event("other", Number))), "events=[...]"),
         (calling(lambda tx: tx.wait(approval, item=7)), "item must be text"),
         (calling(lambda tx: tx.sleep_until(tx.now.replace(tzinfo=None))), "time zone"),
-        (calling(lambda tx: tx.sleep_until(datetime(2000, 1, 1, tzinfo=UTC))), "90 days"),
+        (calling(lambda tx: tx.sleep_until(datetime(2000, 1, 1, tzinfo=UTC))), "400 days"),
     ],
 )
 async def test_a_misuse_is_reported_with_its_line_and_leaves_the_event_loop_alone(function, says):

@@ -1,0 +1,76 @@
+"""The audit's rules for `Tx.start` and `Tx.signal`, which involve only the log.
+
+A committed flow has exactly one child for each start, and any other flow has none. The two ends of
+a link are purged separately, so either may be missing once it is older than the watermark.
+"""
+
+from collections.abc import Callable, Iterator
+
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import (
+    Decision,
+    LoggedStep,
+    Sent,
+    StoredTransaction,
+    TransactionState,
+)
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
+
+FindTransaction = Callable[[str], StoredTransaction | None]
+
+
+def sends_of(stored: StoredTransaction) -> dict[str, LoggedStep]:
+    """Return the starts and signals of a flow that has committed, by step name."""
+    decided = stored.decided
+    if decided is None or decided.decision is not Decision.COMMIT or decided.flow is None:
+        return {}
+    return {step.name: step for step in decided.flow.performs if step.service == OWN_SERVICE}
+
+
+def broken_links(stored: StoredTransaction, find: FindTransaction, oldest: str) -> Iterator[str]:
+    """Describe what is wrong with a transaction's links. Ids below `oldest` may be purged."""
+    sends, records = sends_of(stored), stored.flow
+    sent = {one.step: one for one in records.sent} if records else {}
+    if stored.state is TransactionState.COMMITTED:
+        for name in sorted(sends.keys() - sent.keys() - {one.step for one in stored.resolved}):
+            yield f"it has ended, but its step {name!r} never took effect"
+    for name, one in sent.items():
+        if name not in sends:
+            yield f"its step {name!r} took effect, but no commit includes that step"
+        elif problem := _wrong_target(one, sends[name], find(one.target), oldest):
+            yield f"its step {name!r} reached {one.target}, which {problem}"
+    origins = [
+        stored.begun.origin,
+        *(event.origin for event in (records.events if records else ())),
+    ]
+    for origin in origins:
+        if isinstance(origin, Parent) and (
+            problem := _wrong_parent(origin, stored.begun.transaction, find, oldest)
+        ):
+            yield f"it was reached by step {origin.step!r} of {origin.transaction}, which {problem}"
+
+
+def _wrong_target(
+    sent: Sent, step: LoggedStep, target: StoredTransaction | None, oldest: str
+) -> str:
+    if target is None:
+        return "" if sent.target < oldest else "is not in the log"
+    send = decode_send(step.request)
+    if target.begun.key != send.key:
+        return "has another key"
+    if isinstance(send, StartStep):
+        # A key that was cancelled before its start has no saga.
+        return "" if target.begun.saga in (send.saga, "") else "belongs to another saga"
+    return "" if target.flow and target.flow.event(send.event, send.item) else "lacks the event"
+
+
+def _wrong_parent(origin: Parent, transaction: str, find: FindTransaction, oldest: str) -> str:
+    parent = find(origin.transaction)
+    if parent is None:
+        return "" if origin.transaction < oldest else "is not in the log"
+    if parent.flow is None or parent.decided is None or parent.decided.decision is Decision.ABORT:
+        return "has not committed"
+    targets = [one.target for one in parent.flow.sent if one.step == origin.step]
+    return (
+        "" if targets == [transaction] else f"records {' and '.join(targets) or 'no'} as its target"
+    )

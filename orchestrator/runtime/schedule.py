@@ -1,0 +1,133 @@
+"""`Schedule`: starts a transaction at each tick of a cron expression."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import KW_ONLY, dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from cronsim import CronSim, CronSimError
+
+from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.time_limit import thread_limit
+from raytx.orchestrator.user_code import describe_failure, fresh_context, location_of
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+_FIELDS = ("minute", "hour", "day of month", "month", "day of week")
+_POLICIES = ("all", "last", "none")
+
+
+@dataclass(frozen=True, eq=False)
+class Schedule:
+    """Starts one transaction at each tick of a cron expression, with the key `NAME/UTC-TIME`.
+
+    A tick at a fixed time of day runs once on the days when clocks change. A tick does not wait for
+    the previous tick's transaction.
+
+    Args:
+        name: lower-case letters, digits and _.
+        saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
+        cron: five fields: minute, hour, day of month, month and day of week.
+        input: a function that builds the saga's input from the tick's time, given in `zone`.
+        zone: an IANA time zone, such as "Europe/London".
+        missed: which of the ticks that passed during an outage or a pause to start afterwards:
+            "all" (oldest first), only the "last", or "none".
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION, naming the schedule and the argument.
+    """
+
+    name: str
+    saga: Saga | str
+    _: KW_ONLY
+    cron: str
+    input: Callable[[datetime], Any]
+    zone: str = "UTC"
+    missed: Literal["all", "last", "none"] = "all"
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
+            raise self._error(
+                "`name` must be 1 to 64 lower-case letters, digits and _, and begin with a letter"
+            )
+        if not isinstance(self.saga, Saga | str):
+            raise self._error(
+                f"`saga` must be a Flow, a Saga or the name of one; got {self.saga!r}"
+            )
+        if self.missed not in _POLICIES:
+            raise self._error(f'`missed` must be "all", "last" or "none"; got {self.missed!r}')
+        check_function(f"schedule {self.name!r}: `input`", self.input, "the tick's time")
+        self._check_zone()
+        self._check_cron()
+
+    @property
+    def saga_name(self) -> str:
+        return self.saga if isinstance(self.saga, str) else self.saga.name
+
+    @property
+    def rule(self) -> str:
+        """The expression and the zone, which together determine the ticks."""
+        return " ".join([*self.cron.split(), self.zone])
+
+    def ticks_after(self, after_ms: int) -> Iterator[int]:
+        """Yield the times of the ticks after a time, in Unix ms."""
+        for tick in CronSim(self.cron, self._local(after_ms)):
+            # When clocks change, the library may return a past time, or the same time twice.
+            if (at_ms := (tick - _EPOCH) // _MS) > after_ms:
+                after_ms = at_ms
+                yield at_ms
+
+    def key_of(self, tick_ms: int) -> str:
+        return f"{self.name}/{_EPOCH + tick_ms * _MS:%Y-%m-%dT%H:%M:%SZ}"
+
+    def encode_input(self, saga: Saga, tick_ms: int) -> bytes:
+        """Build and encode the input of a tick.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the line of the `input` function.
+        """
+
+        def build() -> bytes:
+            return saga.encode_input(self.input(self._local(tick_ms)))
+
+        try:
+            payload: bytes = thread_limit().call(fresh_context().run, build)
+        except DefiniteError as error:
+            problem = f"returned an invalid input: {error.message}{location_of(self.input)}"
+        except BaseException as error:  # noqa: BLE001 - the app's code may raise anything, or hang
+            problem = f"raised {describe_failure(error)}"
+        else:
+            return payload
+        raise invalid_input(clipped(f"its `input` function {problem}"))
+
+    def _local(self, at_ms: int) -> datetime:
+        return (_EPOCH + at_ms * _MS).astimezone(ZoneInfo(self.zone))
+
+    def _check_zone(self) -> None:
+        try:
+            ZoneInfo(self.zone)
+        except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+            raise self._error(
+                f'`zone` must be an IANA time zone, such as "Europe/London"; got {self.zone!r}'
+            ) from None
+
+    def _check_cron(self) -> None:
+        if not isinstance(self.cron, str) or len(self.cron.split()) != len(_FIELDS):
+            raise self._error(
+                f'`cron` must have five fields ({", ".join(_FIELDS)}), such as "0 2 * * *"; got '
+                f"{self.cron!r}"
+            )
+        try:
+            first = next(self.ticks_after(0), None)
+        except (CronSimError, ValueError) as error:
+            raise self._error(f"`cron` is not valid: {error} in {self.cron!r}") from None
+        if first is None:
+            raise self._error(f"`cron` matches no date: {self.cron!r}")
+
+    def _error(self, message: str) -> DefiniteError:
+        return DefiniteError(ErrorCode.SAGA_DEFINITION, f"schedule {self.name!r}: {message}")

@@ -1,0 +1,169 @@
+"""Carries a shard's own requests to the shard that owns their key, which may be the same shard.
+
+The requests come from `Tx.start`, `Tx.signal` and schedules. To its parent's shard, the relay looks
+like the service `OWN_SERVICE`. To the owner of the key, the relay looks like a client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+
+import msgspec
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel
+from raytx.orchestrator.rpc.transport import MakePort, shard_actor
+from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    ClientBatch,
+    Command,
+    OutcomeBatch,
+    OutcomeMessage,
+    OutcomeStatus,
+    Parent,
+    Reply,
+    SignalRequest,
+    Status,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.sends import StartStep, decode_send
+
+RelayedRequest = SubmitRequest | SignalRequest
+_OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
+
+
+class Relay(Channel[RelayedRequest, OutcomeMessage]):
+    """Sends each request until it is answered.
+
+    Args:
+        name: the relay's name as a client of the shards.
+        shard: the index of this shard, and the number of shards.
+        make_port: makes the ports to other shards.
+        handle: handles a batch in this shard. The answers must be passed to `deliver`.
+        receive: gets the replies to the commands.
+    """
+
+    key = attrgetter("number")
+
+    def __init__(
+        self,
+        name: str,
+        shard: tuple[int, int],
+        make_port: MakePort,
+        handle: Callable[[ClientBatch], None],
+        receive: Callable[[list[Reply]], None],
+    ) -> None:
+        self.name, (self._index, self._shards) = name, shard
+        self._make_port, self._handle, self._receive = make_port, handle, receive
+        self._clients: dict[int, BatchingClient[RelayedRequest, OutcomeMessage]] = {}
+        self._counter = itertools.count(1)
+        # A step keeps its number until it is answered, so an answer counts for the latest attempt.
+        self._numbers: dict[tuple[str, str], int] = {}
+        self._commands: dict[int, Command] = {}
+        self._futures: dict[int, asyncio.Future[OutcomeMessage]] = {}
+
+    def send(self, commands: Iterable[Command]) -> None:
+        """Perform the starts and signals of committed flows."""
+        requests = []
+        for command in commands:
+            step = command.transaction, command.step
+            number = self._numbers[step] = self._numbers.get(step) or next(self._counter)
+            self._commands[number] = command
+            requests.append(_request_of(number, command))
+        self._route(requests)
+
+    def forget(self, step: tuple[str, str]) -> None:
+        """Stop sending a step that an operator has resolved."""
+        number = self._numbers.pop(step, 0)
+        self._commands.pop(number, None)
+        for client in self._clients.values():
+            client.forget(number)
+
+    async def submit(self, request: SubmitRequest) -> OutcomeMessage:
+        """Submit a transaction under a new request number, and return the shard's answer."""
+        number = next(self._counter)
+        self._futures[number] = asyncio.get_running_loop().create_future()
+        self._route([msgspec.structs.replace(request, number=number)])
+        return await self._futures[number]
+
+    def deliver(self, results: Sequence[OutcomeMessage]) -> None:
+        replies = []
+        for outcome in results:
+            if (command := self._commands.pop(outcome.number, None)) is not None:
+                del self._numbers[command.transaction, command.step]
+                replies.append(_reply_to(command, outcome))
+            elif (future := self._futures.pop(outcome.number, None)) and not future.done():
+                future.set_result(outcome)
+        if replies:
+            self._receive(replies)
+
+    def encode(self, operations: list[RelayedRequest]) -> bytes:
+        return encode(self._batch_of(operations))
+
+    def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage], int]:
+        batch = _OUTCOMES.decode(answer)
+        return batch.conversation, batch.outcomes, batch.sent
+
+    def settles(self, _result: OutcomeMessage, _operation: RelayedRequest, /) -> bool:
+        return True
+
+    def size(self, operation: RelayedRequest) -> int:
+        return len(operation.input if isinstance(operation, SubmitRequest) else operation.body)
+
+    def _route(self, requests: Iterable[RelayedRequest]) -> None:
+        by_shard: dict[int, list[RelayedRequest]] = {}
+        for request in requests:
+            by_shard.setdefault(partition_of_key(request.key) % self._shards, []).append(request)
+        for index, own in by_shard.items():
+            if index == self._index:
+                # The shard is still applying the effects that contain these requests.
+                asyncio.get_running_loop().call_soon(self._handle, self._batch_of(own))
+                continue
+            if index not in self._clients:
+                port = self._make_port(shard_actor(index), "exchange")
+                self._clients[index] = BatchingClient(port, self)
+            self._clients[index].send(own)
+
+    def _batch_of(self, requests: Sequence[RelayedRequest]) -> ClientBatch:
+        submits = [one for one in requests if isinstance(one, SubmitRequest)]
+        signals = [one for one in requests if isinstance(one, SignalRequest)]
+        return ClientBatch(SCHEMA_VERSION, self.name, submits, signals=signals, knows_waiting=True)
+
+
+def is_temporary(refusal: OutcomeMessage) -> bool:
+    """Whether a request was refused because of an overload, a pause or a restart."""
+    return (
+        refusal.status is OutcomeStatus.RETRY
+        or refusal.retry_after_ms > 0
+        or refusal.code == ErrorCode.DISK_FULL
+    )
+
+
+def _request_of(number: int, command: Command) -> RelayedRequest:
+    step = decode_send(command.request)
+    parent = Parent(command.transaction, command.step, command.traceparent)
+    if isinstance(step, StartStep):
+        return SubmitRequest(
+            number, step.key, step.saga, step.input, 0, origin=parent, start_ms=step.at_ms
+        )
+    sender = f"transaction {command.transaction}"
+    return SignalRequest(number, step.key, "", step.event, step.item, step.body, sender, parent)
+
+
+def _reply_to(command: Command, outcome: OutcomeMessage) -> Reply:
+    attempt = command.transaction, command.step, command.kind, command.attempt
+    if outcome.status is OutcomeStatus.ACCEPTED:
+        return Reply(*attempt, Status.ACK, result=outcome.transaction.encode())
+    if is_temporary(outcome):
+        status = Status.NOT_YET
+    else:
+        # The flow that an event is meant for may be about to start.
+        status = Status.ERROR if outcome.code == ErrorCode.UNKNOWN else Status.NO
+    return Reply(
+        *attempt, status, outcome.code, outcome.message, retry_after_ms=outcome.retry_after_ms
+    )

@@ -1,0 +1,34 @@
+"""The requests of `Tx.start` and `Tx.signal`: after-commit steps that raytx itself performs."""
+
+from __future__ import annotations
+
+import msgspec
+
+from raytx.orchestrator.wire.messages import Wire
+
+# The service of these steps. No service of an app can have this name.
+OWN_SERVICE = "(raytx)"
+
+
+class StartStep(Wire, frozen=True, tag="start"):
+    key: str
+    saga: str
+    input: bytes
+    # If this is not 0, the transaction sleeps until this time, in Unix ms.
+    at_ms: int = 0
+
+
+class SignalStep(Wire, frozen=True, tag="signal"):
+    key: str
+    event: str
+    item: str
+    body: bytes
+
+
+_DECODER = msgspec.msgpack.Decoder(StartStep | SignalStep)
+
+
+def decode_send(request: bytes) -> StartStep | SignalStep:
+    """Decode the request of a step whose service is `OWN_SERVICE`."""
+    found: StartStep | SignalStep = _DECODER.decode(request)
+    return found

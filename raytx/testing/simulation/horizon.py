@@ -1,0 +1,100 @@
+"""Limits how far a simulation follows series and schedules, since neither ends by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, fields, replace
+from itertools import islice, takewhile
+
+import msgspec
+
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.schedule import Schedule
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.wire.messages import Command, Parent
+from raytx.orchestrator.wire.records import Begun, ScheduleState, StoredTransaction, encode
+from raytx.orchestrator.wire.sends import StartStep, decode_send
+
+# Without a stated time, this many generations of started transactions run, and a random run
+# includes this many ticks of each schedule.
+DEPTH_MAX = 3
+TICKS_MAX = 3
+# The start of the year 3000. Transactions of the next generation sleep until then.
+NEVER_MS = 32_503_680_000_000
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class _EndingSchedule(Schedule):
+    end_ms: int
+
+    def ticks_after(self, after_ms: int) -> Iterator[int]:
+        ticks = super().ticks_after(after_ms)
+        return takewhile(self.end_ms.__gt__, ticks)
+
+
+class Horizon:
+    """The end of one simulation. Transactions that sleep beyond it do not keep the cluster busy.
+
+    Attributes:
+        end_ms: the time at which the simulation ends, in Unix ms.
+        schedules: the schedules that the shards run, which is none by default.
+    """
+
+    def __init__(self) -> None:
+        self.end_ms = NEVER_MS
+        self.schedules: list[Schedule] = []
+        self._depths: dict[str, int] = {}
+
+    def end_at(self, app: App, end_ms: int) -> None:
+        """Follow all series and schedules up to a time."""
+        self.end_ms = end_ms
+        self.schedules = [_ending(one, end_ms) for one in app.schedules]
+
+    def include_ticks(self, app: App, wall_ms: int) -> None:
+        """Run the first few ticks of each schedule."""
+        for one in app.schedules:
+            last_ms = max(islice(one.ticks_after(wall_ms), TICKS_MAX), default=0)
+            self.schedules.append(_ending(one, last_ms + 1))
+
+    def deployed(self, app: App) -> App:
+        """Return the app with the schedules that the simulation runs."""
+        if not app.schedules:
+            return app
+        names = {one.name for one in app.schedules}
+        return replace(app, schedules=[one for one in self.schedules if one.name in names])
+
+    def limited(self, parent: Begun, command: Command) -> Command:
+        """Postpone a start for ever if its transaction would exceed the depth."""
+        origin = parent.origin
+        depth = self._depths.get(origin.transaction, 0) + 1 if isinstance(origin, Parent) else 0
+        self._depths[parent.transaction] = depth
+        step = decode_send(command.request)
+        if depth < DEPTH_MAX or self.end_ms < NEVER_MS or not isinstance(step, StartStep):
+            return command
+        postponed = msgspec.structs.replace(step, at_ms=NEVER_MS)
+        return msgspec.structs.replace(command, request=encode(postponed))
+
+    def is_beyond(self, stored: StoredTransaction) -> bool:
+        return stored.flow is not None and (stored.flow.wake_ms or 0) >= self.end_ms
+
+    def next_ticks_ms(self, log: LogContents) -> list[int]:
+        """Return the next tick of each schedule that has ticks left."""
+        if not self.schedules:
+            return []
+        through = {state.name: state.through_ms for state in schedule_states(log)}
+        return [
+            tick_ms
+            for one in self.schedules
+            if one.name in through
+            for tick_ms in islice(one.ticks_after(through[one.name]), 1)
+        ]
+
+
+def schedule_states(log: LogContents) -> Sequence[ScheduleState]:
+    stored = log.meta.get("schedules")
+    return msgspec.msgpack.decode(stored, type=list[ScheduleState]) if stored else []
+
+
+def _ending(schedule: Schedule, end_ms: int) -> Schedule:
+    arguments = {one.name: getattr(schedule, one.name) for one in fields(Schedule)}
+    return _EndingSchedule(**arguments, end_ms=end_ms)

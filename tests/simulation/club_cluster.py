@@ -1,0 +1,73 @@
+"""A simulated deployment that a test drives step by step."""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction
+from raytx.testing.simulation.schedule import settle
+from raytx.testing.simulation.scripted_cluster import EVERY_ROLE, ScriptedCluster
+from raytx.testing.simulation.simulator import run_opening
+
+
+def in_ms(when: datetime | timedelta) -> int:
+    return round((when.timestamp() if isinstance(when, datetime) else when.total_seconds()) * 1_000)
+
+
+class Driven(ScriptedCluster):
+    def submit(self, saga: str, data, key: str) -> None:
+        payload = self.app.saga(saga).encode_input(data)
+        self.run_as(self.client, self.client.submit, saga, key, payload, 0)
+
+    def cancel(self, key: str) -> None:
+        self.run_as(self.client, self.client.cancel, key)
+        self.run_for(500)
+
+    def pause(self, saga: str, kind: ActKind = ActKind.PAUSE) -> None:
+        act = Act("", kind, "operator", "", self.wall_ms, saga=saga)
+        self.run_as(self.client, self.client.pause, act)
+        self.run_for(100)
+
+    def run_for(self, duration_ms: int = 2_500) -> None:
+        self.run_until(self.now_ms + duration_ms)
+
+    def jump(self, by: timedelta) -> None:
+        """Set the clock forward or back, and run for a moment."""
+        self.jumped_ms += in_ms(by)
+        self.run_for()
+
+    def restart(self, after: timedelta = timedelta()) -> None:
+        """Crash every process, and let time pass before the processes start again."""
+        self.kill(EVERY_ROLE, power=True)
+        self.run_for(1)
+        self.jump(after)
+
+    def stored(self, key: str) -> StoredTransaction | None:
+        return self.log.contents.by_key(key)
+
+    def begun(self, saga: str) -> list[Begun]:
+        """Return every transaction that a saga has ever had, including purged ones."""
+        records = (one.record for one in self.stores.read_records())
+        return [one for one in records if isinstance(one, Begun) and one.saga == saga]
+
+    def check(self) -> None:
+        settle(self)
+
+
+@contextmanager
+def driven(app, now=None, until=None, *, on_disk=False, **options) -> Iterator[Driven]:
+    """Start a deployment. Its schedules run only if `until` is given."""
+    cluster = Driven(run_opening(app, on_disk=on_disk), [], [], {}, options.pop("shards", 2))
+    cluster.options = replace(cluster.options, **options)
+    if now is not None:
+        cluster.jumped_ms = in_ms(now) - cluster.wall_ms
+    if until is not None:
+        cluster.horizon.end_at(app, in_ms(until))
+    with closing(cluster.stores):
+        try:
+            cluster.boot()
+            yield cluster
+        finally:
+            cluster.stop()

@@ -1,0 +1,227 @@
+"""Schedules start one transaction for each tick, whatever happens to clocks and processes."""
+
+from datetime import UTC, date, datetime, timedelta
+from itertools import islice
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from raytx import App, DefiniteError, Schedule
+from raytx.orchestrator.shard import scheduler
+from raytx.orchestrator.wire.messages import ActKind, Tick
+from raytx.orchestrator.wire.records import Begun, ScheduleMove, encode
+from raytx.testing import given
+from raytx.testing.simulation.horizon import schedule_states
+from raytx.testing.simulation.starts import missing_ticks
+from simulation.club import Entry, booking, ledger, seats
+from simulation.club_cluster import Driven, driven, in_ms
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+LATER = datetime(2040, 1, 1, tzinfo=UTC)
+DAY, HOUR = timedelta(days=1), timedelta(hours=1)
+
+
+def schedule_of(cron: str = "0 2 * * *", name: str = "nightly", **more) -> Schedule:
+    arguments = {"cron": cron, "input": lambda at: Entry(name=at.date().isoformat())} | more
+    return Schedule(name, arguments.pop("saga", booking), **arguments)
+
+
+def app_of(*schedules: Schedule) -> App:
+    return App(services=[ledger, seats], sagas=[booking], schedules=schedules)
+
+
+def days_started(cluster: Driven) -> list[int]:
+    return [int(one.key.partition("/")[2][8:10]) for one in cluster.begun("booking")]
+
+
+def report_of(cluster: Driven) -> dict:
+    return cluster.roles["shard-0"].actor._schedulers[0].report()
+
+
+def move(cluster: Driven, **fields) -> None:
+    call = cluster.client.call("log", "move_schedule", encode(ScheduleMove("nightly", **fields)))
+    cluster.run_as(cluster.client, cluster.client.loop.run, cluster.client.loop.create_task, call)
+    cluster.run_for()
+
+
+def test_a_daily_schedule_runs_once_a_day_for_a_year_of_mishaps() -> None:
+    # London skips 01:30 on 31 March, and has 01:30 twice on 27 October.
+    app = app_of(schedule_of("30 1 * * *", zone="Europe/London"))
+    with driven(app, NOON, NOON + 365 * DAY, retention_ms=in_ms(2 * DAY)) as cluster:
+        for day in range(1, 366):
+            if 100 <= day < 103:
+                continue
+            midnight_ms = in_ms(NOON + day * DAY - 12 * HOUR)
+            if day == 103:
+                cluster.restart(after=4 * DAY)
+            # Pass each possible time of the tick, and crash at various moments after it.
+            for minutes in (30, 90):
+                cluster.skip_to(midnight_ms + minutes * 60_000 - 1_005)
+                cluster.run_for(1_000 + day % 30)
+                if day % 7 == 0:
+                    cluster.kill(("shard-0", "shard-1", "log")[day % 3], power=True)
+                cluster.run_for(1_200)
+            if day == 200:
+                # The keys of the days that are repeated have expired by now.
+                cluster.jump(-20 * DAY)
+                cluster.restart()
+                cluster.jump(5 * DAY)
+        cluster.check()
+        days = [(date(2030, 1, 1) + day * DAY).isoformat() for day in range(1, 366)]
+        assert cluster.stores.read_state("ledger") == dict.fromkeys(days, 1) | {"total": 365}
+
+
+def test_a_scenario_runs_schedules_only_for_a_stated_time() -> None:
+    scenario = given(app_of(schedule_of(zone="Asia/Tokyo")), now=NOON)
+    assert scenario.submitted(booking, Entry(name="ada"), after=3 * DAY).run().started == []
+    ended = scenario.lasting(2 * DAY).expect("COMMITTED")
+    assert ended.started == ["nightly/2030-01-01T17:00:00Z", "nightly/2030-01-02T17:00:00Z"]
+    assert ended.stored("ledger") == {"2030-01-02": 1, "2030-01-03": 1, "total": 2}
+
+
+@pytest.mark.parametrize(
+    "zone",
+    [
+        "America/New_York",
+        "Europe/Paris",
+        "America/Santiago",
+        "Australia/Lord_Howe",
+        "Pacific/Chatham",
+        "Antarctica/Troll",
+    ],
+)
+@pytest.mark.parametrize("time", ["00:00", "01:45", "02:15", "03:50", "16:04", "23:00"])
+def test_a_daily_tick_keeps_its_local_time_when_clocks_change(zone: str, time: str) -> None:
+    schedule, local = schedule_of(f"{time[3:]} {time[:2]} * * *", zone=zone), ZoneInfo(zone)
+    after_ms, found = in_ms(datetime(2030, 1, 1, tzinfo=local)) - 1, []
+    for _ in range(365):
+        # Continue from each tick, and also from the following hour, as a restarted shard would.
+        tick_ms = next(schedule.ticks_after(after_ms))
+        assert next(schedule.ticks_after(tick_ms + 3_000_000)) == next(
+            schedule.ticks_after(tick_ms)
+        )
+        found.append(datetime.fromtimestamp((after_ms := tick_ms) / 1_000, local))
+    assert [one.date() for one in found] == [date(2030, 1, 1) + n * DAY for n in range(365)]
+    assert sum(f"{one:%H:%M}" != time for one in found) <= 1
+
+
+def test_a_frequent_schedule_keeps_ticking_through_the_repeated_hour() -> None:
+    schedule = schedule_of("*/15 * * * *", zone="Europe/Paris")
+    after_ms = in_ms(datetime(2030, 10, 26, 23, tzinfo=UTC))
+    for _ in range(16):
+        assert next(schedule.ticks_after(after_ms)) == (after_ms := after_ms + 900_000)
+
+
+@pytest.mark.parametrize("cause", ["outage", "suspension", "pause"])
+@pytest.mark.parametrize(("missed", "days"), [("all", [2, 3, 4]), ("last", [4]), ("none", [])])
+def test_missed_ticks_follow_the_policy(cause: str, missed: str, days: list[int]) -> None:
+    with driven(app_of(schedule_of(missed=missed)), NOON, LATER) as cluster:
+        if cause == "outage":
+            cluster.restart(after=3 * DAY)
+        elif cause == "suspension":
+            cluster.jump(3 * DAY)
+        else:
+            cluster.pause("booking")
+            for step in (14 * HOUR, DAY, DAY):
+                cluster.jump(step)
+            assert days_started(cluster) == []
+            cluster.pause("booking", ActKind.RESUME)
+            cluster.jump(10 * HOUR)
+        assert days_started(cluster) == days
+        cluster.jump(14 * HOUR)
+        assert days_started(cluster) == [*days, 5]
+        (state,) = schedule_states(cluster.log.contents)
+        assert (state.tick_ms, state.outcome) == (in_ms(NOON + 3 * DAY + 14 * HOUR), "COMMITTED")
+
+
+@pytest.mark.parametrize(
+    ("remedy", "days"), [("clock", []), ("skip", []), ("confirm", [2, 3, 4, 5, 6, 7])]
+)
+def test_too_many_missed_ticks_hold_the_schedule(remedy, days, monkeypatch) -> None:
+    monkeypatch.setattr(scheduler, "MISSED_MAX", 2)
+    with driven(app_of(schedule_of()), NOON, LATER) as cluster:
+        cluster.restart(after=6 * DAY)
+        assert (days_started(cluster), report_of(cluster)["code"]) == ([], "E_SCHEDULE_HELD")
+        if remedy == "clock":
+            cluster.jump(-6 * DAY)
+        else:
+            move(cluster, **{"through_ms" if remedy == "skip" else "confirmed_ms": cluster.wall_ms})
+        assert (days_started(cluster), report_of(cluster)["code"]) == (days, "")
+        cluster.jump(DAY)
+        assert days_started(cluster) == [*days, 2 if remedy == "clock" else 8]
+
+
+@pytest.mark.parametrize("change", ["expression", "removal"])
+def test_a_changed_or_restored_schedule_begins_with_its_first_future_tick(change: str) -> None:
+    app = app_of(schedule_of())
+    with driven(app, NOON, LATER) as cluster:
+        if change == "removal":
+            cluster.horizon.schedules = []
+            cluster.restart(after=3 * DAY)
+        changed = app_of(schedule_of("0 3 * * *")) if change == "expression" else app
+        cluster.horizon.end_at(changed, in_ms(LATER))
+        cluster.restart(after=3 * DAY if change == "expression" else timedelta())
+        cluster.jump(DAY)
+        assert days_started(cluster) == [5]
+
+
+def test_a_tick_whose_key_was_cancelled_is_skipped() -> None:
+    with driven(app_of(schedule_of()), NOON, LATER) as cluster:
+        cluster.cancel("nightly/2030-01-02T02:00:00Z")
+        cluster.jump(DAY)
+        assert schedule_states(cluster.log.contents)[0].outcome == "E_CANCELLED"
+        cluster.jump(DAY)
+        assert days_started(cluster) == [3]
+
+
+@pytest.mark.parametrize(
+    ("build", "problem"),
+    [(lambda _: 1 / 0, "raised ZeroDivisionError"), (lambda _: {}, "name: Field required")],
+)
+def test_a_failing_input_function_harms_only_its_schedule(build, problem: str) -> None:
+    app = app_of(schedule_of(input=build), schedule_of(name="other"))
+    with driven(app, NOON, LATER) as cluster:
+        cluster.jump(DAY)
+        assert [one.key for one in cluster.begun("booking")] == ["other/2030-01-02T02:00:00Z"]
+        assert problem in report_of(cluster)["message"]
+        assert "test_schedules.py, line" in report_of(cluster)["message"]
+        cluster.horizon.end_at(app_of(schedule_of()), in_ms(LATER))
+        cluster.restart()
+        assert cluster.stored("nightly/2030-01-02T02:00:00Z").decided.code == ""
+    with pytest.raises(AssertionError, match=f"schedule nightly: .*{problem}"):
+        given(app).lasting(DAY).run()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [
+        ({"cron": "0 2 * *"}, "`cron` must have five fields"),
+        ({"cron": "0 0 2 * * *"}, "`cron` must have five fields"),
+        ({"cron": None}, "`cron` must have five fields"),
+        ({"cron": "0 24 * * *"}, "`cron` is not valid: Bad hour"),
+        ({"cron": "*/0 * * * *"}, "`cron` is not valid: Bad minute"),
+        ({"cron": "0 0 30 2 *"}, "`cron` is not valid: Bad day-of-month"),
+        ({"zone": "London"}, "`zone` must be an IANA time zone"),
+        ({"zone": "Europe"}, "`zone` must be an IANA time zone"),
+        ({"zone": UTC}, "`zone` must be an IANA time zone"),
+        ({"missed": "skip"}, "`missed` must be"),
+        ({"input": Entry(name="")}, "`input` must be a function of the tick's time"),
+        ({"name": "Nightly run"}, "`name` must be"),
+        ({"saga": "payout"}, "saga 'payout' is not in the app"),
+        ({"name": "other"}, "two schedules have this name"),
+    ],
+)
+def test_a_wrong_schedule_is_refused_when_it_is_defined(arguments, problem: str) -> None:
+    with pytest.raises(DefiniteError, match="E_SAGA_DEFINITION: schedule") as raised:
+        app_of(schedule_of(**arguments), schedule_of(name="other"))
+    assert problem in raised.value.message
+
+
+def test_the_simulator_finds_a_missing_tick() -> None:
+    schedule = schedule_of()
+    first, _, third = islice(schedule.ticks_after(in_ms(NOON)), 3)
+    records = [
+        Begun("", schedule.key_of(at), b"", "", 1, b"", 0, 0, 0, origin=Tick("nightly", at))
+        for at in (first, third)
+    ]
+    assert "2030-01-03T02:00:00Z was never started" in next(missing_ticks(schedule, records))
