@@ -28,6 +28,7 @@ from raytx.orchestrator.admin.audit_rules import (
     plan_of,
     rows_of,
 )
+from raytx.orchestrator.admin.audit_sends import broken_links
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.definitions.flow import Flow
@@ -280,6 +281,9 @@ class _Audit:
             last = summary.transaction
             self._judge_unknown(below=last)
             self._judge(summary, stored)
+            if stored is not None:
+                for text in broken_links(stored, self._later.stored, self._purged_below):
+                    self.report.add(Violation(Check.STARTS, last, text))
             self.judged += 1
             if self.judged % PROGRESS_EVERY == 0:
                 progress("transactions", self.judged, total)
@@ -344,11 +348,17 @@ class _Audit:
     def _transactions(self) -> Iterator[tuple[TransactionSummary, StoredTransaction | None]]:
         """Yield every transaction.
 
-        A transaction's records are loaded too, unless the app has a fixed plan for the transaction.
+        A transaction's records are loaded too, unless the app has a fixed plan for the transaction
+        and no flow that could have started it.
         """
+        has_flows = any(isinstance(saga, Flow) for saga in self._app.sagas)
         summaries = self._later.iterate()
         while chunk := list(islice(summaries, _LOADED_AT_ONCE)):
-            ids = [one.transaction for one in chunk if (one.saga, one.version) not in self._plans]
+            ids = [
+                one.transaction
+                for one in chunk
+                if has_flows or (one.saga, one.version) not in self._plans
+            ]
             loaded = (
                 {one.begun.transaction: one for one in self._later.load([], ids)} if ids else {}
             )

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
@@ -25,6 +26,7 @@ from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.records import Pause
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
@@ -197,7 +199,8 @@ def breakers(observed: Observed) -> Iterator[Advice]:
     reports_of: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
     for actor in observed.actors:
         for service, report in (actor.get("breakers") or {}).items():
-            if report["state"] != "closed":
+            # A silent shard is reported as such, and not as the service of starts and signals.
+            if report["state"] != "closed" and service != OWN_SERVICE:
                 reports_of[service].append(report)
     for service, reports in sorted(reports_of.items()):
         since_s = max((observed.now_ms - min(report["since_ms"] for report in reports)) // 1_000, 0)
@@ -260,19 +263,32 @@ def parked(observed: Observed) -> Iterator[Advice]:
         where = f" at {service}" if service else ""
         message = observed.backlog.parked_messages.get((service, code), "")
         example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
+        remedies = _REMEDIES_OF_SENDS if service == OWN_SERVICE else _REMEDIES
         yield warning(
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
-            f"`raytx list --parked` lists them; {_REMEDIES.get(code, _REMEDY_OF_OTHERS)}",
+            f"`raytx list --parked` lists them; {remedies.get(code, _REMEDY_OF_OTHERS)}",
         )
 
 
 def crowded(observed: Observed) -> Iterator[Advice]:
     for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
         yield warning(
-            f"no more sleeping flows of {saga} can wake, because too many are awake and undecided",
+            f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
             f"`raytx list --saga {saga} --state open --no-sleeping` lists them; fix their "
             "cause, or raise open_transactions_max. Other sagas are unaffected",
         )
+
+
+def schedules(observed: Observed) -> Iterator[Advice]:
+    for one in schedule_reports(observed.actors):
+        if one.code:
+            is_stuck = one.code in _SCHEDULE_REMEDIES
+            remedy = _SCHEDULE_REMEDIES.get(one.code, "the tick is retried automatically")
+            yield (problem if is_stuck else warning)(
+                f"schedule {one.name} cannot start its tick of {iso(one.next_ms)} ({one.code}): "
+                f"{clipped(one.message, MESSAGE_CHARS_SHOWN)}",
+                remedy.format(name=one.name),
+            )
 
 
 def in_doubt(observed: Observed) -> Iterator[Advice]:
@@ -348,6 +364,7 @@ RULES = (
     recovering,
     parked,
     crowded,
+    schedules,
     in_doubt,
     lock_waits,
     unfinished,
@@ -381,6 +398,24 @@ _REMEDIES: dict[str, str] = {
     ErrorCode.SUSPECT: "its shard died while running it, so it is now retried in isolation: wait",
     ErrorCode.VIOLATION: "log and ledger contradict each other: stop the deployment, run "
     "`raytx audit`, and find out which database was changed",
+}
+# What to do about a parked start or signal, by its code.
+_REMEDIES_OF_SENDS: dict[str, str] = {
+    **dict.fromkeys(
+        (ErrorCode.KEY_CONFLICT, ErrorCode.EVENT_CONFLICT, ErrorCode.TOO_LATE, ErrorCode.UNKNOWN),
+        "the target refuses this start or signal: handle the case by hand, then "
+        "`raytx resolve ID STEP`",
+    ),
+    ErrorCode.UNKNOWN_SAGA: "deploy an app that has the saga; the step is retried automatically",
+}
+# What to do about a schedule that will not continue by itself.
+_SCHEDULE_REMEDIES: dict[str, str] = {
+    ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
+    "drop the missed ticks",
+    ErrorCode.INVALID_INPUT: "fix its `input` function and run `raytx reload`, or drop the tick "
+    "with `raytx catch-up {name} --skip`",
+    ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
+    "`raytx catch-up {name} --skip`",
 }
 _REMEDY_OF_OTHERS = "fix what the service reports; the next attempt then succeeds"
 

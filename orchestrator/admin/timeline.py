@@ -31,7 +31,7 @@ from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_traceb
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.messages import FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
@@ -46,6 +46,7 @@ from raytx.orchestrator.wire.records import (
     LoggedStep,
     Parked,
     Resolved,
+    Sent,
     Signalled,
     Staged,
     StepAnswer,
@@ -53,6 +54,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 from raytx.orchestrator.wire.trace_context import parse
 
 LOG_SOURCE = "log"
@@ -125,6 +127,12 @@ class StepView(msgspec.Struct, frozen=True):
     # keys.
     locks: list[HeldLock] = []
     lock_count: int = 0
+    # The transaction that a start or signal has reached.
+    target: str = ""
+
+    @property
+    def is_send(self) -> bool:
+        return self.service == OWN_SERVICE
 
     @property
     def is_performed(self) -> bool:
@@ -148,12 +156,14 @@ class StageView(msgspec.Struct, frozen=True):
     woken_by: str = ""
 
 
-class ReceivedEvent(msgspec.Struct, frozen=True):
+class EventView(msgspec.Struct, frozen=True):
     event: str
     item: str
     body: Any
     sender: str
     at_ms: int
+    # Whether the log shows that the flow has taken the event.
+    taken: bool = True
 
 
 class FlowView(msgspec.Struct, frozen=True):
@@ -163,7 +173,7 @@ class FlowView(msgspec.Struct, frozen=True):
     """
 
     stages: list[StageView]
-    events: list[ReceivedEvent]
+    events: list[EventView]
     wait: FlowWait | None
     # Whether the flow is about to wake, because the awaited event has arrived or the flow was
     # cancelled.
@@ -207,6 +217,10 @@ class Timeline(msgspec.Struct, frozen=True):
     # The lock waits in which this transaction is the waiter or the holder. Lock waits are known
     # only while the deployment runs.
     lock_waits: list[LockWaiter] = []
+    # The transaction or the schedule that started this transaction, and the end of its delay.
+    parent: str = ""
+    schedule: str = ""
+    start_ms: int = 0
     labels: dict[str, str] = {}
 
     @property
@@ -304,6 +318,9 @@ def join_timeline(
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
         waiting=list(stored.waits),
+        parent=begun.origin.transaction if isinstance(begun.origin, Parent) else "",
+        schedule=begun.origin.schedule if isinstance(begun.origin, Tick) else "",
+        start_ms=begun.start_ms,
         flow=_flow_view(stored.flow, stored.decided) if stored.flow else None,
     )
 
@@ -328,10 +345,11 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
         return TimelineEvent(stored.at_ms, LOG_SOURCE, what, step, message=redact(message), **more)
 
     match record := stored.record:
-        case Begun(saga=""):
-            yield _BEGUN, event("key bound by a cancel before its submit")
         case Begun():
-            yield _BEGUN, event(f"begun: {record.saga} version {record.version}")
+            begun = f"begun: {record.saga} version {record.version}"
+            yield _BEGUN, event(begun if record.saga else "key bound by a cancel before its submit")
+        case Sent():
+            yield _FINISHED, event(f"reached {record.target}", record.step)
         case Decided():
             cause = {"service": record.service, "attempts": record.attempts, "code": record.code}
             what = f"decided {record.decision.name}"
@@ -471,7 +489,7 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
     end = (decided and decided.flow) or FlowEnd()
     answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
     answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
-    abandoned = records.abandoned()
+    abandoned, sent = records.abandoned(), {one.step: one for one in records.sent}
     commits = None if decided is None or decided.commits is None else set(decided.commits)
 
     def view(step: LoggedStep, **more: Any) -> StepView:
@@ -498,9 +516,31 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
             for step in stage.steps
         ),
         *(view(step, abandoned=is_abandoned(step)) for step in end.locking),
-        *(view(step, after_commit=True) for step in end.performs),
+        *(
+            _send_view(step, sent.get(step.name))
+            if step.service == OWN_SERVICE
+            else view(step, after_commit=True)
+            for step in end.performs
+        ),
         *(view(step, after_abort=True) for step in begun.after_abort),
     ]
+
+
+def _send_view(step: LoggedStep, sent: Sent | None) -> StepView:
+    """Show a start or signal, which has a record in the log instead of a ledger row."""
+    send = decode_send(step.request)
+    request: dict[str, Any] = {"key": send.key}
+    if isinstance(send, StartStep):
+        at = iso(send.at_ms) if send.at_ms else None
+        request |= {"saga": send.saga, "input": _plain(send.input), "at": at}
+    else:
+        request |= {"event": send.event, "item": send.item, "body": _plain(send.body)}
+    view = StepView(
+        step.name, step.service, step.operation, request=redact(request), after_commit=True
+    )
+    if sent is None:
+        return view
+    return replace(view, state="DONE", finished_ms=sent.at_ms, target=sent.target)
 
 
 def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -> list[StepView]:
@@ -534,9 +574,15 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
                 cause = "cancel"
             view = replace(view, woken_ms=woken.at_ms, woken_by=cause)
         stages.append(view)
+    taken = records.taken(decided.flow if decided else None)
     events = [
-        ReceivedEvent(
-            one.event, redact(one.item), redact(_plain(one.body)), redact(one.sender), one.at_ms
+        EventView(
+            one.event,
+            redact(one.item),
+            redact(_plain(one.body)),
+            redact(one.sender),
+            one.at_ms,
+            (one.event, one.item) in taken,
         )
         for one in records.events
     ]
@@ -554,6 +600,8 @@ def _deadline_ms(stored: StoredTransaction) -> int:
     records = stored.flow or FlowRecords()
     if records.wait is not None:
         return records.wait.until_ms
+    if stored.woken_ms:
+        return stored.woken_ms + stored.begun.duration_ms
     return records.wakes[-1].at_ms + WAKE_DEADLINE_MS if records.wakes else stored.begun.deadline_ms
 
 

@@ -99,6 +99,7 @@ def render(view: Timeline) -> RenderableType:
         _heading(view, now_ms),
         *bars,
         *_lock_lines(view),
+        *_send_lines(view),
         *(_flow_lines(view.flow, view.decision) if view.flow else ()),
         Text(),
         event_lines(view.events, view.began_ms),
@@ -118,6 +119,9 @@ def _heading(view: Timeline, now_ms: int) -> Text:
         "".join(f"\nlabel {name}={value}" for name, value in view.labels.items()),
         f"\nbegan {iso(view.began_ms)}  {_took(view, now_ms)}",
     )
+    if view.parent or view.schedule:
+        heading.append(f"\nstarted by {view.parent or f'schedule {view.schedule}'}")
+        heading.append(f", to run at {iso(view.start_ms)}" if view.start_ms else "")
     if view.trace_id:
         heading.append(f"\ntrace {view.trace_id}{'' if view.sampled else '  (not sampled)'}")
     if view.code:
@@ -167,7 +171,7 @@ def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) 
         return f"{text}\nthe event has arrived, and the flow is about to continue"
     if not wait.event:
         return text
-    item = " --item ITEM" if wait.item else ""
+    item = " --item ITEM" if wait.item or wait.any_of else ""
     command = output.complete_commands(f"`raytx signal {transaction} {wait.event} BODY{item}`")
     return f"{text}\nsend the event with {command}"
 
@@ -181,9 +185,18 @@ def _lock_lines(view: Timeline) -> Iterator[Text]:
             yield Text(f"step {step.step} holds locks at {step.service}: {', '.join(held)}{rest}")
 
 
+def _send_lines(view: Timeline) -> Iterator[Text]:
+    for step in view.steps:
+        if step.is_send:
+            what, key = step.request.get("saga") or step.request["event"], step.request["key"]
+            reached = step.target or "has not taken effect"
+            yield Text(f"step {step.step}: {what}, key {key}: {reached}")
+
+
 def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
     for one in flow.events:
-        yield Text(f"event {event_name(one.event, one.item)}: {_one_line(one.body)}")
+        mark = "" if one.taken else " (never taken)" if decision else " (not taken yet)"
+        yield Text(f"event {event_name(one.event, one.item)}: {_one_line(one.body)}{mark}")
     if decision == "COMMIT":
         yield Text(f"value: {_one_line(flow.value)}")
 

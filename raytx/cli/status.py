@@ -15,6 +15,7 @@ from raytx.cli.output import complete_commands, print_result
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
 from raytx.orchestrator.admin.number_text import number, plural
+from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.waits import lock_wait_lines, lock_waiters
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import read_code
@@ -59,6 +60,7 @@ def status(
             for (saga, version), count in sorted(observed.backlog.sleepers.items())
         ],
         "lock_waits": [one._asdict() for one in lock_waiters(actors)],
+        "schedules": [one._asdict() for one in schedule_reports(actors)],
     }
     text = Group(
         output.deployment_text(record, place.data),
@@ -101,6 +103,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
         )
     for (saga, version), count in sorted(backlog.sleepers.items()):
         yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
+    yield from (one.describe() for one in schedule_reports(observed.actors))
     yield from lock_wait_lines(observed.actors, observed.now_ms)
 
 

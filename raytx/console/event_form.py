@@ -149,7 +149,7 @@ def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int 
     waits = {
         str(one.number): one.number
         for one in records.stages
-        if one.wait and one.wait.event == event.name
+        if one.wait and event.name in one.wait.events
     }
     if sent is None:
         return waits.get(str(len(records.stages) - 1)) if records.wait else None
@@ -177,7 +177,8 @@ def _send(
     except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator
         problem = getattr(error, "message", None) or str(error) or repr(error)
         return 400, {WHOLE: redact(clipped(problem))}
-    item, who = wait.item if wait else form.get("item", ""), request.state.user or NAME_DEFAULT
+    item = wait.item if wait and not wait.any_of else form.get("item", "")
+    who = request.state.user or NAME_DEFAULT
     try:
         site.connection.signal(request.path_params["transaction"], event, body, item, who)
     except IndefiniteError as error:

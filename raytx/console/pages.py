@@ -21,6 +21,7 @@ from raytx.orchestrator.admin import health, number_text
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Observed
 from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, zone_of
+from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_lock_waits
 from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.orchestrator.errors import CATALOGUE
@@ -122,6 +123,7 @@ def overview(site: Site, request: Request) -> Response:
         headline=_headline(alerts),
         backlog=observed.backlog,
         lock_waits=len(lock_waiters(statuses)),
+        schedules=schedule_reports(statuses),
         metrics=_overview_metrics(window) if statuses else {},
         is_readable=not observed.unreadable,
         failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),

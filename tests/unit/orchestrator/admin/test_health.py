@@ -46,6 +46,8 @@ def shard(**reports: str) -> dict[str, Any]:
     return actor("shard-0", breakers=breakers, detail={"open": 3})
 
 
+HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
+HELD |= {"code": "E_SCHEDULE_HELD"}
 WELL = Observed(
     actors=[actor("log"), shard(payment="closed", inventory="closed"), actor()],
     now_ms=NOW_MS,
@@ -168,6 +170,18 @@ def test_without_problems_there_is_no_advice() -> None:
             "warn",
             "flows of renew",
             "--saga renew",
+        ),
+        (
+            {"actors": [actor("shard-0", schedules=[HELD], schedule_states=[HELD])]},
+            "bad",
+            "schedule payouts cannot start its tick",
+            "raytx catch-up payouts",
+        ),
+        (
+            {"backlog": Backlog(parked={("(raytx)", "E_TOO_LATE"): 1})},
+            "warn",
+            "1 parked at (raytx): E_TOO_LATE",
+            "raytx resolve",
         ),
         (
             {

@@ -1,0 +1,98 @@
+"""The console and the audit on a log with started transactions, received events and schedules."""
+
+import pytest
+from pydantic import SecretStr
+
+from raytx.console.security import Access
+from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.messages import FlowWait, Parent
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    Ended,
+    FlowEnd,
+    LoggedStep,
+    Signalled,
+    Staged,
+    encode,
+)
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
+from unit.console import market
+from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, status_of, transaction_id, write_log
+from unit.console.test_flows_and_locks import read, send, text_of
+
+PARENT, CHILD, RECEIVER = map(transaction_id, range(3))
+INPUT = encode_plain({"order_id": "next", "card": SecretStr("canary")})
+LATER_MS = BEGAN_MS + 10**12
+
+
+def flow(txn: str, key: str, **fields) -> Begun:
+    return Begun(
+        txn, key, b"f", "checkout", 1, INPUT, BEGAN_MS, LATER_MS, 1, is_flow=True, **fields
+    )
+
+
+def parent_records() -> list:
+    request = encode(StartStep(HOSTILE, "checkout", INPUT, LATER_MS))
+    end = FlowEnd(performs=[LoggedStep("start", OWN_SERVICE, "start", request=request)])
+    return [
+        flow(PARENT, "parent"),
+        Signalled(PARENT, "approval", "", encode_plain({}), "", BEGAN_MS),
+        Decided(PARENT, Decision.COMMIT, BEGAN_MS, commits=[], flow=end),
+    ]
+
+
+@pytest.fixture
+def site(tmp_path):
+    directory = DataDirectory(tmp_path / "data")
+    wait = FlowWait("quote", "", BEGAN_MS, LATER_MS, ("quote", "approval"))
+    records = [
+        *parent_records(),
+        flow(CHILD, HOSTILE, origin=Parent(PARENT, "start"), start_ms=LATER_MS),
+        Ended(PARENT, BEGAN_MS),
+        flow(RECEIVER, "receiver"),
+        Staged(RECEIVER, 0, BEGAN_MS, [], [], wait),
+    ]
+    write_log(directory, records, services=market.app.by_service)
+    assert audit(directory.path, market.app).ok
+    return ConsoleSite(directory, Access(), market.PATH)
+
+
+def test_the_pages_link_parent_and_child(site) -> None:
+    parent, child = (read(site, f"/transactions/{txn}") for txn in (PARENT, CHILD))
+    assert f'href="/transactions/{CHILD}"' in parent
+    assert f'href="/transactions/{PARENT}"' in child
+    assert "never taken" in text_of(parent)
+    assert "has not run a step yet" in text_of(child)
+    assert not any(text in parent + child for text in ("canary", HOSTILE))
+
+
+def test_any_event_of_a_receive_can_be_sent_with_its_own_item(site) -> None:
+    site.link.attach(status_of("log"))
+    assert "Waiting for quote or approval" in text_of(read(site, f"/transactions/{RECEIVER}"))
+    send(site, RECEIVER, "approval", {"approved": "true"}, item="bob")
+    ((_, event, _, item, _),) = site.link.signals
+    assert (event, item) == ("approval", "bob")
+
+
+def test_the_overview_shows_each_schedule_and_its_problem(site) -> None:
+    state = {"name": "payouts", "rule": "0 2 * * * UTC", "tick_ms": BEGAN_MS}
+    state |= {"transaction": PARENT, "outcome": "NO_FUNDS"}
+    running = {"name": "payouts", "saga": "checkout", "next_ms": LATER_MS}
+    running |= {"code": "E_INVALID_INPUT", "message": "its `input` function raised KeyError"}
+    shard = status_of("shard-0", "orchestrator", schedules=[running])
+    site.link.attach(status_of("log", schedule_states=[state]), shard)
+    text = text_of(read(site, "/"))
+    for shown in ("payouts 0 2 * * * UTC checkout", "NO_FUNDS", "raised KeyError", "catch-up"):
+        assert shown in text
+
+
+def test_the_audit_reports_a_committed_start_without_its_child(tmp_path) -> None:
+    directory = DataDirectory(tmp_path / "data")
+    records = [*parent_records(), Ended(PARENT, BEGAN_MS)]
+    write_log(directory, records, services=market.app.by_service)
+    (violation,) = audit(directory.path, market.app).examples
+    assert (violation.check, violation.transaction) == ("starts", PARENT)
