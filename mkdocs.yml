@@ -74,6 +74,7 @@ nav:
           - how-to/call-a-provider.md
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
+          - how-to/start-and-schedule.md
           - how-to/http-service.md
           - how-to/sql-service.md
           - how-to/serve-http.md

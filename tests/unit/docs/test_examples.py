@@ -22,7 +22,9 @@ from raytx.testing import ServiceBench, check_app, check_service, given
 
 APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout", "expenses", "patient"]
 RUN_HERE = {*APPS, "airline", "trips", "guests", "dues", "statements", "spans", "shop_on_ray"}
+RUN_HERE |= {"memberships", "refunds", "nightly", "parties"}
 TEST_MODULES = {
+    "test_memberships",
     "test_trips",
     "test_wallets",
     "test_cards",
@@ -273,3 +275,26 @@ def test_the_ray_serve_example_is_an_application(examples: Path) -> None:
     # Use a separate process, because importing Ray Serve raises deprecation warnings.
     check = "import shop_on_ray, ray.serve; assert type(shop_on_ray.app) is ray.serve.Application"
     subprocess.run([sys.executable, "-c", check], cwd=examples, check=True)
+
+
+def test_the_refund_recipe_gives_each_buyer_a_transaction(examples: Path) -> None:
+    tickets = {str(number): {"owner": "ann", "amount_minor": 1} for number in range(510)}
+    scenario = given(importlib.import_module("refunds").app)
+    ended = scenario.submitted("refunds", {"show": "gala", "tickets": tickets}).expect("COMMITTED")
+    assert (len(ended.started), ended.stored("wallets")) == (511, {"ann": 510})
+
+
+def test_the_nightly_recipe_runs_each_night(examples: Path) -> None:
+    ended = given(importlib.import_module("nightly").app).lasting(timedelta(days=7)).run()
+    assert ended.stored("wallets") == {"ann": 800}
+
+
+def test_the_party_recipe_needs_three_friends_and_no_withdrawal(examples: Path) -> None:
+    scenario = given(importlib.import_module("parties").app)
+    scenario = scenario.submitted("party", {"owner": "ann", "amount_minor": 5})
+    for hours, name in enumerate("abcd"):
+        verdict, after = {"approved": name != "b"}, timedelta(hours=hours)
+        scenario = scenario.signalled("answer", verdict, item=name, after=after)
+    assert scenario.expect("COMMITTED").value() == ["a", "c", "d"]
+    withdrawn = scenario.signalled("withdrawn", {"approved": False}, after=timedelta(minutes=90))
+    withdrawn.expect("ABORTED", "WITHDRAWN", debit="ROLLED_BACK")
