@@ -109,12 +109,15 @@ class Writer:
             return
         self._busy = True
         job = self._waiting.popleft()
-        self._on_loop = job.short and self._quick_in_a_row >= QUICK_JOBS
+        self._on_loop = job.short and self._is_disk_quick()
         if self._on_loop:
             # Defer the job, because the caller of `run` is not ready for the job's result yet.
             self._loop.call_soon(self._run_on_loop, job)
         else:
             self._hand_over(job)
+
+    def _is_disk_quick(self) -> bool:
+        return self._quick_in_a_row >= QUICK_JOBS
 
     def _run_on_loop(self, job: Job) -> None:
         if self._closed:

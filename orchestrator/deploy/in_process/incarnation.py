@@ -7,9 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context, copy_context
-from functools import partial
-from queue import SimpleQueue
+from contextvars import Context
 from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.async_calls import CallThread
@@ -17,6 +15,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.quarantine import CALLING, Lane, Quarantine, mark_of
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
+from raytx.orchestrator.deploy.in_process.actor_writer import ActorWriter
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
 from raytx.orchestrator.deploy.in_process.loop import LIFETIME, ActorEnded, Lifetime, SharedLoop
 from raytx.orchestrator.rpc.transport import MakePort
@@ -25,7 +24,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import Tables
-from raytx.orchestrator.storage.writer_thread import Job, Writer
+from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
@@ -59,7 +58,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         self.monotonic_s = around.clock.now_s
         self.actor: Actor | None = None
         self.has_served = False
-        self.writers: list[_ActorWriter] = []
+        self.writers: list[ActorWriter] = []
         self._watchdogs: list[Watchdog] = []
         self._tables: list[Tables] = []
         self._quarantine: Quarantine | None = None
@@ -78,7 +77,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         """Leave the program's logging as it is. The actor's context names the event sink."""
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
-        self.writers.append(_ActorWriter(name, failed, self))
+        self.writers.append(ActorWriter(name, failed, self))
         return self.writers[-1]
 
     def make_watchdog(self, stuck_after_ms: int) -> Watchdog:
@@ -144,36 +143,6 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
             self._quarantine.run(Lane.CALLS, mark_of(command), _raise, error)
 
 
-class _ActorWriter(Writer):
-    """A writer whose jobs run in the actor's context, and only until the actor has ended."""
-
-    def __init__(self, name: str, failed: Callable[[BaseException], None], owner: Lifetime) -> None:
-        self._owner, self._context = owner, copy_context()
-        super().__init__(name, partial(_report, owner, failed))
-
-    @property
-    def own_thread(self) -> threading.Thread:
-        return self._thread
-
-    def stop(self) -> None:
-        self._closed = True
-        self._hand_over(None)
-
-    def _run_in_thread(self, queue: SimpleQueue[Job | None]) -> None:
-        # The loop may be closed when a job returns long after the deployment was stopped.
-        with suppress(RuntimeError):
-            self._context.run(super()._run_in_thread, queue)
-
-    def _timed(self, job: Job) -> Any:
-        if self._owner.is_over:
-            raise ActorEnded
-        return super()._timed(job)
-
-    def _finish(self, job: Job, value: Any) -> None:
-        if not self._owner.is_over:
-            super()._finish(job, value)
-
-
 class _PatientWatchdog(Watchdog):
     """A watchdog that waits for debuggers, and has no timer that could kill the process."""
 
@@ -215,12 +184,6 @@ class _SharedCalls(CallThread):
 class _ExceptionQuarantine(Quarantine):
     async def watch_tasks(self) -> None:
         """Do nothing. Only an exception can end an actor here, and `_SharedCalls` sees those."""
-
-
-def _report(owner: Lifetime, failed: Callable[[BaseException], None], error: BaseException) -> None:
-    if not owner.is_over:
-        with suppress(ActorEnded):
-            failed(error)
 
 
 def _raise(error: BaseException) -> NoReturn:
