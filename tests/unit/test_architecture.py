@@ -98,6 +98,7 @@ LAYERS = (
     "serve",
     "checkers",
     "testing",
+    "pytest_plugin",
     "cli",
     "loadgen.tables",
     "loadgen.workloads",

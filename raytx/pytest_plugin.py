@@ -1,0 +1,39 @@
+"""Fixtures that run an app in the test's own process, on a fresh data directory.
+
+pytest loads this module by itself once raytx is installed.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from raytx.orchestrator.client.client import Client, connect_in_process
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.runtime.app import App
+
+
+@pytest.fixture
+def raytx_client(raytx_app: App | str, raytx_connect: Callable[..., Client]) -> Client:
+    """A client of a new deployment of the app that your fixture `raytx_app` returns."""
+    return raytx_connect(raytx_app)
+
+
+@pytest.fixture
+def raytx_connect(tmp_path: Path) -> Iterator[Callable[..., Client]]:
+    """A function `(app, settings=None)` that connects to this test's data directory.
+
+    To test a restart, close the client and call the function again. All clients are closed when
+    the test ends.
+    """
+    data = tmp_path / "raytx-data"
+    with ExitStack() as clients:
+
+        def connect(app: App | str, settings: Settings | None = None) -> Client:
+            return clients.enter_context(connect_in_process(data, app, settings, copies_code=False))
+
+        yield connect
+    # pytest keeps the directories of recent runs, which need no space reserved for a full disk.
+    for reserve in data.glob("*/*.ballast"):
+        reserve.unlink()

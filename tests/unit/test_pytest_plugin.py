@@ -1,0 +1,42 @@
+"""The fixtures that raytx gives to its users' tests."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from unit.orchestrator.deploy.in_process import inn
+
+USERS_TESTS = """
+import pytest
+from unit.orchestrator.deploy.in_process.inn import app, book, booked
+
+@pytest.fixture
+def raytx_app():
+    return app
+
+@pytest.mark.parametrize("room", ["R1", "R2"])
+def test_each_test_has_its_own_data(raytx_client, room):
+    book(raytx_client, room)
+    assert booked(raytx_client) == [room]
+
+def test_a_restart(raytx_connect):
+    with raytx_connect(app) as client:
+        book(client, "R1")
+    assert booked(raytx_connect(app)) == ["R1"]
+"""
+
+
+def test_the_fixtures_give_each_test_a_fresh_deployment(tmp_path: Path) -> None:
+    (tmp_path / "test_inn.py").write_text(USERS_TESTS)
+    options = ["-p", "raytx.pytest_plugin", "-W", "error", "--basetemp", "temporary"]
+    ended = subprocess.run(
+        [sys.executable, "-m", "pytest", *options],
+        cwd=tmp_path,
+        env=inn.environment(PYTEST_ADDOPTS="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert "3 passed" in ended.stdout, ended.stdout
+    assert list(tmp_path.rglob("*.ballast")) == []
