@@ -269,14 +269,15 @@ def _without_values() -> Iterator[None]:
         errors = [raised]
         for error in errors:
             if isinstance(error, psycopg.Error):
-                error.args = (_text_of(error),)
+                error.args = (text_of(error),)
             members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             linked = {error.__cause__, error.__context__, *members}
             errors.extend(one for one in linked if one is not None and one not in errors)
         raise
 
 
-def _text_of(error: psycopg.Error) -> str:
+def text_of(error: psycopg.Error) -> str:
+    """Return the text of a database error without any values that it quotes."""
     state = error.sqlstate
     # A syntax error without a position is about a value, such as the argument of `to_tsquery`.
     of_value = isinstance(error, psycopg.errors.SyntaxError) and not error.diag.statement_position
