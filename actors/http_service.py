@@ -58,7 +58,8 @@ class HttpService(Service):
             `operations`.
         secret: the key that signs the requests: `whsec_` followed by at least 24 random bytes in
             base64. The default is the environment variable RAYTX_NAME_SECRET, where NAME is the
-            service's name in capitals. If neither is set, requests are not signed.
+            service's name in capitals. If neither is set, requests are not signed. Separate two
+            keys by a space while you rotate them.
         call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. A request
             must not take effect after this time has passed.
         transport: an httpx2 transport, such as a fake for tests or a transport with a client

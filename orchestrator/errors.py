@@ -105,7 +105,9 @@ class ErrorCode(StrEnum):
     PAUSED = "E_PAUSED"
     NOT_RESOLVABLE = "E_NOT_RESOLVABLE"
     TOO_LATE = "E_TOO_LATE"
+    STILL_OPEN = "E_STILL_OPEN"
     UNAUTHORIZED = "E_UNAUTHORIZED"
+    FORBIDDEN = "E_FORBIDDEN"
     FLOW_FAILED = "E_FLOW_FAILED"
     REPLAY = "E_REPLAY"
     WAIT_TIMEOUT = "E_WAIT_TIMEOUT"
@@ -274,9 +276,17 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "has timed out and the flow did not wait for it again",
         "see `raytx show` for its outcome",
     ),
+    ErrorCode.STILL_OPEN: CatalogueEntry(
+        "a transaction cannot be erased, because its services still need its content",
+        "wait until it ends or cancel it, and run `raytx forget` again",
+    ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
         "an HTTP request has no valid token, or comes from another website",
         "send `Authorization: Bearer TOKEN` with the token of `raytx serve`",
+    ),
+    ErrorCode.FORBIDDEN: CatalogueEntry(
+        "the token of an HTTP request lacks the right that the request needs",
+        "use another token, or add the right to the file of `raytx serve --tokens`",
     ),
     ErrorCode.FLOW_FAILED: CatalogueEntry(
         "a flow's function raised an unexpected exception or broke a rule. The flow is aborted, or "

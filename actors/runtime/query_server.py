@@ -232,7 +232,9 @@ class QueryServer:
     def _ask(self, query: QueryRequest, state: State) -> QueryReply:
         try:
             found = find_query(self._queries, self._service, query.query)
-            return QueryReply(query.number, found.reply(state, query.request))
+            return QueryReply(
+                query.number, found.reply(state, query.request, is_typed=query.is_typed)
+            )
         except DefiniteError as error:
             return QueryReply(query.number, code=error.code, message=error.message)
 

@@ -1,11 +1,13 @@
 """The client for driver programs: submits transactions to a deployment and waits for outcomes."""
 
+import asyncio
 import atexit
 import operator
 import os
 import time
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -13,6 +15,8 @@ from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.query import query_named_by
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
 from raytx.orchestrator.client.locate import (
@@ -39,13 +43,21 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     config_error,
     invalid_input,
+    unreachable_error,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.transaction_log.names import unknown_name
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
+from raytx.orchestrator.transaction_log.queries import (
+    TransactionQuery,
+    TransactionSummary,
+    check_query,
+)
+from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.ids import is_id
@@ -69,7 +81,14 @@ _KEY_BYTES = 16
 InputT = TypeVar("InputT", bound=BaseModel)
 BodyT = TypeVar("BodyT", bound=BaseModel)
 ValueT = TypeVar("ValueT")
-QuerySpec = tuple[str, str] | tuple[str, str, BaseModel | dict[str, Any] | None]
+AnswerT = TypeVar("AnswerT", bound=BaseModel)
+QueryData = BaseModel | dict[str, Any] | None
+QuerySpec = (
+    tuple[str, str]
+    | tuple[str, str, QueryData]
+    | tuple[Callable[..., Any], QueryData]
+    | Callable[..., Any]
+)
 
 
 class _PlainSaga(Protocol):
@@ -280,11 +299,63 @@ class Client:
             timeout_s,
         )
 
+    def transactions(
+        self, query: TransactionQuery | None = None
+    ) -> AnswerHandle[list[TransactionSummary]]:
+        """List the transactions that match a query, newest first, including sleeping flows.
+
+        The list includes every matching transaction that was accepted before this call. To get the
+        next page, repeat the query with `after` set to the id of the page's last transaction.
+
+        Args:
+            query: the filters and the page size. By default, the 50 newest transactions are listed.
+
+        Returns:
+            A handle for the list. Await the handle, or call its `answer()`. The handle may raise
+            DefiniteError with E_INVALID_INPUT for an unknown saga or service, or IndefiniteError
+            with E_UNREACHABLE if the log cannot be read.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field.
+        """
+        checked = check_query(TransactionQuery() if query is None else query)
+        return self._connection.follower.start(partial(asyncio.to_thread, self._find, checked))
+
+    @overload
+    def query(
+        self,
+        handler: Callable[[Any, InputT], AnswerT | Refused],
+        request: InputT | dict[str, Any] | None = None,
+        /,
+        *,
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle[AnswerT]: ...
+
+    @overload
+    def query(
+        self,
+        handler: Callable[[Any, InputT], AnswerT | Refused],
+        /,
+        *,
+        request: InputT | dict[str, Any],
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle[AnswerT]: ...
+
+    @overload
     def query(
         self,
         service: str,
         name: str,
-        request: BaseModel | dict[str, Any] | None = None,
+        request: QueryData = None,
+        *,
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle: ...
+
+    def query(
+        self,
+        service: Any,
+        name: Any = None,
+        request: Any = None,
         *,
         timeout_s: float = QUERY_S_DEFAULT,
     ) -> QueryHandle:
@@ -293,9 +364,12 @@ class Client:
         The call returns at once; concurrent queries are sent in batches. While the service
         restarts, the query is retried.
 
+        `query(orders.query_mine, request)` takes the handler of a service instance, and answers
+        with the handler's model. `query("orders", "mine", request)` answers with plain data.
+
         Args:
-            service: the name of the service.
-            name: the name of the query, without `query_`.
+            service: the handler, or the name of the service.
+            name: the name of the query, without `query_`. Omit it after a handler.
             request: a model or plain data that fits the query's request model. By default the
                 request is empty.
             timeout_s: how long to try, up to 24 h.
@@ -313,7 +387,7 @@ class Client:
         """
         query = self._checked_query(service, name, request)
         _check_timeout(timeout_s)
-        return self._connection.queries.ask(*query, timeout_s)
+        return self._connection.queries.ask(query, timeout_s)
 
     def snapshot(
         self, queries: Mapping[str, QuerySpec], *, timeout_s: float = QUERY_S_DEFAULT
@@ -325,8 +399,8 @@ class Client:
         out. The effects of after-commit steps may be missing.
 
         Args:
-            queries: maps labels of your choice to `(service, query)` or `(service, query,
-                request)`.
+            queries: maps labels of your choice to `(handler, request)` or `(service, query,
+                request)`, as in `query`. The request may be left out.
             timeout_s: how long to try, up to 24 h.
 
         Returns:
@@ -407,22 +481,38 @@ class Client:
         make = partial(kind, key=key, transaction=transaction)
         return self._connection.request(key, make, self.cancel_handle, value_type=value_type)
 
-    def _checked_query(self, service: str, name: str, request: Any = None) -> SnapshotQuery:
-        services = self.deployment.record.services
+    def _find(self, query: TransactionQuery) -> list[TransactionSummary]:
+        try:
+            with closing(LogReader(self.deployment.place.read_log())) as log:
+                return log.find(correct_names(query, log, lambda: names_of(self.deployment.app)))
+        except StoreError as error:
+            raise unreachable_error(f"the transaction log cannot be read: {error}") from error
+
+    def _checked_query(self, service: Any, name: Any = None, request: Any = None) -> SnapshotQuery:
+        services, model = self.deployment.record.services, None
+        if callable(service):
+            if isinstance(name, str) or (name is not None and request is not None):
+                raise invalid_input("name: a handler is followed only by its request")
+            request = request if name is None else name
+            service, name, model = query_named_by(service)
         if service not in services:
             raise unknown_name("service", str(service), services)
         if not isinstance(name, str) or not is_encodable(name):
             raise invalid_input(f"name: {name!r} is not the name of a query")
-        return SnapshotQuery(service, name, _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX))
+        payload = _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX)
+        return SnapshotQuery(service, name, payload, model)
 
     def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
-        is_query = isinstance(query, tuple | list) and len(query) in (2, 3)
+        parts: Any = (query,) if callable(query) else query
+        is_query = isinstance(parts, tuple | list) and len(parts) in (
+            (1, 2) if parts and callable(parts[0]) else (2, 3)
+        )
         if not isinstance(label, str) or not is_query:
             raise invalid_input(
                 f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a label that maps to "
-                "(service, query) or (service, query, request)"
+                "(service, query) or (service, query, request), or to (handler, request)"
             )
-        return self._checked_query(*query)
+        return self._checked_query(*parts)
 
     def _deployed(self, saga: Any) -> _Used:
         """Find a saga in the app. The result is cached until different code is deployed."""

@@ -68,11 +68,13 @@ class Outcome(Generic[ValueT]):
         step: the name of that step.
         attempts: how often that step was tried.
         results_missing: whether the result of a committed step is unavailable, because the step is
-            parked, its service was removed, or the retention period is over.
+            parked, its service was removed, the retention period is over, or `raytx forget` has
+            erased the result.
         applied: whether every service has applied the decision, so that later queries, transactions
             and SQL statements see its effects. The value is false if applying the decision took
             longer than the setting `apply_wait_ms`, but the decision is still final.
             `Handle.applied` waits until the decision is applied.
+        forgotten: whether `raytx forget` has erased the results and the value of a commit.
     """
 
     transaction: str
@@ -89,6 +91,7 @@ class Outcome(Generic[ValueT]):
     # The flow's encoded return value, and the type annotation used to decode it.
     encoded_value: bytes = field(default=b"", repr=False)
     value_type: Any = field(default=Any, repr=False, compare=False)
+    forgotten: bool = field(default=False, repr=False, compare=False)
 
     def __repr__(self) -> str:
         """Show the results and every field that has a value. Secrets are redacted."""
@@ -134,13 +137,17 @@ class Outcome(Generic[ValueT]):
         After a lookup, or a submit by name, the value is plain data.
 
         Raises:
-            MissingResultsError: the transaction was aborted, or another version of the flow
-                returned a value that does not fit the annotation.
+            MissingResultsError: the transaction was aborted or erased, or another version of the
+                flow returned a value that does not fit the annotation.
         """
         if not self.committed:
             raise MissingResultsError(
                 f"transaction {self.transaction} has no value, since it did not commit "
                 f"({self.code}): check `outcome.committed` first"
+            )
+        if self.forgotten:
+            raise MissingResultsError(
+                f"transaction {self.transaction} has committed, but its value has been erased"
             )
         try:
             value: ValueT = _read_value(self.value_type, self.encoded_value)
@@ -564,6 +571,7 @@ def from_message(
         message.applied or message.status is OutcomeStatus.ACTED,
         message.value,
         value_type,
+        message.is_forgotten,
     )
     return outcome, None
 

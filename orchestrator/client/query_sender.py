@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
+from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Refused
 from raytx.orchestrator.client.follow import RETRY_S_MAX, RETRY_S_MIN, backoff
@@ -53,6 +54,11 @@ class SnapshotQuery(NamedTuple):
     name: str
     # The request, encoded as msgpack.
     request: bytes
+    # The model of the answer, or None if the caller wants plain data.
+    model: type[BaseModel] | None = None
+
+    def numbered(self, number: int) -> QueryRequest:
+        return QueryRequest(number, self.name, self.request, self.model is not None)
 
 
 class _Waiting(NamedTuple):
@@ -86,17 +92,18 @@ class QuerySender:
         # For each service, the reason why the last call to that service got no answer.
         self._problems: dict[str, str] = {}
 
-    def ask(self, service: str, query: str, request: bytes, timeout_s: float) -> QueryHandle:
+    def ask(self, query: SnapshotQuery, timeout_s: float) -> QueryHandle:
         """Send an encoded query. The returned handle raises E_UNREACHABLE after `timeout_s`."""
-        handle, number = QueryHandle(), next(self._numbers)
+        handle: QueryHandle = QueryHandle(query.model)
+        number = next(self._numbers)
         with self._lock:
             if self._failure:
                 raise unreachable_error(self._failure)
             if is_full := len(self._waiting) >= WAITING_MAX:
                 wake = False
             else:
-                self._waiting[number] = _Waiting(handle, service, timeout_s)
-                self._queue.append(QueryRequest(number, query, request))
+                self._waiting[number] = _Waiting(handle, query.service, timeout_s)
+                self._queue.append(query.numbered(number))
                 wake, self._woken = not self._woken, True
         if is_full:
             text = f"this client already has {WAITING_MAX} unanswered queries"
@@ -201,8 +208,8 @@ class SnapshotReader:
     async def _attempt(self, queries: Mapping[str, SnapshotQuery], attempt: _Attempt) -> Snapshot:
         position = _POSITIONS.decode(await self._position_port.call(b""))
         by_service: dict[str, list[QueryRequest]] = {}
-        for number, (service, name, request) in enumerate(queries.values()):
-            by_service.setdefault(service, []).append(QueryRequest(number, name, request))
+        for number, query in enumerate(queries.values()):
+            by_service.setdefault(query.service, []).append(query.numbered(number))
         attempt.silent.update(by_service)
         calls = [
             asyncio.ensure_future(self._ask(service, requests, position, attempt))
@@ -219,7 +226,8 @@ class SnapshotReader:
             labels[number]: _in_snapshot(labels[number], reply)
             for number, reply in sorted(attempt.replies.items())
         }
-        return snapshot_of(position.sequence, answers)
+        models = {label: query.model for label, query in queries.items()}
+        return snapshot_of(position.sequence, answers, models)
 
     async def _ask(
         self, service: str, requests: list[QueryRequest], position: Position, attempt: _Attempt

@@ -197,16 +197,18 @@ class Connections:
 class Signer:
     """Signs messages as Standard Webhooks specifies (https://www.standardwebhooks.com).
 
-    The secret must be `whsec_` followed by at least 24 random bytes in base64. Any other value
-    raises E_CONFIG.
+    A secret must be `whsec_` followed by at least 24 random bytes in base64. Any other value
+    raises E_CONFIG. If several secrets are separated by white space, a message gets one signature
+    for each, so that the receiver can switch secrets at any time.
     """
 
     def __init__(self, secret: str) -> None:
+        texts = [one.removeprefix(SECRET_PREFIX) for one in secret.split()]
         try:
-            self._key = base64.b64decode(secret.strip().removeprefix(SECRET_PREFIX), validate=True)
+            self._keys = [base64.b64decode(one, validate=True) for one in texts]
         except (binascii.Error, ValueError):
-            self._key = b""
-        if len(self._key) < SECRET_BYTES_MIN:
+            self._keys = []
+        if min(map(len, self._keys), default=0) < SECRET_BYTES_MIN:
             raise config_error(
                 f"the secret that signs messages must be {SECRET_PREFIX} followed by at least "
                 f"{SECRET_BYTES_MIN} random bytes in base64: make one with "
@@ -215,11 +217,13 @@ class Signer:
 
     def headers(self, identity: str, at_s: int, body: bytes) -> dict[str, str]:
         signed = b".".join((identity.encode(), str(at_s).encode(), body))
-        signature = base64.b64encode(hmac.digest(self._key, signed, hashlib.sha256)).decode()
+        digests = (hmac.digest(key, signed, hashlib.sha256) for key in self._keys)
         return {
             "webhook-id": identity,
             "webhook-timestamp": str(at_s),
-            "webhook-signature": f"v1,{signature}",
+            "webhook-signature": " ".join(
+                f"v1,{base64.b64encode(one).decode()}" for one in digests
+            ),
         }
 
 

@@ -247,6 +247,7 @@ class ActKind(IntEnum):
     RESOLVE = 2
     PAUSE = 3
     RESUME = 4
+    FORGET = 5
 
 
 class ActRequest(Wire, frozen=True):
@@ -287,6 +288,8 @@ class QueryRequest(Wire, frozen=True):
     query: str
     # The query's request as msgpack.
     request: bytes
+    # Whether the client builds the answer's model, and so needs an encoding that keeps all types.
+    is_typed: bool = False
 
 
 class QueryBatch(Wire, frozen=True):
@@ -398,6 +401,8 @@ class OutcomeMessage(Wire, frozen=True):
     value: bytes = b""
     # With WAITING, the wait in which the flow is sleeping.
     wait: FlowWait | None = None
+    # With COMMITTED, whether an operator has erased the results and the value.
+    is_forgotten: bool = False
 
 
 class OutcomeBatch(Wire, frozen=True):

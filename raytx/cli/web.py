@@ -55,9 +55,10 @@ Port = Annotated[
 TokenFile = Annotated[
     Path | None,
     option(
-        "FILE", f"File with the bearer token that requests need; defaults to ${TOKEN_VARIABLE}."
+        "FILE", f"File with a bearer token that has every right; defaults to ${TOKEN_VARIABLE}."
     ),
 ]
+TokensFile = Annotated[Path | None, option("FILE", "TOML file of tokens with limited rights.")]
 AllowedHosts = Annotated[
     list[str] | None, option("NAME", "Host name to accept without a token; repeatable.")
 ]
@@ -77,8 +78,12 @@ Webhooks = Annotated[
     option("[SAGA=]URL", "Send the outcomes of a saga, or of all others, to this URL; repeatable."),
 ]
 SecretFile = Annotated[
-    Path | None,
-    option("FILE", f"File with the webhook secret (whsec_...); defaults to ${SECRET_VARIABLE}."),
+    list[str] | None,
+    option(
+        "[SAGA=]FILE",
+        "File with the webhook secrets (whsec_...) of a saga, or of all others; repeatable. "
+        f"Defaults to ${SECRET_VARIABLE}.",
+    ),
 ]
 Address = Annotated[
     str | None,
@@ -213,6 +218,7 @@ def serve(
     host: Host = "127.0.0.1",
     port: Port = API_PORT_DEFAULT,
     token_file: TokenFile = None,
+    tokens: TokensFile = None,
     allow_host: AllowedHosts = None,
     allow_origin: AllowedOrigins = None,
     path_prefix: PathPrefix = "",
@@ -232,14 +238,15 @@ def serve(
     """
     check_packages("serve", API_PACKAGES)
     check_certificate(certificate, private_key)
-    token = _token(token_file, host)
-    urls = _webhooks(webhook or [])
-    secret = _secret("--webhook-secret-file", webhook_secret_file, SECRET_VARIABLE) or ""
+    token = _token(token_file, host, is_optional=tokens is not None)
+    urls = _by_saga("--webhook", "URLs", webhook or [])
+    secret = _webhook_secret(webhook_secret_file or [])
     # Import these lazily, because the extra's packages and Ray's client take a second to load.
     from raytx.orchestrator.client.client import connect  # noqa: PLC0415
     from raytx.serve.app import create_app  # noqa: PLC0415
+    from raytx.serve.tokens import read_tokens  # noqa: PLC0415
 
-    place = place_at(data)
+    place, limited = place_at(data), None if tokens is None else read_tokens(tokens)
     with (
         listen(host, port) as listener,
         connect(place.path, app=app_path(place, app, str(context.obj)), address=address) as client,
@@ -252,6 +259,7 @@ def serve(
             webhook_secret=secret,
             allowed_origins=allow_origin or [],
             path_prefix=path_prefix,
+            tokens=limited,
         )
         _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
 
@@ -274,13 +282,13 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
     )
 
 
-def _token(file: Path | None, host: str) -> str | None:
-    """Return the token that requests need. The token is optional only on a loopback address."""
+def _token(file: Path | None, host: str, *, is_optional: bool) -> str | None:
+    """Return the token that has every right. It is always optional on a loopback address."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
-    if token is None and not is_loopback(host):
+    if token is None and not is_optional and not is_loopback(host):
         raise config_error(
             f"--host {host}: other machines can reach this address, so requests need a token; "
-            f"give --token-file, or set {TOKEN_VARIABLE}"
+            f"give --tokens or --token-file, or set {TOKEN_VARIABLE}"
         )
     return token
 
@@ -297,20 +305,31 @@ def _secret(option: str, file: Path | None, variable: str) -> str | None:
     return text
 
 
-def _webhooks(given: list[str]) -> dict[str, str]:
-    """Return the webhook URLs by saga name, where "*" stands for all other sagas."""
-    urls: dict[str, str] = {}
+def _webhook_secret(given: list[str]) -> str | dict[str, str]:
+    """Return the secret of all webhooks, or the secrets by saga if any saga has its own."""
+    option = "--webhook-secret-file"
+    files: dict[str, Path | None] = {"*": None}
+    files |= {saga: Path(file) for saga, file in _by_saga(option, "files", given).items()}
+    secrets = {saga: _secret(option, file, SECRET_VARIABLE) or "" for saga, file in files.items()}
+    return (
+        secrets["*"] if len(secrets) == 1 else {saga: one for saga, one in secrets.items() if one}
+    )
+
+
+def _by_saga(option: str, kind: str, given: list[str]) -> dict[str, str]:
+    """Return the values of a [SAGA=]VALUE option by saga name; "*" stands for all other sagas."""
+    values: dict[str, str] = {}
     for text in given:
-        saga, equals, url = text.partition("=")
-        # The equals sign may belong to the URL instead of following a saga name.
+        saga, equals, value = text.partition("=")
+        # The equals sign may belong to the value instead of following a saga name.
         if not equals or not saga.isidentifier():
-            saga, url = "*", text
-        if saga in urls:
+            saga, value = "*", text
+        if saga in values:
             raise config_error(
-                f"--webhook: there are two URLs for {'all sagas' if saga == '*' else saga}"
+                f"{option}: there are two {kind} for {'all sagas' if saga == '*' else saga}"
             )
-        urls[saga] = url
-    return urls
+        values[saga] = value
+    return values
 
 
 def check_packages(command: str, names: Iterable[str]) -> None:

@@ -2,5 +2,6 @@
 
 from raytx.serve.app import create_app, ray_serve_app
 from raytx.serve.documents import error_response
+from raytx.serve.tokens import Token
 
-__all__ = ["create_app", "error_response", "ray_serve_app"]
+__all__ = ["Token", "create_app", "error_response", "ray_serve_app"]

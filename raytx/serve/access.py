@@ -1,4 +1,4 @@
-"""Access to the HTTP API: the bearer token, allowed hosts and origins, and the path prefix."""
+"""Access to the HTTP API: bearer tokens, allowed hosts and origins, and the path prefix."""
 
 import hmac
 import re
@@ -14,12 +14,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.serve.documents import RequestError
+from raytx.serve.tokens import TOKEN_CHARS_MIN, Caller, Token
 from raytx.web.hosts import WRONG_HOST, is_own_host
 
-TOKEN_CHARS_MIN: Final = 32
 ANY_HOST: Final = "*"
 HOSTS_KEPT: Final = 64
 _ORIGIN: Final = re.compile(r"(([a-z][a-z0-9+.-]*)://[a-z0-9._:\[\]-]+)/?")
+_UNLIMITED: Final = Caller()
 _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 
@@ -30,15 +31,20 @@ class HttpAccess:
     """
 
     def __init__(
-        self, token: str | None, allowed_hosts: Iterable[str], allowed_origins: Iterable[str] = ()
+        self,
+        token: str | None,
+        allowed_hosts: Iterable[str],
+        allowed_origins: Iterable[str] = (),
+        tokens: Iterable[Token] | None = None,
     ) -> None:
         if token is not None and len(token) < TOKEN_CHARS_MIN:
             raise config_error(
                 f"the token of the HTTP API must have at least {TOKEN_CHARS_MIN} characters: "
                 "generate one with `openssl rand -hex 32`"
             )
-        self._token = None if token is None else token.encode()
-        self._origins = [_checked_origin(one, has_token=bool(token)) for one in allowed_origins]
+        self._callers = _callers_by_secret(token, tokens)
+        has_token = bool(self._callers)
+        self._origins = [_checked_origin(one, has_token=has_token) for one in allowed_origins]
         names = frozenset(name.lower() for name in allowed_hosts)
         self._any_host = ANY_HOST in names
         # Cache the result, because most requests name the same host.
@@ -56,14 +62,17 @@ class HttpAccess:
         )
         return [cors] if self._origins else []
 
-    def check(self, request: Request) -> None:
-        if self._token is None:
+    def check(self, request: Request) -> Caller:
+        if not self._callers:
             self._check_origin(request)
-            return
+            return _UNLIMITED
         kind, _, given = request.headers.get("authorization", "").partition(" ")
-        if kind.lower() != "bearer" or not hmac.compare_digest(given.strip().encode(), self._token):
-            problem = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
-            raise _denied(HTTPStatus.UNAUTHORIZED, "Authorization", problem)
+        sent = given.strip().encode() if kind.lower() == "bearer" else b""
+        for secret, caller in self._callers.items():
+            if hmac.compare_digest(sent, secret):
+                return caller
+        problem = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
+        raise _denied(HTTPStatus.UNAUTHORIZED, "Authorization", problem)
 
     def _check_origin(self, request: Request) -> None:
         """Refuse requests that a web site sends through a browser on this machine."""
@@ -83,6 +92,18 @@ class HttpAccess:
                 "another web site sent this request: allow its origin, or give the server a token"
             )
             raise _denied(HTTPStatus.FORBIDDEN, "Origin", problem)
+
+
+def _callers_by_secret(token: str | None, tokens: Iterable[Token] | None) -> dict[bytes, Caller]:
+    callers = {} if token is None else {token.encode(): _UNLIMITED}
+    for one in tokens or ():
+        for secret in one.secret:
+            if callers.setdefault(secret.encode(), Caller(one)).token is not one:
+                raise config_error(f"token {one.name!r}: another token has the same secret")
+    # An empty list must not open the API to callers without a token.
+    if tokens is not None and not callers:
+        raise config_error("tokens: the list is empty: give at least one Token, or omit the list")
+    return callers
 
 
 def _denied(status: int, header: str, problem: str) -> RequestError:

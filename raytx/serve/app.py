@@ -10,6 +10,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
 from pydantic import ValidationError
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -54,14 +55,16 @@ from raytx.serve.documents import (
     Transaction,
     answer_to,
     as_document,
+    as_page,
     encode,
     misfit,
     problem,
 )
 from raytx.serve.openapi import ApiPages
+from raytx.serve.tokens import Caller, Right, Token, check_rights
 from raytx.serve.webhooks import Webhooks
 
-Endpoint = Callable[[Request], Awaitable[Response]]
+Endpoint = Callable[[Request, Caller], Awaitable[Response]]
 Find = Callable[[LogReader], StoredTransaction | None]
 
 # How often the log is read for a transaction that has no outcome yet.
@@ -74,7 +77,7 @@ ANSWER_S_MAX: Final = 10.0
 # Ray Serve's default of 5 is too low, because requests spend most of their time waiting for
 # outcomes. Five slow transactions would block a replica.
 ONGOING_REQUESTS_MAX = 1_000
-# The sender that is recorded for events that arrive through this API.
+# The sender that is recorded for events that arrive without a named token.
 SENDER: Final = "HTTP API"
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
@@ -85,15 +88,16 @@ def create_app(
     token: str | None = None,
     allowed_hosts: Iterable[str] = (),
     webhooks: Mapping[str, str] | None = None,
-    webhook_secret: str = "",
+    webhook_secret: str | Mapping[str, str] = "",
     allowed_origins: Iterable[str] = (),
     path_prefix: str = "",
+    tokens: Iterable[Token] | None = None,
 ) -> Starlette:
     """Create a deployment's HTTP API as an ASGI application that you can run or mount.
 
     Args:
         client: a client of the deployment. The caller is responsible for closing the client.
-        token: the bearer token that every request must have, at least 32 characters long. Without a
+        token: a bearer token with every right, at least 32 characters long. Without any
             token, the API answers only requests addressed to a loopback address or to one of
             `allowed_hosts`. This host check keeps out web sites, but you need a token if other
             machines can reach the server.
@@ -101,16 +105,20 @@ def create_app(
         webhooks: the URL that receives the outcomes of each saga, by saga name; "*" stands for all
             other sagas. Webhooks are sent during the application's lifespan.
         webhook_secret: the key that signs the webhooks. It consists of `whsec_` followed by at
-            least 24 random bytes in base64.
+            least 24 random bytes in base64. Separate two keys by a space while you rotate them. A
+            mapping gives the keys by saga name, like `webhooks`.
         allowed_origins: web sites whose pages may call the API (CORS), such as
             "https://shop.example"; "*" allows any site and requires a token.
         path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
             either strip the prefix or keep it.
+        tokens: tokens with limited rights, instead of `token` or in addition to it.
 
     Raises:
-        DefiniteError: E_CONFIG if the token, a URL, the secret, an origin or the prefix is invalid.
+        DefiniteError: E_CONFIG if a token, a URL, the secret, an origin or the prefix is invalid.
     """
-    access = HttpAccess(token, allowed_hosts, allowed_origins)
+    tokens = None if tokens is None else list(tokens)
+    check_rights(tokens or (), client.deployment.app)
+    access = HttpAccess(token, allowed_hosts, allowed_origins, tokens)
     sender = Webhooks(client, webhooks, webhook_secret) if webhooks else None
     return HttpApi(client, access, sender, path_prefix).app
 
@@ -122,9 +130,10 @@ def ray_serve_app(
     token: str | None = None,
     allowed_hosts: Iterable[str] = (),
     webhooks: Mapping[str, str] | None = None,
-    webhook_secret: str = "",
+    webhook_secret: str | Mapping[str, str] = "",
     allowed_origins: Iterable[str] = (),
     deployment: Mapping[str, Any] | None = None,
+    tokens: Iterable[Token] | None = None,
 ) -> Any:
     """Wrap the HTTP API as a Ray Serve application, for `serve.run` or `serve run`.
 
@@ -151,6 +160,7 @@ def ray_serve_app(
     # directory for that URL does not exist.
     location = str(data if is_url(data) else named_directory(data))
     hosts, origins = list(allowed_hosts), list(allowed_origins)
+    limited = None if tokens is None else list(tokens)
 
     def build() -> ASGIApp:
         return create_app(
@@ -160,6 +170,7 @@ def ray_serve_app(
             webhooks=webhooks,
             webhook_secret=webhook_secret,
             allowed_origins=origins,
+            tokens=limited,
         )
 
     class Raytx:
@@ -193,6 +204,7 @@ class HttpApi:
             routes=[
                 self._route("POST", "/v1/sagas/{saga}/transactions", self._submit),
                 self._route("GET", "/v1/transactions", self._look_up),
+                self._route("GET", "/v1/transactions/search", self._search),
                 self._route("POST", "/v1/transactions/events/{event}", self._signal),
                 self._route("POST", "/v1/transactions/{transaction}/events/{event}", self._signal),
                 self._route("POST", "/v1/services/{service}/queries/{query}", self._query),
@@ -227,8 +239,7 @@ class HttpApi:
     def _route(self, method: str, path: str, endpoint: Endpoint) -> Route:
         async def answer(request: Request) -> Response:
             try:
-                self._access.check(request)
-                return await endpoint(request)
+                return await endpoint(request, self._access.check(request))
             except RaytxError as error:
                 return answer_to(error)
             except ClientDisconnect:
@@ -246,7 +257,8 @@ class HttpApi:
 
         return Route(path, answer, methods=[method])
 
-    async def _submit(self, request: Request) -> Response:
+    async def _submit(self, request: Request, caller: Caller) -> Response:
+        caller.require("submit", request.path_params["saga"])
         name, key = request.path_params["saga"], requests.key_of(request)
         wait_s, deadline_ms = (
             requests.wait_of(request, requests.WAIT_S),
@@ -276,7 +288,8 @@ class HttpApi:
             found = await submit(short)
         return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
-    async def _look_up(self, request: Request) -> Response:
+    async def _look_up(self, request: Request, caller: Caller) -> Response:
+        await self._require_for_transaction(request, caller, "look_up")
         identity, wait_s = requests.identity_of(request), requests.wait_of(request, 0)
         wait = _Wait(
             wait_s, partial(_find, identity), until_applied=requests.wants_applied(request)
@@ -284,14 +297,23 @@ class HttpApi:
         found = await self._outcome(self._client.lookup(**identity), wait)
         return _answer(request, found, HTTPStatus.OK)
 
-    async def _cancel(self, request: Request) -> Response:
+    async def _search(self, request: Request, caller: Caller) -> Response:
+        caller.require_any("search")
+        query = requests.search_of(request)
+        caller.require("search", query.saga or "", "" if query.saga else "all sagas: give ?saga=")
+        found = await self._client.transactions(replace(query, limit=query.limit + 1))
+        return _data_response(as_page(found, query.limit))
+
+    async def _cancel(self, request: Request, caller: Caller) -> Response:
+        await self._require_for_transaction(request, caller, "cancel")
         identity, wait_s = requests.identity_of(request), requests.wait_of(request, requests.WAIT_S)
         handle = self._client.cancel(**identity)
         # The client keeps sending the cancel after this request has returned OPEN.
         found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
         return _answer(request, found, HTTPStatus.OK)
 
-    async def _signal(self, request: Request) -> Response:
+    async def _signal(self, request: Request, caller: Caller) -> Response:
+        caller.require("events", request.path_params["event"])
         event, identity = (
             request.path_params["event"],
             requests.identity_of(request, requests.EVENT_PARAMETERS),
@@ -310,7 +332,7 @@ class HttpApi:
                 **identity,
                 item=item,
                 wait_ms=wait_ms,
-                sender=SENDER,
+                sender=caller.token.name if caller.token else SENDER,
                 timeout_s=ANSWER_S_MAX,
             )
         except DefiniteError as error:
@@ -325,8 +347,9 @@ class HttpApi:
         accepted = AcceptedEvent(transaction=transaction, event=event, item=item)
         return _answer(request, accepted, HTTPStatus.ACCEPTED)
 
-    async def _query(self, request: Request) -> Response:
+    async def _query(self, request: Request, caller: Caller) -> Response:
         service, name = request.path_params["service"], request.path_params["query"]
+        caller.require("queries", f"{service}.{name}")
         app, document = self._client.deployment.app, await requests.document_of(request)
         try:
             data = json_forms.exact_request(app, service, name, document)
@@ -340,11 +363,14 @@ class HttpApi:
             raise misfit(error) from None
         return _data_response(json_forms.json_answer(app, service, name, handle))
 
-    async def _snapshot(self, request: Request) -> Response:
+    async def _snapshot(self, request: Request, caller: Caller) -> Response:
+        caller.require_any("queries")
         app, given = (
             self._client.deployment.app,
             requests.queries_of(await requests.document_of(request)),
         )
+        for service, name, _ in given.values():
+            caller.require("queries", f"{service}.{name}")
         try:
             queries = json_forms.exact_requests(app, given)
             found = await self._client.snapshot(queries, timeout_s=ANSWER_S_MAX)
@@ -354,6 +380,24 @@ class HttpApi:
             status = HTTPStatus.UNPROCESSABLE_ENTITY
             raise RequestError(status, error.message, "queries", error.code) from None
         return _data_response(json_forms.json_snapshot(app, queries, found))
+
+    async def _require_for_transaction(
+        self, request: Request, caller: Caller, right: Right
+    ) -> None:
+        """Refuse a caller who lacks a right for the saga of the request's transaction."""
+        if caller.has_all(right):
+            return
+        caller.require_any(right)
+        stored = await self._read_log(partial(_find, requests.identity_of(request)))
+        if stored is None:
+            # Do not ask a shard, because a transaction of any saga may take the key meanwhile.
+            problem = "no transaction has this id or key"
+            if right == "cancel":
+                problem += ", and only a token that may cancel all sagas can cancel an unused key"
+            raise DefiniteError(ErrorCode.UNKNOWN, problem)
+        # A key that was cancelled before it was submitted has no saga and no content.
+        if stored.begun.saga:
+            caller.require(right, stored.begun.saga, "a transaction of this saga")
 
     async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
         """Wait for the outcome. If the wait times out, return OPEN once the transaction is durable.

@@ -22,6 +22,8 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from raytx.orchestrator.values.value_types import Secret
 from raytx.orchestrator.wire.records import StoredTransaction
@@ -114,6 +116,28 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
 
 
+class Listed(msgspec.Struct, frozen=True, kw_only=True):
+    """A transaction in a list. Look it up to get its results."""
+
+    transaction: Annotated[str, Meta(description="The id.")]
+    status: Literal["COMMITTED", "ABORTED", "OPEN"]
+    key: Annotated[str, Meta(description="The idempotency key.")]
+    saga: str
+    began: Annotated[str, Meta(description="When it began (ISO 8601, UTC).")]
+    code: Annotated[str, Meta(description="After an abort: the reason as a code.")]
+    labels: dict[str, str]
+    waiting: Annotated[Wait | None, Meta(description="Set while a flow sleeps.")]
+
+
+class Page(msgspec.Struct, frozen=True, kw_only=True):
+    """One page of a search for transactions, newest first."""
+
+    transactions: list[Listed]
+    next: Annotated[
+        str | None, Meta(description="The value of `after` for the next page; null on the last.")
+    ]
+
+
 class AcceptedEvent(msgspec.Struct, frozen=True, kw_only=True):
     """An event that has been stored durably. The transaction's outcome shows its effect."""
 
@@ -145,6 +169,32 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     retry_after_ms: Annotated[
         int, Meta(description="When to try again; the header Retry-After has it in seconds.")
     ] = 0
+
+
+def as_page(found: list[TransactionSummary], limit: int) -> Page:
+    """Make a page of the first `limit` transactions; a further one means that more pages follow."""
+    return Page(
+        transactions=[_listed(one) for one in found[:limit]],
+        next=found[limit - 1].transaction if len(found) > limit else None,
+    )
+
+
+def _listed(one: TransactionSummary) -> Listed:
+    wait = None if one.decided_ms else one.wait
+    return Listed(
+        transaction=one.transaction,
+        status="OPEN" if not one.decided_ms else "ABORTED" if one.code else "COMMITTED",
+        key=one.key,
+        saga=one.saga,
+        began=iso(one.began_ms),
+        code=one.code,
+        labels=one.labels,
+        waiting=None
+        if wait is None
+        else Wait(
+            event=wait.event, item=wait.item, since=iso(wait.since_ms), until=iso(wait.until_ms)
+        ),
+    )
 
 
 def as_document(

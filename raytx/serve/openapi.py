@@ -24,11 +24,12 @@ from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.transaction_log.queries import STATES
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER
-from raytx.serve.requests import WAIT_S, WAIT_S_MAX
+from raytx.serve.requests import SEARCH_LIMIT, SEARCH_LIMIT_MAX, WAIT_S, WAIT_S_MAX
 from raytx.web.pages import HEADERS, templates_of
 
 Json = dict[str, Any]
@@ -53,6 +54,7 @@ _SUBMIT_STATUSES: Final = {
     "429": "Overloaded: retry after Retry-After seconds.",
     "503": "Unavailable: retry after Retry-After seconds.",
 }
+_ANY_ROUTE: Final = {"403": "The token lacks the right.", "default": "Any other refusal."}
 _LOOKUP_STATUSES: Final = {"200": "The transaction.", "404": "No transaction has this id or key."}
 _SIGNAL_STATUSES: Final = {
     "202": "The event is durable.",
@@ -104,7 +106,13 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
         ],
         [query.answer for query in queries.values()],
     )
-    kinds = (documents.Transaction, documents.Event, documents.AcceptedEvent, documents.Problem)
+    kinds = (
+        documents.Transaction,
+        documents.Event,
+        documents.AcceptedEvent,
+        documents.Page,
+        documents.Problem,
+    )
     _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
     paths = {
@@ -161,7 +169,23 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
             schema = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
             signal = _signal(f"Send the event {name} to a flow {how}", parameters, schema)
             paths[f"{path}/events/{name}"] = {"post": signal}
-    return paths
+    return paths | {"/v1/transactions/search": {"get": _search()}}
+
+
+def _search() -> Json:
+    about = "NAME=VALUE, percent-encoded. A transaction must have all the given labels."
+    return {
+        "summary": "List transactions, newest first",
+        "description": "The list includes sleeping flows.",
+        "parameters": [
+            _parameter("label", "query", about, type="array", items={"type": "string"}),
+            _parameter("saga", "query", "The name of a saga."),
+            _parameter("state", "query", "The state.", enum=[*STATES, "open"]),
+            _parameter("after", "query", "The `next` of the previous page."),
+            _integer("limit", f"The page size; {SEARCH_LIMIT} by default.", 1, SEARCH_LIMIT_MAX),
+        ],
+        "responses": _responses("Page", {"200": "One page."}),
+    }
 
 
 def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
@@ -301,7 +325,7 @@ def _responses(document: str, statuses: Mapping[str, str]) -> Json:
     failure = {"application/problem+json": {"schema": _reference("Problem")}}
     return {
         status: {"description": text, "content": success if status.startswith("2") else failure}
-        for status, text in {**statuses, "default": "Any other refusal."}.items()
+        for status, text in {**statuses, **_ANY_ROUTE}.items()
     }
 
 

@@ -15,8 +15,10 @@ from starlette.requests import Request
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.codec import field_name
 from raytx.orchestrator.values.json_documents import compression_of, read_document
+from raytx.orchestrator.values.labels import parse_labels
 from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 
 # The limit is twice that of an input, because JSON takes more space than the stored encoding.
@@ -33,6 +35,9 @@ _RESPOND_ASYNC: Final = re.compile(r"(?:^|[\s,;])respond-async\b", re.IGNORECASE
 _BARE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _CANCEL_PARAMETERS: Final = ("key", "wait")
 EVENT_PARAMETERS: Final = ("key", "item", "wait")
+SEARCH_LIMIT: Final = 50
+SEARCH_LIMIT_MAX: Final = 1_000
+_SEARCH_TEXTS: Final = ("saga", "state", "after")
 _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
@@ -115,17 +120,40 @@ def item_of(request: Request) -> str:
     """
     if unknown := request.query_params.keys() - set(EVENT_PARAMETERS):
         raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
-    given = [value for name, _, value in _parameters(request) if unquote_to_bytes(name) == b"item"]
+    return _single_text(request, "item")
+
+
+def search_of(request: Request) -> TransactionQuery:
+    """Return the query of a search.
+
+    Misspelt parameters are rejected, because ignoring a filter would list other customers' data.
+    """
+    if unknown := request.query_params.keys() - {"label", "limit", *_SEARCH_TEXTS}:
+        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
+    limit = _whole_number("limit", _single_text(request, "limit") or str(SEARCH_LIMIT))
+    if not 1 <= limit <= SEARCH_LIMIT_MAX:
+        raise _invalid_parameter("limit", f"must be 1 to {SEARCH_LIMIT_MAX}")
+    texts: dict[str, Any] = {name: _single_text(request, name) or None for name in _SEARCH_TEXTS}
+    labels = parse_labels(_texts(request, "label"), "label")
+    return TransactionQuery(labels=labels, limit=limit, **texts)
+
+
+def _single_text(request: Request, name: str) -> str:
+    given = _texts(request, name)
     if len(given) > 1:
-        raise _invalid_parameter("item", "appears more than once")
-    if not given:
-        return ""
-    if problem := _ambiguity(given[0]):
-        raise RequestError(HTTPStatus.BAD_REQUEST, f"item: {problem}", "item")
+        raise _invalid_parameter(name, "appears more than once")
+    return given[0] if given else ""
+
+
+def _texts(request: Request, name: str) -> list[str]:
+    """Decode all values of a parameter, and reject an ambiguous encoding."""
+    given = [one for key, _, one in _parameters(request) if unquote_to_bytes(key) == name.encode()]
+    if problem := next(filter(None, map(_ambiguity, given)), ""):
+        raise RequestError(HTTPStatus.BAD_REQUEST, f"{name}: {problem}", name)
     try:
-        return unquote_to_bytes(given[0]).decode()
+        return [unquote_to_bytes(one).decode() for one in given]
     except UnicodeDecodeError:
-        raise _invalid_parameter("item", "is not UTF-8: write é as %C3%A9") from None
+        raise _invalid_parameter(name, "is not UTF-8: write é as %C3%A9") from None
 
 
 def _parameters(request: Request) -> list[tuple[bytes, bytes, bytes]]:

@@ -42,6 +42,7 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.telemetry.event_log import iso
@@ -97,19 +98,21 @@ class _Delivery(NamedTuple):
 class Webhooks:
     """Sends outcomes while its `async with` block runs. Only one process per machine sends.
 
-    `urls` maps saga names to URLs, and the key "*" covers all other sagas. An unusable URL, secret
-    or proxy raises E_CONFIG.
+    `urls` maps saga names to URLs, and the key "*" covers all other sagas. `secret` may be such a
+    mapping too. An unusable URL, secret or proxy raises E_CONFIG.
     """
 
-    def __init__(self, client: Client, urls: Mapping[str, str], secret: str) -> None:
+    def __init__(
+        self, client: Client, urls: Mapping[str, str], secret: str | Mapping[str, str]
+    ) -> None:
         for saga, url in urls.items():
             if not is_http_url(url):
                 raise config_error(f"the webhook of {saga} must be a URL such as https://HOST/PATH")
             if saga != ALL_SAGAS:
                 client.deployment.app.saga(saga)
         configured_proxy()
-        self._client, signer = client, Signer(secret)
-        by_url = {url: _Receiver(url, signer) for url in urls.values()}
+        self._client, signers = client, _signers(client.deployment.app, urls, secret)
+        by_url = {url: _Receiver(url, signers) for url in urls.values()}
         self._receivers = {saga: by_url[url] for saga, url in urls.items()}
         self._place = client.deployment.place
         self._path = self._place.webhooks_path
@@ -290,8 +293,8 @@ class Webhooks:
 class _Receiver:
     """One URL, which several sagas may share."""
 
-    def __init__(self, url: str, signer: Signer) -> None:
-        self.connections, self._signer = Connections(url, ANSWER_S_MAX, None), signer
+    def __init__(self, url: str, signers: Mapping[str, Signer]) -> None:
+        self.connections, self._signers = Connections(url, ANSWER_S_MAX, None), signers
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
         # The time, on the event loop's clock, until which requests to this URL are paused. After a
         # 410 response, the pause never ends.
@@ -304,7 +307,8 @@ class _Receiver:
             # Loop, because the response to another request may extend the pause meanwhile.
             while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(pause_s)
-            headers = self._signer.headers(identity, int(time.time()), body)
+            signer = self._signers.get(saga) or self._signers[ALL_SAGAS]
+            headers = signer.headers(identity, int(time.time()), body)
             headers["Content-Type"] = "application/json"
             async with asyncio.timeout(ANSWER_S_MAX):
                 answer = await self.connections.send(headers, body)
@@ -322,6 +326,20 @@ class _Receiver:
                 self.connections.origin,
             )
         return f"status {answer.status}"
+
+
+def _signers(
+    app: App, urls: Mapping[str, str], secret: str | Mapping[str, str]
+) -> dict[str, Signer]:
+    secrets = {ALL_SAGAS: secret} if isinstance(secret, str) else secret
+    for saga in secrets.keys() - {ALL_SAGAS}:
+        app.saga(saga)
+    if ALL_SAGAS not in secrets and (unsigned := urls.keys() - secrets.keys()):
+        raise config_error(
+            f"the webhook of {min(unsigned)} has no secret: give it its own, or give one for all "
+            "sagas"
+        )
+    return {saga: Signer(one) for saga, one in secrets.items()}
 
 
 def _catch_up(

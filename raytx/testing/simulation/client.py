@@ -146,7 +146,7 @@ class SimulatedClient(SimulatedProcess):
             QueryAnswer(service, name, decode_plain(request), None, answer.code)
             if isinstance(answer, Refused)
             else QueryAnswer(service, name, decode_plain(request), answer)
-            for (service, name, request), answer in zip(queries, found.values(), strict=True)
+            for (service, name, request, _), answer in zip(queries, found.values(), strict=True)
         ]
         cluster.note("snapshot", f"at position {found.position}")
         taken = TakenSnapshot(found.position, answers)

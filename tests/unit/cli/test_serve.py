@@ -67,7 +67,7 @@ def test_loopback_needs_no_token_by_default(run, data):  # noqa: F811
 def test_other_addresses_need_a_token(run, tmp_path):
     result, served = run("--host", "0.0.0.0")
     assert (result.exit_code, served) == (2, {})
-    assert "need a token; give --token-file, or set RAYTX_TOKEN" in result.stderr
+    assert "need a token; give --tokens or --token-file, or set RAYTX_TOKEN" in result.stderr
     (tmp_path / "token").write_text(f"{TOKEN}\n")
     result, served = run("--token-file", str(tmp_path / "token"))
     assert (result.exit_code, served["token"]) == (0, TOKEN)

@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[4]
 PROGRAM = """
 from datetime import timedelta
 from pydantic import BaseModel
-from raytx import Client, Event, Flow, Handle, Outcome, Saga, Tx
+from raytx import Client, Event, Flow, Handle, Outcome, Refused, Saga, Service, State, Tx
 
 class Order(BaseModel): ...
 class Verdict(BaseModel): ...
@@ -25,6 +25,10 @@ async def place(tx: Tx, order: Order) -> Placed:
 flow = Flow(name="place", input=Order, run=place, services=[])
 approval = Event("approval", Verdict)
 
+class Orders(Service):
+    def query_mine(self, state: State, request: Order) -> Placed | Refused:
+        return Placed(tracking="1")
+
 async def use(client: Client, saga: Saga) -> None:
     handle: Handle[Placed] = client.submit(flow, Order(), deadline_ms=timedelta(hours=1))
     outcome: Outcome[Placed] = await client.submit(flow, {}, wait_ms=timedelta(seconds=1))
@@ -32,7 +36,12 @@ async def use(client: Client, saga: Saga) -> None:
     untyped: Handle = client.submit(saga, Verdict())
     client.submit("place", Order()).outcome().value.anything
     client.signal("approval", {}, transaction=transaction)
+    placed: Placed = await client.query(Orders().query_mine, Order())
+    client.query("orders", "mine").answer().anything
+    client.snapshot({"typed": (Orders().query_mine, Order()), "plain": ("orders", "mine")})
 
+    client.query(Orders().query_mine, Verdict())  # wrong
+    client.query(Orders().query_mine, Order()).answer().label  # wrong
     client.submit(flow, Verdict())  # wrong
     client.signal(approval, Order(), key="k")  # wrong
     client.submit(flow, Order()).outcome().value.label  # wrong
