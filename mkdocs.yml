@@ -77,11 +77,14 @@ nav:
           - how-to/start-and-schedule.md
           - how-to/http-service.md
           - how-to/sql-service.md
+          - how-to/use-an-orm.md
           - how-to/serve-http.md
           - how-to/test.md
       - Operate:
           - how-to/run.md
           - how-to/upgrade.md
+          - how-to/migrate-state.md
+          - how-to/find-and-erase.md
           - how-to/back-up.md
           - how-to/monitor.md
           - how-to/tracing.md

@@ -1,6 +1,6 @@
 """`Service` and `SerializableService`: plain classes with methods for each operation."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
 from typing import Any
 
@@ -20,6 +20,7 @@ from raytx.actors.runtime.operation import (
 )
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.state import State
+from raytx.actors.runtime.state_migrations import StateMigration, check_migrations
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app_loop import with_app_loop
@@ -66,6 +67,9 @@ class Service:
 
     `query_x(state, request)` reads committed and held state without a transaction.
 
+    To change stored data, append a function `migrate(key, value)` to `state_migrations`. It returns
+    the entries that replace the given one, and runs once for every entry at the next deploy.
+
     Every actor imports the app, so the class must be importable. A subclass that defines `__init__`
     must call `super().__init__()`. `__init__` may create asyncio clients, which bind to the event
     loop of the `async def` methods.
@@ -79,6 +83,8 @@ class Service:
     # The timeout of an external call (`ask_x` or an `async def` handler), in ms. raytx also assumes
     # that an abandoned request reaches the provider within this time or never.
     call_ms_max: int = CALL_MS_MAX
+    # Functions that bring stored entries up to date, oldest first. Only append to this list.
+    state_migrations: Sequence[StateMigration] = ()
     # These attributes are documented in `Participant`.
     has_own_tables = False
     is_serializable = False
@@ -94,6 +100,7 @@ class Service:
 
     def __init__(self) -> None:
         check_service_name(type(self), self.name)
+        check_migrations(self)
         self._bound: Mapping[str, Operation] = bind_operations(self)
 
     @property
@@ -144,9 +151,9 @@ class Service:
             state: all keys and values of one snapshot.
             rows: the ledger rows of the same snapshot, in id order. They can be iterated only once,
                 and there may be millions.
-            purged: whether rows older than the retention period have been deleted. If so, the
-                remaining rows may add up to less than the state, but never to more. Prepared rows
-                are never purged.
+            purged: whether rows have been deleted after the retention period, or erased by
+                `raytx forget`. If so, the remaining rows may add up to less than the state, but
+                never to more. Prepared rows are never purged.
 
         Returns:
             Totals by name, and human-readable violations. By default both are empty.

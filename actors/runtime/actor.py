@@ -16,11 +16,13 @@ import msgspec
 
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, AsyncCalls, Report, working
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Handled, Work, finish_first, run_batch
+from raytx.actors.runtime.erasure import erase
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.metrics import ServiceMeter
+from raytx.actors.runtime.migrator import Migrator
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.provider import Provider
@@ -28,6 +30,7 @@ from raytx.actors.runtime.query_server import QueryServer, SnapshotAt, refuse_al
 from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.service_parts import ServiceParts
+from raytx.actors.runtime.state_migrations import pending_migrations
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
 from raytx.actors.runtime.wounds import WoundSender
@@ -38,8 +41,10 @@ from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.ids import partition_in
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
@@ -84,7 +89,7 @@ class ServiceActor(Actor):
         process: ServiceProcess | None = None,
     ) -> None:
         name, process = service_actor(spec.name), process or ServiceProcess()
-        methods = {"exchange": self.exchange, "query": self.query}
+        methods = {"exchange": self.exchange, "query": self.query, "erase": self.erase}
         super().__init__(name, spec.deployment, spec.settings, methods, process)
         self._monotonic_s = process.monotonic_s
         self._spec = spec
@@ -164,6 +169,13 @@ class ServiceActor(Actor):
         replies = await self._answer(decode_batch(_QUERIES, payload))
         return encode(QueryReplyBatch(SCHEMA_VERSION, replies))
 
+    async def erase(self, payload: bytes) -> bytes:
+        """Carry out an `EraseRequest`, and return the obstacle, or b"" when done."""
+        request = msgspec.msgpack.decode(payload, type=EraseRequest)
+        if self._state != "serving" and not await self._serves():
+            return self._why_not_serving()[1].encode()
+        return (await erase(self._store, self._writer, request)).encode()
+
     async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
         if self._state != "serving" and not await self._serves():
             return refuse_all(batch.queries, *self._why_not_serving())
@@ -232,6 +244,7 @@ class ServiceActor(Actor):
         self._service = self._process.load_service(self._spec)
         self._operations = operations = self._process.load_operations(self._service)
         self._store = await self._open_with_retries(self._open_store)
+        await self._migrate_state()
         faults = self._settings.faults.get(self._spec.name)
         if faults is not None and faults != FaultSettings(seed=faults.seed):
             self._faults = FaultyService(
@@ -275,6 +288,15 @@ class ServiceActor(Actor):
         )
         self._spawn(self._attend_waiting())
         self._inquirer.sweep_after(held)
+
+    async def _migrate_state(self) -> None:
+        pending = pending_migrations(self._service, self._store.tables.meta(STATE_MIGRATIONS))
+        if pending:
+            # Register first, so that an outdated copy of the database is refused unchanged.
+            await self._register()
+            report = partial(setattr, self, "_detail")
+            migrator = Migrator(self._service, self._store, self._writer, self._owner, report)
+            self._store = await migrator.migrate(pending, self._process.wall_ms())
 
     def _make_background_jobs(self) -> None:
         parts = ServiceParts(

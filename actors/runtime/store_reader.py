@@ -25,8 +25,10 @@ from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, StoreError
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.value_types import has_notes
+from raytx.orchestrator.wire.erasure import ERASED
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
+_REQUEST = LEDGER_COLUMNS.split(", ").index("request")
 _MODE_NAMES = {SHARED: "shared", INSERT: "insert", EXCLUSIVE: "exclusive"}
 
 
@@ -100,8 +102,9 @@ class StoreReader:
     def audit(self) -> ServiceAudit:
         """Run the service's own audit, and verify the checksums of all rows and values."""
         damaged: list[str] = []
+        # The service's audit treats erased rows like purged ones.
         rows = self._audited_rows(damaged)
-        report = self._checked(rows)
+        report = self._checked(self.state(), rows)
         # Verify the checksums of rows that the service's audit has not read.
         for _ in rows:
             pass
@@ -109,14 +112,18 @@ class StoreReader:
         damaged.extend(self._damaged_locks())
         return ServiceAudit(report.totals, damaged + report.violations)
 
+    def own_audit(self, state: State) -> ServiceAudit:
+        """Run only the service's own audit, on another state than the stored one."""
+        return self._checked(state, self._audited_rows([]))
+
     def close(self) -> None:
         self._sql.close()
 
-    def _checked(self, rows: Iterator[LedgerRow]) -> ServiceAudit:
+    def _checked(self, state: State, rows: Iterator[LedgerRow]) -> ServiceAudit:
         if self._audit is None:
             return ServiceAudit({}, [])
         try:
-            return self._audit(self.state(), rows, purged=self.purged())
+            return self._audit(state, rows, purged=self.purged())
         except Exception as error:  # noqa: BLE001 - raised by the app's code, perhaps because of damaged data
             return ServiceAudit(
                 {}, [f"its checks failed with {type(error).__name__}: {redact(str(error))}"]
@@ -124,11 +131,11 @@ class StoreReader:
 
     def _audited_rows(self, damaged: list[str]) -> Iterator[LedgerRow]:
         try:
-            yield from self._rows(damaged)
+            yield from self._rows(damaged, with_erased=False)
         except StoreError as error:
             damaged.append(f"the ledger cannot be read completely: {error}")
 
-    def _rows(self, damaged: list[str]) -> Iterator[LedgerRow]:
+    def _rows(self, damaged: list[str], *, with_erased: bool = True) -> Iterator[LedgerRow]:
         for columns in self._sql.stream(f"{self._select} ORDER BY txn, step"):
             row = ledger_row(columns)
             if row is None:
@@ -136,7 +143,7 @@ class StoreReader:
                     f"the ledger row of {columns[0]} {columns[1]} is damaged: its checksum does "
                     "not match"
                 )
-            else:
+            elif with_erased or columns[_REQUEST] != ERASED:
                 yield row
 
     def _damaged_values(self) -> Iterator[str]:
@@ -190,6 +197,15 @@ class _StreamedItems(ItemsView[str, Any]):
             f"SELECT key, value FROM {self._sql.prefix}state ORDER BY key"
         ):
             yield key, decode_plain(value)
+
+
+def checked_items(store: StoreSnapshot) -> Iterator[tuple[str, bytes]]:
+    """Stream a state's encoded entries in key order; raises E_STORE_REFUSED for a damaged one."""
+    query = f"SELECT key, value, crc FROM {store.prefix}state ORDER BY key"
+    for key, value, crc in store.stream(query):
+        if type(key) is not str or type(value) is not bytes or value_crc(key, value) != crc:
+            raise store.damaged(f"the state's value of {key!r} is damaged")
+        yield key, value
 
 
 def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:

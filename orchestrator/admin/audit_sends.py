@@ -6,6 +6,7 @@ a link are purged separately, so either may be missing once it is older than the
 
 from collections.abc import Callable, Iterator
 
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import (
     Decision,
@@ -61,7 +62,12 @@ def _wrong_target(
     if isinstance(send, StartStep):
         # A key that was cancelled before its start has no saga.
         return "" if target.begun.saga in (send.saga, "") else "belongs to another saga"
-    return "" if target.flow and target.flow.event(send.event, send.item) else "lacks the event"
+    # An erasure of either transaction removes the event's item there.
+    has_event = target.flow is not None and any(
+        one.event == send.event and (one.item == send.item or ERASED in (one.body, send.body))
+        for one in target.flow.events
+    )
+    return "" if has_event else "lacks the event"
 
 
 def _wrong_parent(origin: Parent, transaction: str, find: FindTransaction, oldest: str) -> str:

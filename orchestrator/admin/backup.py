@@ -351,7 +351,7 @@ def _compare(source: Place, target: Place) -> None:
                 )
 
 
-def _problem_of(source: Path, target: Path, what: str) -> str:
+def _problem_of(source: Path, target: Path, what: str, *, holds_databases: bool) -> str:
     """Return the reason why a directory cannot be the target, or "" if it can."""
     problem = ""
     if target.is_relative_to(source):
@@ -364,7 +364,7 @@ def _problem_of(source: Path, target: Path, what: str) -> str:
         problem = "a file system is mounted there: name a new directory inside it"
     elif not target.parent.is_dir():
         problem = f"there is no directory {target.parent}: create it first"
-    elif kind := unsafe_file_system(target):
+    elif holds_databases and (kind := unsafe_file_system(target)):
         problem = (
             f"it is on {kind}, {danger_of(kind)}: name a directory on a disk of this machine, and "
             f"copy the complete {what} from there"
@@ -373,11 +373,13 @@ def _problem_of(source: Path, target: Path, what: str) -> str:
 
 
 @contextmanager
-def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
+def draft_of(
+    source: Path, target: Path, what: str, *, holds_databases: bool = True
+) -> Iterator[Path]:
     """Create a draft directory, which becomes the target on success and is removed on failure."""
     target, draft = target.expanduser().resolve(), None
     try:
-        problem = _problem_of(source.resolve(), target, what)
+        problem = _problem_of(source.resolve(), target, what, holds_databases=holds_databases)
     except OSError as error:
         problem = f"it cannot be read ({error.strerror})"
     if problem:
@@ -388,6 +390,8 @@ def draft_of(source: Path, target: Path, what: str) -> Iterator[Path]:
         lock = DataDirectory(draft).lock()
         try:
             yield draft
+            if not holds_databases:
+                (draft / "lock").unlink()
             _sync(draft)
             draft.rename(target)
             REAL_FILES.sync_directory(target.parent)

@@ -25,6 +25,7 @@ from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.erasure import COMPACTION
 from raytx.orchestrator.wire.records import Pause
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
@@ -132,7 +133,12 @@ def describe_loss(loss: Loss) -> Advice:
 
 def database_away(observed: Observed) -> Iterator[Advice]:
     waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
-    if waiting:
+    if waiting and waiting[0]["waiting_for"] == COMPACTION:
+        yield problem(
+            f"{_log_role(waiting[0])} is waiting for {COMPACTION}",
+            "wait: transactions continue when `raytx forget` has rebuilt that database",
+        )
+    elif waiting:
         yield problem(
             f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} "
             f"waiting for {waiting[0]['waiting_for']}",

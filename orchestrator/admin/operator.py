@@ -1,12 +1,20 @@
 """Operator actions on transactions, sagas and services. Each action is logged before it runs."""
 
 import time
+from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
 
 import msgspec
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.forget import (
+    REFUSALS,
+    Erasure,
+    all_matches,
+    checked_selection,
+    notes_on_targets,
+)
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
 from raytx.orchestrator.core.operator_actions import check_act
@@ -23,6 +31,7 @@ from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Pauses, StoredTransaction
 
@@ -155,6 +164,56 @@ class Operator:
             raise invalid_input("reason: describe how the step was finished by hand")
         return self._act(ActKind.RESOLVE, [transaction], who, reason, step=step)[0]
 
+    def forget(
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        compact: bool = True,
+        progress: Callable[[str, int, int], None] = lambda *_: None,
+    ) -> list[ActionResult]:
+        """Erase the personal content of ended transactions, in the log and in every ledger.
+
+        The input, requests, results, events, return value, messages, business key and labels are
+        erased. The id, key, times, outcome and code stay, so a resubmitted key never runs again.
+        An open transaction is refused with E_STILL_OPEN. See `retry` for the results.
+
+        Args:
+            selection: a list of ids, or a query. All matches are erased, whatever the query's
+                limit.
+            who: the operator's name, stored with the action.
+            reason: stored with the action, so it must not contain personal data.
+            dry_run: return the selected transactions without changing them.
+            compact: whether to rebuild every SQLite database afterwards, even if nothing matches,
+                so that no file keeps deleted content. Writes to a database wait while it is
+                rebuilt.
+            progress: called with a description of the stage, the work done and the total.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE, or E_PENDING if the erasure is stored but has been
+                blocked for `timeout_s`. Call `forget` again.
+        """
+        if (problem := check_act(who, reason)) is not None:
+            raise invalid_input(problem)
+        with open_log(self._place) as log:
+            selected = self._select_all(log, selection, reason)
+            notes = notes_on_targets(log, ids := [one.transaction for one in selected])
+        done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
+        if not dry_run:
+            erasure = Erasure(partial(self._call, LOG_ACTOR), self._timeout_s, progress)
+            request = ForgetRequest(ids, who, reason, time.time_ns() // 1_000_000, compact)
+            done, statuses = ActionStatus.DONE, erasure.store(request)
+            erasure.wait()
+        return [
+            one.result(ActionStatus.REFUSED, *REFUSALS[status])
+            if status in REFUSALS
+            else one.result(done, "", notes.get(one.transaction, ""))
+            for one, status in zip(selected, statuses, strict=True)
+        ]
+
     def pause(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str
     ) -> bool:
@@ -204,6 +263,16 @@ class Operator:
         """
         with open_log(self._place) as log:
             return log.acts(transaction, limit)
+
+    def _select_all(self, log: LogReader, selection: Selection, reason: str) -> list[Selected]:
+        if not isinstance(selection, TransactionQuery):
+            return select(log, selection)
+        query = checked_selection(selection, reason)
+        query = correct_names(query, log, lambda: names_of(self._client.deployment.app))
+        return [
+            Selected(one.transaction, one.saga, one.state, one.sleeping)
+            for one in all_matches(log, query)
+        ]
 
     def _act(
         self,
@@ -307,6 +376,8 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
             Selected(one.transaction, one.saga, one.state, one.sleeping)
             for one in log.find(selection)
         ]
+    if isinstance(selection, str):
+        raise invalid_input("selection: must be a list of ids or keys, or a TransactionQuery")
     texts = dict.fromkeys(selection)
     if len(texts) > IDS_MAX:
         raise invalid_input(f"at most {IDS_MAX} ids can be given at once; got {len(texts)}")
@@ -330,6 +401,12 @@ def with_defaults(selection: Selection, state: str) -> Selection:
     is_open_to_sleepers = selection.sleeping is not None or selection.key or selection.business_key
     sleeping = selection.sleeping if is_open_to_sleepers else False
     return msgspec.structs.replace(selection, state=selection.state or state, sleeping=sleeping)
+
+
+def _expected_status(selected: Selected) -> ForgetStatus:
+    if selected.state == _UNKNOWN_STATE:
+        return ForgetStatus.UNKNOWN
+    return ForgetStatus.STORED if selected.state in ("committed", "aborted") else ForgetStatus.OPEN
 
 
 def _refusal(kind: ActKind, selected: Selected) -> ActionResult | None:

@@ -35,6 +35,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx.orchestrator.core import admission
@@ -51,6 +52,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, steps_of
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.notes import members_of
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of, input_fingerprint, partition_of
 from raytx.orchestrator.wire.records import (
     WAKE_DEADLINE_MS,
@@ -497,7 +499,8 @@ class Recovery:
         """
         if stored.state is TransactionState.COMMITTED and stored.flow is None:
             is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
-            return is_expired or self._definition_of(stored) is None
+            is_forgotten = stored.begun.input == ERASED
+            return is_expired or is_forgotten or self._definition_of(stored) is None
         return stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
 
     def _answer_ended(
@@ -509,7 +512,12 @@ class Recovery:
         txn.flow = FlowProgress(stored.flow) if stored.flow else None
         txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
         for subscriber in subscribers:
-            self._call.answer(subscriber.caller, outcome_of(txn, subscriber.caller.number))
+            outcome = outcome_of(txn, subscriber.caller.number)
+            if stored.begun.input == ERASED and decided.decision is Decision.COMMIT:
+                outcome = replace(
+                    outcome, results=[], value=b"", incomplete=True, is_forgotten=True
+                )
+            self._call.answer(subscriber.caller, outcome)
 
 
 class PendingRecovery(NamedTuple):

@@ -29,11 +29,13 @@ from raytx.orchestrator.deploy.deploy_check import (
     stored_definitions,
     unfinished_in,
 )
+from raytx.orchestrator.deploy.migration_check import applied_migrations, check_migrations
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.import_path import code_path, import_path
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Definitions, Place, directory_errors
+from raytx.orchestrator.telemetry.event_log import log_event
 
 # How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0
@@ -50,7 +52,7 @@ def check_deploy(
     *,
     definitions: Definitions | None = None,
 ) -> None:
-    """Refuse code that would change an open transaction.
+    """Refuse code that would change an open transaction, or whose state migrations fail.
 
     The result is final only if no transaction can begin during or after the check. The app is
     imported from `code`, or from the original files if `code` is None, and then from `entries`. If
@@ -66,6 +68,14 @@ def check_deploy(
         if requests is not None:
             deployed = entries_of(place.path, code) if code else code_path()
             _run(_Task(str(place.path), requests, app_path, digest), entries, deployed, progress)
+    if _may_migrate(place, definitions):
+        deployed = entries_of(place.path, code) if code else code_path()
+        task = _Task(str(place.path), "", app_path, digest)
+        if status := _run_child(task, entries, deployed, progress):
+            raise config_error(
+                f"app: the process that tries the state migrations exited with code {status}: see "
+                "above"
+            )
 
 
 def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
@@ -74,6 +84,14 @@ def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
         if requests is not None:
             with Path(requests).open("rb") as file:
                 check_app(place, app, definitions, _read_requests(file))
+    if _may_migrate(place, definitions):
+        check_migrations(place, app, lambda text: log_event("migrating", message=text))
+
+
+def _may_migrate(place: Place, definitions: Definitions | None) -> bool:
+    if place.manifest() is None or is_unchanged(stored_definitions(place), definitions):
+        return False
+    return definitions is None or definitions.state_migrations != applied_migrations(place)
 
 
 @contextmanager
@@ -120,6 +138,8 @@ class _Task(msgspec.Struct):
     If `code` is None, the child runs the previous code and writes one `NextRequests` per line to
     the file `requests`. Otherwise the child checks the new code against that file. `after` is the
     id of the last transaction that was skipped, and the child resumes after that transaction.
+
+    If `requests` is "", the child tries the state migrations instead.
     """
 
     data: str
@@ -146,28 +166,41 @@ def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> s
     Returns the id of the transaction on which the process hung or crashed, or "" if the process
     finished.
     """
-    started, arguments = [""], [msgspec.json.encode(task).decode()]
+    started = [""]
+    if not (status := _run_child(task, entries, deployed, started.append)):
+        return ""
+    if not started[-1]:
+        raise config_error(
+            "app: the process that checks the app against open transactions exited with code "
+            f"{status}: see above"
+        )
+    return started[-1]
+
+
+def _run_child(
+    task: _Task, entries: Sequence[str], deployed: Sequence[str], progress: Callable[[str], None]
+) -> str:
+    """Return "" if the child finished its task, and otherwise the child's exit code."""
+    arguments = [msgspec.json.encode(task).decode()]
     process, pipe = start_importer(__spec__.name, arguments, entries, deployed)
     with process, pipe:
         try:
-            if read_result(pipe, started.append) is not None:
+            if read_result(pipe, progress) is not None:
                 return ""
         except BaseException:
             process.kill()
             raise
-    if not started[-1]:
-        raise config_error(
-            "app: the process that checks the app against open transactions exited with code "
-            f"{process.returncode}: see above"
-        )
-    return started[-1]
+    return str(process.returncode)
 
 
 def _main(task: _Task, pipe: int) -> None:
     os.set_inheritable(pipe, False)
     reporter = Reporter(pipe)
     try:
-        _work(task, partial(_starting, reporter))
+        if task.requests:
+            _work(task, partial(_starting, reporter))
+        else:
+            check_migrations(place_at(task.data), load_app(task.app), reporter.progress)
         reporter.result()
     except RaytxError as error:
         reporter.error(error)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from raytx.orchestrator.errors import RaytxError, unreachable_error
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -68,8 +68,15 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     if record is None:
         raise unreachable_error(f"no deployment runs on {place.data}: start one (`raytx up`)")
     if record.state != "serving":
-        raise unreachable_error(f"the deployment on {place.data} is still starting")
+        raise still_starting(place)
     return record
+
+
+def still_starting(place: Place) -> IndefiniteError:
+    return unreachable_error(
+        f"the deployment on {place.data} is still starting, and continues to: the event logs in "
+        f"{place.path}/logs show what it waits for, such as a long state migration"
+    )
 
 
 def actor_names(record: DeploymentRecord) -> list[str]:

@@ -16,8 +16,14 @@ from pathlib import Path
 
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import FOLDER, CodeCopier, DeployedCode, read_code
-from raytx.orchestrator.deploy.record import POLL_S, RELOAD_S_MAX, wait_for_deployment
-from raytx.orchestrator.errors import config_error, unreachable_error
+from raytx.orchestrator.deploy.migration_check import applied_migrations, explain_failed_reload
+from raytx.orchestrator.deploy.record import (
+    POLL_S,
+    RELOAD_S_MAX,
+    still_starting,
+    wait_for_deployment,
+)
+from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
 
@@ -37,7 +43,8 @@ def reload_code(
 
     Raises:
         DefiniteError: either the new code was refused and the deployment is unchanged, or the new
-            code failed to start and the old code is running again.
+            code failed to start and the old code is running again. If state was migrated before
+            the failure, the old code cannot run, and the message says so.
         IndefiniteError: E_UNREACHABLE if no deployment runs at the data location, or the deployment
             did not restart.
     """
@@ -47,13 +54,22 @@ def reload_code(
             f"the deployment on {place.data} runs inside process {record.owner.pid}: restart that "
             "program to run new code"
         )
-    if record.on_cluster:
-        from raytx.orchestrator.deploy.remote_control import reload_cluster  # noqa: PLC0415 - psycopg is an extra
+    migrations = applied_migrations(place)
+    try:
+        if record.on_cluster:
+            from raytx.orchestrator.deploy.remote_control import reload_cluster  # noqa: PLC0415 - psycopg is an extra
 
-        found = reload_cluster(place, record, working_dir, progress)
-    else:
-        found = _reload_here(place, record, progress)
+            found = reload_cluster(place, record, working_dir, progress)
+        else:
+            found = _reload_here(place, record, progress)
+    except IndefiniteError:
+        if place.running() is None:
+            last = place.record()
+            why = (last and last.reload_error) or f"see {place.path}/logs"
+            explain_failed_reload(place, migrations, why)
+        raise
     if found is not None and found.reload_error:
+        explain_failed_reload(place, migrations, found.reload_error)
         raise config_error(
             f"the new code failed to start, so the old code is running again: {found.reload_error}"
         )
@@ -106,6 +122,8 @@ def _wait(place: Place, before: DeploymentRecord) -> DeploymentRecord:
         if record is not None and record.state == "serving" and record.run != before.run:
             return record
         time.sleep(POLL_S)
+    if is_alive(before.owner):
+        raise still_starting(place)
     raise unreachable_error(
         f"the deployment on {place.data} did not start again: see {place.path}/logs, then "
         "`raytx down` and `raytx up`"

@@ -8,7 +8,13 @@ import psutil
 
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
-from raytx.orchestrator.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX, poll
+from raytx.orchestrator.deploy.record import (
+    KILL_S_MAX,
+    RELOAD_S_MAX,
+    STOP_S_MAX,
+    poll,
+    still_starting,
+)
 from raytx.orchestrator.errors import RaytxError, config_error, unreachable_error
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
@@ -69,6 +75,8 @@ def reload_cluster(
     place.store_code(wanted.digest, pack_code(place.path, wanted))
     send_request(place.url, wanted.digest)
     state = _wait(place, _is_settled, RELOAD_S_MAX)
+    if state.record is not None and state.record.state == "starting":
+        raise still_starting(place)
     if state.request or state.record is None or state.record.state != "serving":
         raise unreachable_error(
             f"the deployment on {place.data} did not start again: see its supervisor's log"

@@ -209,6 +209,10 @@ class RemoteOwners:
         """Return the log's current position; raise `IndefiniteError` if the log does not answer."""
         return msgspec.msgpack.decode(await self._position.call(b""), type=Position)
 
+    async def epoch_of(self, partition: int) -> int:
+        """Return a partition's current epoch; raise `IndefiniteError` like `position`."""
+        return int(msgspec.msgpack.decode(await self._owner.call(partition))["epoch"])
+
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database with the log; return the reason for a refusal, or ""."""
         payload = msgspec.msgpack.encode({"name": name, "uuid": uuid, "sequence": sequence})

@@ -20,6 +20,7 @@ from raytx.orchestrator.storage.tables import (
     LOG_KIND,
     PURGED,
     SLEEPER_COLUMNS,
+    STATE_MIGRATIONS,
     Columns,
     StoreSnapshot,
 )
@@ -70,7 +71,9 @@ _META: Final = (
     "schedules",
     "pauses_version",
     "retention",
+    STATE_MIGRATIONS,
     PURGED,
+    *("erasure", "compacting_erasure", "finished_erasure", "erased_to"),
 )
 
 

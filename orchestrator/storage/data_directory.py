@@ -20,6 +20,7 @@ from raytx.orchestrator.storage.sqlite.file_system import check_directory
 from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
+from raytx.orchestrator.storage.sqlite.snapshots import take_snapshots
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind, service_of
 
@@ -94,6 +95,21 @@ class DataDirectory(Place):
             }
             for name in manifest.services if manifest else ():
                 found[service_kind(name)] = stack.enter_context(closing(self.read_service(name)))
+            yield found
+
+    @contextmanager
+    def read_at_one_moment(self) -> Iterator[Mapping[str, StoreSnapshot]]:
+        manifest = self.manifest()
+        names = list(manifest.services) if manifest else []
+        log, *services = aligned = take_snapshots([self.log_path, *map(self.service_path, names)])
+        with ExitStack() as stack:
+            for one in aligned:
+                stack.callback(one.close)
+            found: dict[str, StoreSnapshot] = {
+                LOG_KIND: SqliteLogSnapshot(log.path, opened=log.connection)
+            }
+            for name, one in zip(names, services, strict=True):
+                found[service_kind(name)] = SqliteServiceSnapshot(one.path, opened=one.connection)
             yield found
 
     def load(

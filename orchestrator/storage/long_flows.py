@@ -1,7 +1,7 @@
 """Caches the records of long flows, so that the log need not reread them for every event.
 
-A flow's records are append-only, so the cache needs no invalidation: each read fetches the records
-after the last cached one.
+A flow's records are append-only, so each read fetches only the records after the last cached
+one. An erasure is the exception, and replaces the whole cache.
 """
 
 from collections.abc import Sequence

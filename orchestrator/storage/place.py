@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.system import sync_file
-from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
+from raytx.orchestrator.storage.tables import ANY_LENGTH, LogTables, ServiceTables, StoreSnapshot
 from raytx.orchestrator.wire.address import ActorAddress
 
 DIRECTORY_SCHEMA = 1
@@ -105,6 +105,8 @@ class Definitions(msgspec.Struct, frozen=True):
     code: str
     source: str | None
     sagas: dict[str, SagaDefinition]
+    # The names of the state migrations of each service that has any.
+    state_migrations: dict[str, list[str]] = {}
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
@@ -216,6 +218,8 @@ class Place(ABC):
     """
 
     is_shared = False
+    # The maximum length of a state key, in characters.
+    key_length_max = ANY_LENGTH
 
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path).expanduser().absolute()
@@ -279,6 +283,10 @@ class Place(ABC):
         The snapshots show a single moment if the location is shared, or if no deployment is running
         on it.
         """
+
+    def read_at_one_moment(self) -> AbstractContextManager[Mapping[str, StoreSnapshot]]:
+        """Like `read_all`, but always at a single moment; may raise E_OVERLOADED."""
+        return self.read_all()
 
     @abstractmethod
     def load(

@@ -152,6 +152,9 @@ class SqlLogTables(LogTables):
         except (TypeError, ValueError, msgspec.MsgspecError) as error:
             raise self.damaged(f"it is damaged: {type(error).__name__}: {error}") from error
 
+    def drop_cached_records(self) -> None:
+        self._long_flows = LongFlows()
+
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
         return bound_to(self.sql, keys)
 

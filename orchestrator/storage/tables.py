@@ -11,7 +11,7 @@ import sys
 import zlib
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 
 import msgspec
@@ -59,9 +59,11 @@ ADDED_TABLES: Final = {
 }
 # The states in which a ledger row may hold something: PREPARED and ASKED.
 OPEN_STATES: Final = (0, 5)
-# This meta value records that ledger rows were purged, after which the remaining rows no longer
-# account for the service's state.
+# This meta value records that ledger rows were purged or erased, after which the remaining rows no
+# longer account for the service's state.
 PURGED: Final = "purged"
+# This meta value of a service lists the names of its applied state migrations, as JSON.
+STATE_MIGRATIONS: Final = "state_migrations"
 # This meta value of the log has one pair for each recent failover or restart: the history that
 # began then, and the sequence of the last record before that history.
 CUTS: Final = "cuts"
@@ -250,9 +252,21 @@ class ServiceTables(Tables):
     # The maximum length of a state key, in characters.
     key_length_max = ANY_LENGTH
 
+    @property
+    def is_purging(self) -> bool:
+        """Whether further calls of `purge` may delete more rows at the same watermark."""
+        return False
+
     @abstractmethod
     def write(self, changes: ServiceChanges) -> None:
         """Add the changes to the write transaction. Call this once, after the reads."""
+
+    @abstractmethod
+    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+        """Replace the whole state and set a meta value, in a write transaction of their own.
+
+        `rows` streams (key, value, crc) in key order, and may be called more than once.
+        """
 
     @abstractmethod
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
@@ -431,6 +445,9 @@ class LogTables(Tables):
     @abstractmethod
     def recover(self) -> LogMemory:
         """Load the owner's in-memory state; the cost does not grow with the log's history."""
+
+    def drop_cached_records(self) -> None:
+        """Forget cached records, after stored records have been rewritten."""
 
     @abstractmethod
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:

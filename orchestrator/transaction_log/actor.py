@@ -19,8 +19,10 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
+from raytx.orchestrator.transaction_log.eraser import Eraser
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.store import REPLY_BYTES_MAX, LogStore
+from raytx.orchestrator.wire.erasure import ErasureProgress, ForgetRequest
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import (
@@ -44,6 +46,7 @@ _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 _LOAD = msgspec.msgpack.Decoder(LoadRequest)
 _DUE = msgspec.msgpack.Decoder(DueRequest)
 _MOVE = msgspec.msgpack.Decoder(ScheduleMove)
+_FORGET = msgspec.msgpack.Decoder(ForgetRequest)
 _ACT = msgspec.msgpack.Decoder(Act)
 
 
@@ -122,6 +125,8 @@ class TransactionLog(Actor):
                 "owner": self.owner,
                 "register_store": self.register_store,
                 "pauses": self.pauses,
+                "forget": self.forget,
+                "erasure": self.erasure,
                 "move_schedule": self.move_schedule,
                 "waiting_for": self.waiting_for,
             },
@@ -137,6 +142,9 @@ class TransactionLog(Actor):
         self._losses: list[Loss] = []
         self._recovering = self._spawn(self._recover())
         self._purging: asyncio.Task[None] | None = None
+        # The eraser is created only if there is an erasure to complete.
+        self._eraser: Eraser | None = None
+        self._finished_erasure = 0
 
     def __repr__(self) -> str:
         return "TransactionLog()"
@@ -234,6 +242,21 @@ class TransactionLog(Actor):
         )
         return msgspec.msgpack.encode(state)
 
+    async def forget(self, payload: bytes) -> bytes:
+        """Answer a `ForgetRequest` with a `ForgetReply`; the erasure continues afterwards."""
+        request = _FORGET.decode(payload)
+        writer = await self._serving()
+        # The eraser must start even if the caller stops waiting for the write.
+        stored = writer.call(lambda store: store.forget(request, self._process.wall_ms()))
+        self._start_erasing()
+        return msgspec.msgpack.encode(await stored)
+
+    async def erasure(self, _payload: bytes = b"") -> bytes:
+        """Return the `ErasureProgress`."""
+        await self._serving()
+        idle = ErasureProgress(self._finished_erasure)
+        return msgspec.msgpack.encode(self._eraser.progress if self._eraser else idle)
+
     async def waiting_for(self, _payload: bytes = b"") -> bytes:
         """Return why the log is waiting for its database, even if the actor is not serving."""
         return self._waiting_for().encode()
@@ -305,6 +328,19 @@ class TransactionLog(Actor):
         metrics.value("log_files_bytes", directory_bytes(path / "logs"))
         metrics.value("disk_free_bytes", free_bytes(path))
 
+    def _start_erasing(self) -> None:
+        if self._eraser is None:
+            spec, transport = self._spec, self._settings.transport
+            self._eraser = Eraser(
+                self._writer,
+                place_at(spec.data_dir),
+                spec.run,
+                self._process.port_maker(spec.deployment, transport, self._endpoint.refused),
+                self._finished_erasure,
+            )
+            self._spawn(self._eraser.run())
+        self._eraser.wake()
+
     async def _serving(self) -> LogWriter:
         await self._opened.wait()
         if self._state == "refused":
@@ -321,6 +357,9 @@ class TransactionLog(Actor):
             self._opened.set()
             log_event("refused", level="ERROR", code=error.code, message=error.message)
         else:
+            self._finished_erasure = self._store.erasures.finished
+            if self._finished_erasure < self._store.erasures.stored:
+                self._start_erasing()
             self._start_serving()
             log_event(
                 "serving",

@@ -43,6 +43,7 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import epoch_of, partition_of
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
@@ -486,7 +487,8 @@ class AppendBatch:
     def _store_event(self, record: Signalled) -> AppendResult:
         txn = record.transaction
         transaction, flow = self._open.get(txn), self._flows.get(txn)
-        if flow is not None and (first := flow.event(record.event, record.item)) is not None:
+        first = None if flow is None else flow.event(record.event, record.item)
+        if first is not None and first.body != ERASED:
             return STORED if same_content(first.body, record.body) else CONFLICT
         if transaction is None:
             return self._not_open(txn)

@@ -1,4 +1,4 @@
-"""The operations of the transaction log's only writer: append, take, pause and purge.
+"""The operations of the transaction log's only writer: append, take, pause, forget and purge.
 
 Every change is one write transaction. The state of open transactions is also kept in memory. That
 state is loaded when the log is opened, and again after a failed write.
@@ -26,9 +26,11 @@ from raytx.orchestrator.storage.tables import (
     SupersededError,
 )
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
+from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.watermark import Watermark
+from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Position
 from raytx.orchestrator.wire.records import (
@@ -90,6 +92,7 @@ class LogStore:
     ) -> None:
         self.tables, self._run, self._retention_ms = tables, run, retention_ms
         self._clock = clock
+        self.erasures = Erasures(tables)
         self._memory: LogMemory
         self._watermark: Watermark
         self._sleepers: SleeperCounts
@@ -117,6 +120,11 @@ class LogStore:
     def watermark_ms(self) -> int:
         """The retention watermark in Unix ms. Services may forget older transactions."""
         return self._watermark.ms
+
+    @property
+    def retention(self) -> tuple[int, list[str]]:
+        """The watermark, and the older transactions that services must keep."""
+        return self._watermark.ms, self._watermark.exempt
 
     def parked_codes(self) -> list[list[str]]:
         """The codes of parked steps, a list per open transaction; safe to call from any thread."""
@@ -228,6 +236,20 @@ class LogStore:
         if move.name in self._schedules.by_name and move != ScheduleMove(move.name):
             self._on_reserved_space(lambda: self._move_schedule(move, now_ms))
         return self._schedules.by_name.get(move.name)
+
+    def forget(self, request: ForgetRequest, now_ms: int) -> ForgetReply:
+        """Durably erase the first few of these transactions in the log; see `Erasures`."""
+        ids = request.transactions[:TRANSACTIONS_MAX]
+        count = count_that_fits(ids, self.tables.sizes(ids).__getitem__, REPLY_BYTES_MAX)
+        statuses, last_act = self.erasures.store(
+            replace(request, transactions=ids[:count]),
+            self._unsettled,
+            self._memory.last_act,
+            now_ms,
+        )
+        self._memory = self._memory._replace(last_act=last_act)
+        self.tables.drop_cached_records()
+        return ForgetReply(statuses, self.erasures.stored)
 
     def purge(self, now_ms: int, limit: int) -> int:
         """Delete some transactions that ended before the watermark; see `LogTables.purge`."""

@@ -10,8 +10,9 @@ import typer
 
 from raytx.cli.backup import backup, copy
 from raytx.cli.doctor import doctor
+from raytx.cli.export import export
 from raytx.cli.lifecycle import down, parse_settings, reload, up
-from raytx.cli.operate import acts, cancel, pause, resolve, resume, retry
+from raytx.cli.operate import acts, cancel, forget, pause, resolve, resume, retry
 from raytx.cli.options import as_command
 from raytx.cli.query import query
 from raytx.cli.show import show
@@ -88,6 +89,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "watch": watch,
         "acts": acts,
         "query": query,
+        "export": export,
         "audit": audit,
         "metrics": metrics,
         "console": console,
@@ -97,6 +99,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "retry": retry,
         "cancel": cancel,
         "resolve": resolve,
+        "forget": forget,
         "pause": pause,
         "resume": resume,
     },

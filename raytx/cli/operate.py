@@ -1,4 +1,4 @@
-"""The commands `retry`, `cancel`, `resolve`, `pause` and `resume`, and their list, `acts`."""
+"""The commands `retry`, `cancel`, `resolve`, `forget`, `pause` and `resume`, and `acts`."""
 
 import getpass
 import os
@@ -25,7 +25,14 @@ from raytx.cli.options import (
     open_client,
     option,
 )
-from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, make_table, print_note, print_result
+from raytx.cli.output import (
+    EXIT_BAD,
+    EXIT_UNREACHABLE,
+    make_table,
+    print_note,
+    print_result,
+    progress_bar,
+)
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.operator import (
@@ -49,8 +56,16 @@ from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQue
 from raytx.orchestrator.values.redaction import redact
 
 Reason = Annotated[str, option("TEXT", "Reason, stored with the action.")]
-
-
+Ids = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[ID]...", help="Transaction ids, id prefixes or keys. Omit them to use filters."
+    ),
+]
+DryRun = Annotated[
+    bool, typer.Option("--dry-run", help="List the transactions without changing them.")
+]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
 PausedSaga = Annotated[str | None, option("NAME", "Name of a saga.")]
 PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
@@ -76,24 +91,14 @@ class Acting:
 
 def _bulk_command(name: str, about: str) -> Callable[..., None]:
     def command(
-        ids: Annotated[
-            list[str] | None,
-            typer.Argument(
-                metavar="[ID]...",
-                help="Transaction ids, id prefixes or keys. Omit them to use filters.",
-            ),
-        ] = None,
+        ids: Ids = None,
         *,
         filters: Filters,
         limit: Annotated[
             int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")
         ] = LIMIT_MAX,
-        dry_run: Annotated[
-            bool, typer.Option("--dry-run", help="List the transactions without changing them.")
-        ] = False,
-        yes: Annotated[
-            bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")
-        ] = False,
+        dry_run: DryRun = False,
+        yes: Yes = False,
         reason: Reason = "",
         acting: Acting,
         as_json: Json = False,
@@ -153,6 +158,37 @@ def resolve(
     with acting.operator() as operator:
         result = operator.resolve(transaction, step, who=acting.name, reason=reason)
     _exit_with([result], as_json=as_json)
+
+
+def forget(
+    ids: Ids = None,
+    *,
+    filters: Filters,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    compact: Annotated[
+        bool, typer.Option(help="Rebuild the SQLite databases, so that no file keeps the content.")
+    ] = True,
+    reason: Reason = "",
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
+    """Erase the personal content of ended transactions; exit 1 if a match is still open.
+
+    Inputs, requests, results, events, messages and labels are erased in the log and in every
+    ledger. Keys, outcomes and the state of the services stay. An erasure cannot be undone.
+
+    Example: raytx forget --label customer=ann@example.org --reason "ticket 4711" --dry-run
+    """
+    selection = _selection(ids, filters, LIMIT_MAX)
+    with acting.operator() as operator:
+        act = partial(operator.forget, selection, who=acting.name, reason=reason)
+        if not (dry_run or yes or ids):
+            # The filter is applied again, so that transactions that end meanwhile are erased too.
+            _confirmed("forget", act(dry_run=True))
+        with progress_bar() as progress:
+            results = act(dry_run=dry_run, compact=compact, progress=progress)
+    _exit_with(results, as_json=as_json)
 
 
 def pause(

@@ -1,6 +1,6 @@
 """Test benches, which drive one service in memory without Ray, a database or the orchestrator."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Self
@@ -14,6 +14,7 @@ from raytx.actors.runtime.locks import LockRow, LockTable
 from raytx.actors.runtime.query import find_query
 from raytx.actors.runtime.serializable import KeysUsed, check_size
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
+from raytx.actors.runtime.state_migrations import migrated_copy
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.definitions.saga import decode_plain, describe
@@ -26,6 +27,7 @@ from raytx.orchestrator.runtime.participant import (
     refuse_own_tables,
 )
 from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.storage.tables import ANY_LENGTH
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind
@@ -127,6 +129,29 @@ class ServiceBench:
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
         return query.ask(self.state.read_only(), query.read_request(_encoded(request)))[0]
+
+    def migrate(self, old: Mapping[str, Any], *, applied: int = 0) -> None:
+        """Replace the state with the result of migrating the entries of an earlier version.
+
+        Args:
+            old: the keys and values as the earlier code stored them.
+            applied: how many of the service's `state_migrations` those entries have had already.
+
+        Raises:
+            DefiniteError: E_CONFIG, with the message that would refuse a deploy; E_INVALID_INPUT
+                if `applied` is out of range.
+        """
+        name, migrations = self.service.name, self.service.state_migrations
+        if type(applied) is not int or not 0 <= applied < len(migrations):
+            raise invalid_input(
+                f"applied: must be below {len(migrations)}, the number of the service's "
+                f"state_migrations; got {applied!r}"
+            )
+        before = PlainState()
+        before.update(old)
+        items = sorted(before.snapshot().items())
+        with migrated_copy(name, migrations[applied:], items, ANY_LENGTH, lambda _: None) as new:
+            self.state.restore(dict(new.rows("SELECT key, value FROM state")))
 
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over state and ledger."""

@@ -23,6 +23,7 @@ from raytx.orchestrator.deploy.record import START_S_MAX, unreachable
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import MIGRATING
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
 from raytx.orchestrator.time_limit import interrupt_thread
 from raytx.orchestrator.user_code import describe_failure
@@ -59,6 +60,7 @@ class ActorGroup:
         CALLS.join(self)
         self.clock = DebuggerClock(self._threads)
         self.loop = SharedLoop(self.clock, self._context)
+        self._start_until_s = 0.0
         self.clock.start()
         self.ports: MakePort = _Ports(self.call)
 
@@ -181,10 +183,10 @@ class ActorGroup:
     async def _start_all(self) -> None:
         for name in self._launches:
             self._create(name)
-        until_s = self.loop.time() + START_S_MAX
+        self._start_until_s = self.loop.time() + START_S_MAX
         for name in self._launches:
             while not await self._serves(name):
-                if self.loop.time() > until_s:
+                if self.loop.time() > self._start_until_s:
                     raise unreachable_error(f"{name} is not serving after {START_S_MAX:.0f} s")
                 await asyncio.sleep(_START_POLL_S)
 
@@ -198,6 +200,8 @@ class ActorGroup:
                 status = msgspec.msgpack.decode(await self.call(name, "status"))
                 if status["state"] == "refused":
                     raise refusal_of(name, str(status["detail"]))
+                if str(status["detail"]).startswith(MIGRATING):
+                    self._start_until_s = self.loop.time() + START_S_MAX
         return incarnation.has_served
 
     async def _reopen(self, ended: Incarnation, error: BaseException) -> None:

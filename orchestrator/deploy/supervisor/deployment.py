@@ -33,6 +33,7 @@ from raytx.orchestrator.deploy.launch import (
     refusal_of,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.migration_check import PROGRESS_S
 from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
 from raytx.orchestrator.deploy.supervisor.ray_head import (
     Head,
@@ -61,6 +62,7 @@ from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.participant import MIGRATING
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import (
@@ -342,6 +344,7 @@ class Launcher:
         self.definitions = definitions
         self.settings = Settings.model_validate(record.all_settings)
         self._handles: dict[str, Any] = {}
+        self._report_due_s = 0.0
 
     def check_nodes(self, progress: Callable[[str], None]) -> None:
         """Raise E_CONFIG or E_DATA_DIR if an actor could be placed on a node that cannot run it."""
@@ -398,6 +401,8 @@ class Launcher:
                 last = dict(self._ask_waiting(waiting, progress))
                 if not waiting:
                     return
+                if self._report_migrations(last, progress):
+                    end_s = time.monotonic() + START_S_MAX
                 if time.monotonic() > end_s:
                     slow = ", ".join(f"{one} ({_describe(last.get(one, {}))})" for one in waiting)
                     raise unreachable_error(
@@ -411,6 +416,17 @@ class Launcher:
                 if answer is not None and (problem := _import_problem(answer)):
                     raise _fails_in_actor(problem)
                 time.sleep(_POLL_S)
+
+    def _report_migrations(
+        self, statuses: Mapping[str, dict[str, Any]], progress: Callable[[str], None]
+    ) -> bool:
+        """Show the progress of state migrations, and return whether any is running."""
+        details = {name: _describe(status) for name, status in statuses.items()}
+        lines = [f"{name} is {one}" for name, one in details.items() if one.startswith(MIGRATING)]
+        if lines and time.monotonic() >= self._report_due_s:
+            self._report_due_s = time.monotonic() + PROGRESS_S
+            progress("; ".join(lines))
+        return bool(lines)
 
     def _ask_waiting(
         self, waiting: dict[str, Any], progress: Callable[[str], None]

@@ -1,7 +1,7 @@
 """A service's tables in memory."""
 
 from bisect import bisect_left, insort
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from raytx.orchestrator.storage.memory.journal import Journal
@@ -83,6 +83,13 @@ class ServiceContents(Contents):
 
 class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
     _CONTENTS = ServiceContents
+
+    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+        values = list(rows())
+        deleted = sorted(self.contents.state.keys() - {row[0] for row in values})
+        self.begin()
+        self.write(ServiceChanges(values=values, deleted=[(key,) for key in deleted], meta=[meta]))
+        self.commit()
 
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
         rows = self.contents.rows

@@ -64,6 +64,7 @@ class PostgresPlace(Place):
     """
 
     is_shared = True
+    key_length_max = PostgresServiceTables.key_length_max
 
     def __init__(self, url: DatabaseUrl) -> None:
         super().__init__(url.directory())

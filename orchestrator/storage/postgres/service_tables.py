@@ -2,9 +2,11 @@
 
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import islice
 
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection
+from raytx.orchestrator.storage.contents import CHUNK_ROWS
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
 from raytx.orchestrator.storage.postgres.schema import write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
@@ -28,6 +30,20 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         return super().values(
             [key for key in texts if isinstance(key, str) and len(key) <= self.key_length_max]
         )
+
+    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+        table, types = f"{self.prefix}state", ("text", "bytea", "bigint")
+        insert = f"INSERT INTO {table} SELECT * FROM unnest(?::text[], ?::bytea[], ?::bigint[])"
+
+        def run(connection: PostgresConnection) -> None:
+            # TRUNCATE would make the state look empty to an export or audit that is in progress.
+            connection.script(f"SET LOCAL statement_timeout = 0; DELETE FROM {table}")
+            stream = rows()
+            while chunk := list(islice(stream, CHUNK_ROWS)):
+                connection.rows(insert, list(map(array, types, zip(*chunk, strict=True))))
+            write_meta(connection, self._store, *meta)
+
+        self._maintain(run)
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         self._watermark_ms, self._exempt = watermark_ms, exempt

@@ -51,6 +51,7 @@ from raytx.orchestrator.storage.postgres.schema import (
     find_store,
     read_meta,
     table_names,
+    write_meta,
 )
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import (
@@ -196,6 +197,22 @@ class PostgresTables(Tables, PostgresSql):
             return ""
         return f"the database, for {waited_s:.0f} s: {self._problem or 'no answer'}"
 
+    def rewrite(self, statements: Mapping[str, Sequence[Columns]], meta: Mapping[str, int]) -> None:
+        """See `ErasableTables`."""
+
+        def run(connection: PostgresConnection) -> None:
+            for statement, rows in statements.items():
+                for row in rows:
+                    connection.rows(statement, row)
+            for name, value in meta.items():
+                write_meta(connection, self._store, name, value)
+
+        self._maintain(run)
+
+    def compact(self, number: int) -> str:  # noqa: ARG002 - see `ErasableTables`
+        """Do nothing, because the server's administrator controls its files."""
+        return ""
+
     def _check(self) -> None:
         """Refuse a store whose content is damaged."""
 
@@ -268,7 +285,7 @@ class PostgresTables(Tables, PostgresSql):
         return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
 
     def _maintain(self, work: Callable[[PostgresConnection], object]) -> None:
-        """Run statements that create or drop tables, in a separate write transaction."""
+        """Run statements that `TurnFunction` does not have, in a separate write transaction."""
 
         def turn(connection: PostgresConnection) -> None:
             with connection.driver.transaction():

@@ -278,6 +278,14 @@ class OwnedDatabase:
         self.wal.limit(min(WAL_PAGES_FULL, self.files.wal_pages))
         return True
 
+    def run_alone(self, statement: str) -> list[Any]:
+        """Run a statement that cannot be part of a transaction, such as VACUUM."""
+        try:
+            return self.connection.execute(statement).fetchall()
+        except sqlite3.Error as error:
+            self._note(error)
+            raise
+
     def meta(self, name: str, default: Any = None) -> Any:
         row = self.connection.execute(_GET_META, (name,)).fetchone()
         return default if row is None else row[0]

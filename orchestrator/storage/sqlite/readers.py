@@ -19,11 +19,16 @@ from raytx.orchestrator.storage.tables import ADDED_TABLES, LOG_KIND, Columns, S
 
 
 class SqliteSnapshot(SqliteSql, StoreSnapshot):
-    """A lock-free snapshot of a database file; raises E_STORE_REFUSED if the file is unreadable."""
+    """A lock-free snapshot of a database file; raises E_STORE_REFUSED if the file is unreadable.
 
-    def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
+    If `opened` is given, it is a connection from `open_reader`, whose snapshot is used.
+    """
+
+    def __init__(
+        self, path: Path, files: Files = REAL_FILES, *, opened: sqlite3.Connection | None = None
+    ) -> None:
         self._path, self._files = path, files
-        self._open()
+        self._open(opened)
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
         return super().rows(self._with_missing(query), values)
@@ -53,8 +58,8 @@ class SqliteSnapshot(SqliteSql, StoreSnapshot):
     def close(self) -> None:
         self.connection.close()
 
-    def _open(self) -> None:
-        self.connection = open_reader(self._path, self._files)
+    def _open(self, opened: sqlite3.Connection | None = None) -> None:
+        self.connection = opened or open_reader(self._path, self._files)
         try:
             self._identity = self._files.identity(self._path)
             with refuse_damaged(self._path):
@@ -76,10 +81,15 @@ class SqliteSnapshot(SqliteSql, StoreSnapshot):
 
 class SqliteLogSnapshot(SqliteSnapshot):
     def __init__(
-        self, path: Path, files: Files = REAL_FILES, *, oldest: int = READABLE_LOG_SCHEMA
+        self,
+        path: Path,
+        files: Files = REAL_FILES,
+        *,
+        oldest: int = READABLE_LOG_SCHEMA,
+        opened: sqlite3.Connection | None = None,
     ) -> None:
         self._oldest = oldest
-        super().__init__(path, files)
+        super().__init__(path, files, opened=opened)
 
     def _check(self) -> None:
         if self.meta.get("kind") != LOG_KIND:

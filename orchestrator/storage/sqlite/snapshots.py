@@ -45,6 +45,11 @@ class QuerySnapshot:
             undo.pop_all()
 
     @property
+    def connection(self) -> sqlite3.Connection:
+        """The connection whose open transaction is the snapshot."""
+        return self._snapshot
+
+    @property
     def size(self) -> int:
         """The size in bytes that a copy will have."""
         (pages,) = self._snapshot.execute("PRAGMA page_count").fetchone()

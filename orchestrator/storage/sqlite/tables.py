@@ -3,9 +3,9 @@
 # ruff: noqa: S608 - statements are made of constants
 
 import sqlite3
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain, compress
+from itertools import chain, compress, islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -13,7 +13,8 @@ from typing import Any, ClassVar, Final
 from msgspec.structs import replace
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.contents import chunks_of, meta_of
+from raytx.orchestrator.storage.contents import CHUNK_ROWS, chunks_of, meta_of
+from raytx.orchestrator.storage.erasure import Rewrites
 from raytx.orchestrator.storage.log_rows import (
     AFTER_HEX,
     BUCKET_DIGITS,
@@ -23,6 +24,7 @@ from raytx.orchestrator.storage.log_rows import (
     other_sequences,
 )
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables, SqlServiceTables
+from raytx.orchestrator.storage.sqlite.compaction import Compaction
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk_failure import is_full, lacks_index, name_cause
 from raytx.orchestrator.storage.sqlite.migrations import Migration
@@ -46,6 +48,7 @@ from raytx.orchestrator.storage.tables import (
     writes_of,
 )
 from raytx.orchestrator.telemetry.metrics import database_bytes
+from raytx.orchestrator.wire.erasure import COMPACTION
 from raytx.orchestrator.wire.ids import oldest_id
 
 _SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
@@ -125,6 +128,7 @@ class SqliteTables(Tables):
         self.uuid, self.epoch, self.restarts = database.uuid, database.epoch, database.restarts
         self._lists_of = attrgetter(*self._STATEMENTS)
         self.sql: Sql = SqliteSql(database.connection)
+        self._compaction = Compaction(database)
 
     def begin(self) -> None:
         try:
@@ -175,6 +179,29 @@ class SqliteTables(Tables):
     @property
     def size_bytes(self) -> int:
         return database_bytes(self._path)
+
+    @property
+    def waiting_for(self) -> str:
+        return COMPACTION if self._compaction.is_running else ""
+
+    def rewrite(self, statements: Rewrites, meta: Mapping[str, int]) -> None:
+        """See `ErasableTables`."""
+        self.begin()
+        try:
+            for statement, rows in statements.items():
+                self._execute(statement, rows)
+            self._execute(_SET_META, list(meta.items()))
+            self.commit()
+        except StoreFullError:
+            self.rollback()
+            raise
+
+    def compact(self, number: int) -> str:
+        """See `ErasableTables`."""
+        try:
+            return self._compaction.run(number)
+        except (sqlite3.Error, OSError) as error:
+            raise self._failure(error) from error
 
     def load(self, kind: str, snapshot: StoreSnapshot) -> None:
         """Fill a new database with the content of another store of its kind."""
@@ -355,6 +382,15 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         if written and (oldest := (min(written), "")) < self._purged_to:
             self._next_pass = min(self._next_pass, oldest)
 
+    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+        self.begin()
+        self._execute("DELETE FROM state", [()])
+        stream = rows()
+        while chunk := list(islice(stream, CHUNK_ROWS)):
+            self._execute("INSERT OR FAIL INTO state VALUES (?, ?, ?)", chunk)
+        self._execute(_SET_META, [meta])
+        self.commit()
+
     def commit(self) -> None:
         super().commit()
         self._has_deleted = False
@@ -363,6 +399,10 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         if self._has_deleted:
             self._next_pass, self._has_deleted = _START, False
         super().rollback()
+
+    @property
+    def is_purging(self) -> bool:
+        return not self._has_passed_all or self._next_pass != _END
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         if exempt is not self._exempt and any(txn not in exempt for txn in self._exempt):

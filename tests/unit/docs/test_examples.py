@@ -31,6 +31,7 @@ TEST_MODULES = {
     "test_approvals",
     "test_checkout",
     "test_patient",
+    "test_migration",
 }
 RUN_ELSEWHERE = {
     "unit/docs/test_http_page.py": {"points", "points_for_tests"},
@@ -45,6 +46,8 @@ RUN_ELSEWHERE = {
         "freeze",
     },
     "integration/test_sql_service_on_ray.py": {"warehouse", "sell"},
+    "postgres/test_orms.py": {"orm_warehouse", "django_step"},
+    "stored_data/test_manual.py": {"my_trips"},
     "postgres/test_sql_service.py": {"test_warehouse"},
 }
 

@@ -1,0 +1,37 @@
+"""A service's part in an erasure, which runs in the store's writer between batches."""
+
+from functools import partial
+from typing import cast
+
+from raytx.actors.runtime.store import Retention, Store
+from raytx.orchestrator.storage.erasure import ErasableTables, erase_ledger_rows
+from raytx.orchestrator.storage.tables import StoreFullError
+from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.wire.erasure import EraseRequest
+
+
+async def erase(store: Store, writer: Writer, request: EraseRequest) -> str:
+    """Carry out the log's request, and return the obstacle, or "" when done."""
+    obstacle = None
+    while obstacle is None:
+        obstacle = await writer.result(partial(_advance, store, request))
+    return obstacle
+
+
+def _advance(store: Store, request: EraseRequest) -> str | None:
+    """Do a short part of the work, and return None if more remains."""
+    tables = cast("ErasableTables", store.tables)
+    try:
+        if not request.compaction:
+            return erase_ledger_rows(tables, request.transactions)
+        # An idle service still has expired rows, which no operator can select any more.
+        store.begin()
+        if store.retain(Retention(request.watermark_ms, frozenset(request.exempt))):
+            store.write({}, {}, {}, {})
+            store.commit({}, {})
+        else:
+            store.rollback()
+    except StoreFullError:
+        store.rollback()
+        return "its disk is full"
+    return None if store.tables.is_purging else tables.compact(request.compaction)

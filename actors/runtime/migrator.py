@@ -1,0 +1,124 @@
+"""Brings a service's store up to date with its `state_migrations`, before the service serves."""
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from raytx.actors.runtime.batch import Work, run_batch
+from raytx.actors.runtime.service_kinds import runner_of
+from raytx.actors.runtime.state_migrations import (
+    PROGRESS_EVERY,
+    StateMigration,
+    migrated_copy,
+    names_of,
+)
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
+from raytx.orchestrator.runtime.participant import MIGRATING
+from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
+from raytx.orchestrator.storage.tables import (
+    ALL_ROWS,
+    STATE_MIGRATIONS,
+    Columns,
+    ServiceChanges,
+    StoreFullError,
+)
+from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, first_execution
+
+LOG_EVERY_S: Final = 5.0
+
+
+class Migrator:
+    """Migrates one store. `report` receives the progress, from any thread."""
+
+    def __init__(
+        self,
+        service: Any,
+        store: Store,
+        writer: Writer,
+        owner: RemoteOwners,
+        report: Callable[[str], None],
+    ) -> None:
+        self._service, self._store, self._writer, self._owner = service, store, writer, owner
+        self._report, self._log_due_s = report, 0.0
+
+    async def migrate(self, pending: Sequence[StateMigration], now_ms: int) -> Store:
+        """Apply the migrations, and return a new `Store` whose caches have no old values."""
+        if self._service.is_serializable:
+            await self._finish_locking_steps(now_ms)
+        await self._writer.result(partial(self._replace_state, pending))
+        return await self._writer.result(partial(Store, self._store.tables))
+
+    async def _finish_locking_steps(self, now_ms: int) -> None:
+        """Apply the decided lock rows and drop the others, since their writes have the old form."""
+        runner = await self._writer.result(
+            partial(runner_of, self._service, self._service.bound, self._store)
+        )
+        inquiries = list(runner.still_open(runner.open_keys(ALL_ROWS)).values())
+        if not inquiries:
+            return
+        await self._await_new_owners(inquiries)
+        position = await call_until_answered(self._owner.position)
+        works = [Work(command, "") for command in _decisions(inquiries, position)]
+        store = self._store
+        await self._writer.result(partial(run_batch, runner, store, works, store.retention, now_ms))
+
+    async def _await_new_owners(self, inquiries: Sequence[Inquiry]) -> None:
+        """Wait until the shards that received these votes are fenced, and so cannot commit them."""
+        newest: dict[int, int] = {}
+        for one in inquiries:
+            partition = partition_of(one.transaction)
+            newest[partition] = max(newest.get(partition, 0), one.execution)
+        for partition, execution in newest.items():
+            ask = partial(self._owner.epoch_of, partition)
+            while first_execution(await call_until_answered(ask)) <= execution:  # noqa: ASYNC110 - another process takes the partition
+                await asyncio.sleep(RETRY_S)
+
+    def _replace_state(self, pending: Sequence[StateMigration]) -> None:
+        store, tables, name = self._store, self._store.tables, self._service.name
+        meta = STATE_MIGRATIONS, json.dumps(names_of(self._service.state_migrations))
+        try:
+            if not tables.keys_from("", 1):
+                tables.begin()
+                tables.write(ServiceChanges(meta=[meta]))
+                tables.commit()
+                return
+            items = store.scan_for_query("", None, ALL_ROWS)
+            with migrated_copy(name, pending, items, tables.key_length_max, self._note) as scratch:
+                tables.replace_state(partial(self._rows, scratch), meta)
+        except StoreFullError as error:
+            tables.rollback()
+            raise DefiniteError(
+                ErrorCode.DATA_DIR,
+                f"service {name!r}: the disk is too full to migrate its state, which is unchanged: "
+                "make room for twice the state's size, and start again",
+            ) from error
+        log_event("migrated", service=name, message=f"its state: {', '.join(names_of(pending))}")
+
+    def _rows(self, scratch: ScratchStore) -> Iterator[Columns]:
+        total = scratch.value("SELECT count(*) FROM state")
+        for count, row in enumerate(scratch.stream("SELECT * FROM state ORDER BY key")):
+            if count % PROGRESS_EVERY == 0:
+                self._note(f"{count:,} of {total:,} keys are written")
+            yield row
+
+    def _note(self, text: str) -> None:
+        self._report(MIGRATING + text)
+        if (now_s := time.monotonic()) >= self._log_due_s:
+            self._log_due_s = now_s + LOG_EVERY_S
+            log_event("migrating", service=self._service.name, message=text)
+
+
+def _decisions(inquiries: Sequence[Inquiry], position: Position) -> Iterator[Command]:
+    committed = {one.transaction: one.execution for one in position.committing}
+    for one in inquiries:
+        decided = committed.get(one.transaction, 0)
+        kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, one.execution)
+        yield Command(one.transaction, one.step, kind, 0, one.epoch, "", execution=execution)

@@ -1,0 +1,190 @@
+"""Runs a service's `state_migrations` on a scratch copy of its state.
+
+A migration never changes the store entry by entry, because a renamed entry could land on a key that
+has not been migrated yet. The result is built in a scratch store instead. The service then replaces
+its state with that result in one write transaction, which also records the migrations. A process
+that is killed at any point therefore leaves either the old state or the new one.
+"""
+
+import inspect
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from typing import Any, Final
+
+from raytx.actors.runtime.operation import definition_error
+from raytx.actors.runtime.state import BatchState, OperationState, decode_value
+from raytx.actors.runtime.store import value_crc
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
+from raytx.orchestrator.storage.tables import Columns
+from raytx.orchestrator.user_code import context_maker, describe_failure, is_app_error, location_of
+from raytx.orchestrator.values.annotations import signature_of
+from raytx.orchestrator.values.redaction import redact
+
+StateMigration = Callable[[str, Any], Mapping[str, Any]]
+# A callback that receives a description of the work so far.
+Progress = Callable[[str], None]
+
+PROGRESS_EVERY: Final = 1_000
+KEY_SHOWN_CHARS_MAX: Final = 200
+_DUPLICATE: Final = (
+    "SELECT key, min(source), max(source) FROM draft GROUP BY key HAVING count(*) > 1 LIMIT 1"
+)
+
+
+def check_migrations(service: Any) -> None:
+    """Raise E_SERVICE_DEFINITION unless `state_migrations` is a list of suitable functions."""
+    cls, migrations = type(service), service.state_migrations
+    form = "`def migrate(key, value)`, which returns the entries that replace the given one"
+    if not isinstance(migrations, list | tuple):
+        raise definition_error(cls, "state_migrations", f"must be a list of functions like {form}")
+    if migrations and service.has_own_tables:
+        problem = "cannot change a SqlService's tables: use your own tool, such as Alembic"
+        raise definition_error(cls, "state_migrations", problem)
+    for number, migration in enumerate(migrations):
+        if not _takes_key_and_value(migration):
+            raise definition_error(cls, f"state_migrations[{number}]", f"must be a plain {form}")
+
+
+def names_of(migrations: Iterable[StateMigration]) -> list[str]:
+    return [
+        getattr(getattr(one, "func", one), "__name__", type(one).__name__) for one in migrations
+    ]
+
+
+def applied_names(stored: str | None) -> list[str]:
+    """Decode the meta value `STATE_MIGRATIONS`, which a store without migrations lacks."""
+    return list(json.loads(stored or "[]"))
+
+
+def pending_migrations(service: Any, stored: str | None) -> Sequence[StateMigration]:
+    """Return the migrations that a store has not had, given its meta value `STATE_MIGRATIONS`.
+
+    Raises:
+        DefiniteError: E_CONFIG if the code lacks a migration, or has moved one. A function may be
+            renamed.
+    """
+    migrations: Sequence[StateMigration] = service.state_migrations
+    applied, names = applied_names(stored), names_of(migrations)
+    if len(applied) > len(names):
+        raise config_error(
+            f"service {service.name!r}: its state has had the migration {applied[len(names)]}, "
+            f"which this code lacks ({len(names)} of {len(applied)}): deploy code that has it. To "
+            "undo a migration, append another that reverses it"
+        )
+    for position, name in enumerate(applied):
+        if names[position] != name and name in names:
+            raise config_error(
+                f"service {service.name!r}: its state has had {name} as state_migrations"
+                f"[{position}], but this code has {names[position]} there: keep the order, and "
+                "append new migrations at the end"
+            )
+    return migrations[len(applied) :]
+
+
+@contextmanager
+def migrated_copy(
+    service: str,
+    migrations: Sequence[StateMigration],
+    items: Iterable[tuple[str, bytes]],
+    key_length_max: int,
+    progress: Progress,
+) -> Iterator[ScratchStore]:
+    """Migrate encoded entries, and yield a scratch store that has the result.
+
+    Raises:
+        DefiniteError: E_CONFIG, naming the migration and the key; E_DATA_DIR.
+    """
+    with closing(ScratchStore()) as scratch:
+        for migration in migrations:
+            run = _Pass(service, migration, key_length_max)
+            # Appending and then sorting once is much faster than inserting keys in random order.
+            scratch.rows("CREATE TABLE draft (key TEXT, value BLOB, crc INTEGER, source TEXT)")
+            scratch.write("INSERT INTO draft VALUES (?, ?, ?, ?)", run.rows(items, progress))
+            scratch.rows("DELETE FROM state")
+            scratch.rows(
+                "INSERT OR IGNORE INTO state SELECT key, value, crc FROM draft ORDER BY key"
+            )
+            if scratch.value("SELECT count(*) FROM state") != run.written:
+                raise run.duplicate(*scratch.rows(_DUPLICATE)[0])
+            scratch.rows("DROP TABLE draft")
+            items = scratch.stream("SELECT key, value FROM state ORDER BY key")
+        yield scratch
+
+
+class _Pass:
+    """One migration's pass over all entries. `written` counts the entries that it has returned."""
+
+    def __init__(self, service: str, migration: StateMigration, key_length_max: int) -> None:
+        self._service, self._migration, self._key_length_max = service, migration, key_length_max
+        (self._name,) = names_of([migration])
+        self.written = 0
+
+    def rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:
+        new_context = context_maker()
+        for count, (source, stored) in enumerate(items):
+            if count % PROGRESS_EVERY == 0:
+                progress(f"{self._name} has read {count:,} keys")
+            entries = self._encoded(source, self._call(new_context().run, source, stored))
+            self.written += len(entries)
+            for key, value in entries.items():
+                assert value is not None
+                yield key, value, value_crc(key, value), source
+
+    def duplicate(self, key: str, first: str, second: str) -> DefiniteError:
+        return self._refusal(
+            f"returned two entries for the key {_shown(key)}, one from {_shown(first)} and one "
+            f"from {_shown(second)}{location_of(self._migration)}"
+        )
+
+    def _call(self, run: Callable[..., Any], key: str, stored: bytes) -> Any:
+        try:
+            return run(self._migration, key, decode_value(stored))
+        except BaseException as error:
+            if not is_app_error(error):
+                raise
+            problem = f"failed on the key {_shown(key)}: {describe_failure(error)}"
+        raise self._refusal(problem)
+
+    def _encoded(self, source: str, entries: object) -> dict[str, bytes | None]:
+        # Writing through a handler's state applies the same rules to keys and values.
+        written = BatchState(lambda _: None, tuple, self._key_length_max)
+        state = OperationState(written)
+        if isinstance(entries, Mapping):
+            try:
+                for key, value in entries.items():
+                    state[key] = value
+            except (TypeError, ValueError) as error:
+                problem = f"an entry that cannot be stored: {redact(str(error))}"
+            else:
+                state.merge()
+                return written.writes
+        else:
+            problem = (
+                f"{type(entries).__name__} instead of a dict: return {{key: value}} to keep an "
+                "entry, or {} to delete it"
+            )
+        where = location_of(self._migration)
+        raise self._refusal(f"returned, for the key {_shown(source)}, {problem}{where}")
+
+    def _refusal(self, problem: str) -> DefiniteError:
+        return config_error(
+            f"service {self._service!r}: the migration {self._name} {problem}. The service's state "
+            "is unchanged"
+        )
+
+
+def _takes_key_and_value(function: Any) -> bool:
+    if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+        return False
+    try:
+        signature_of(function).bind("", None)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def _shown(key: str) -> str:
+    return repr(clipped(redact(key), KEY_SHOWN_CHARS_MAX))

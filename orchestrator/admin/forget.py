@@ -1,0 +1,142 @@
+"""The operator's side of an erasure: sends it to the log, and waits until it is complete."""
+
+import re
+import time
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, invalid_input
+from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX
+from raytx.orchestrator.transaction_log.queries import (
+    LIMIT_MAX,
+    TransactionQuery,
+    TransactionSummary,
+    check_query,
+)
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.erasure import (
+    ERASED,
+    ErasureProgress,
+    ForgetReply,
+    ForgetRequest,
+    ForgetStatus,
+)
+from raytx.orchestrator.wire.records import encode
+
+# A callback that receives the stage, the number of transactions done so far, and the total.
+Progress = Callable[[str, int, int], None]
+
+POLL_S: Final = 0.05
+# Only a few flows are loaded at once, because the records of one flow can take 16 MiB.
+_LOADED_AT_ONCE: Final = 32
+REFUSALS: Final = {
+    ForgetStatus.OPEN: (
+        ErrorCode.STILL_OPEN,
+        "it has not ended: wait for it or cancel it, and then forget it",
+    ),
+    ForgetStatus.UNSETTLED: (
+        ErrorCode.STILL_OPEN,
+        "a service has not finished its resolved step: repair the service, and then forget it",
+    ),
+    ForgetStatus.UNKNOWN: (ErrorCode.UNKNOWN, "the log has no such transaction"),
+    ForgetStatus.DAMAGED: (ErrorCode.STORE_REFUSED, "its records are damaged: run `raytx audit`"),
+}
+
+T = TypeVar("T")
+
+
+def checked_selection(query: TransactionQuery, reason: str) -> TransactionQuery:
+    """Refuse a query that selects everything, and a reason that would store a searched value."""
+    query = check_query(replace(query, limit=LIMIT_MAX))
+    given = {name for name, value in msgspec.structs.asdict(query).items() if value}
+    if given == {"limit"}:
+        raise invalid_input("selection: give labels, a key or another filter")
+    searched = [*map(str, (query.labels or {}).values()), query.key, query.business_key]
+    if any(re.search(rf"(?i)(?<!\w){re.escape(one)}(?!\w)", reason) for one in searched if one):
+        raise invalid_input(
+            "reason: it is stored, so it must not contain a value that you search for; give a "
+            "ticket number instead"
+        )
+    return query
+
+
+def all_matches(log: LogReader, query: TransactionQuery) -> Iterator[TransactionSummary]:
+    while page := log.find(query):
+        yield from page
+        query = replace(query, after=page[-1].transaction)
+
+
+def notes_on_targets(log: LogReader, selected: list[str]) -> dict[str, str]:
+    """Name the unselected transactions to which each selected flow has passed data.
+
+    Such a transaction is not erased with the flow, because it may concern another person.
+    """
+    notes, known = {}, set(selected)
+    for start in range(0, len(selected), _LOADED_AT_ONCE):
+        for one in log.load([], selected[start : start + _LOADED_AT_ONCE]):
+            targets = {sent.target for sent in one.flow.sent} if one.flow else set()
+            if others := [txn for txn in sorted(targets - known) if _has_content(log, txn)]:
+                notes[one.begun.transaction] = (
+                    f"it started or signalled unselected transactions: {' '.join(others)}"
+                )
+    return notes
+
+
+def _has_content(log: LogReader, transaction: str) -> bool:
+    stored = log.stored(transaction)
+    return stored is not None and stored.begun.input not in (b"", ERASED)
+
+
+class Erasure:
+    """One erasure. `call` calls a method of the log, or raises `IndefiniteError`.
+
+    The methods raise `IndefiniteError` if nothing has advanced for `timeout_s`.
+    """
+
+    def __init__(
+        self, call: Callable[[str, bytes], bytes], timeout_s: float, progress: Progress
+    ) -> None:
+        self._call, self._timeout_s, self._progress = call, timeout_s, progress
+        self._number = 0
+
+    def store(self, request: ForgetRequest) -> list[ForgetStatus]:
+        """Send the transactions in parts. A request without any is sent too, for its compaction."""
+        ids = request.transactions
+        statuses: list[ForgetStatus] = []
+        while not self._number or len(statuses) < len(ids):
+            self._progress("erasing the transaction log", len(statuses), len(ids))
+            part = replace(
+                request, transactions=ids[len(statuses) : len(statuses) + TRANSACTIONS_MAX]
+            )
+            reply = self._ask("forget", encode(part), ForgetReply)
+            statuses += reply.statuses
+            self._number = reply.number
+        return statuses
+
+    def wait(self) -> None:
+        advanced_s = time.monotonic()
+        while (found := self._ask("erasure", b"", ErasureProgress)).finished < self._number:
+            self._progress(found.detail, 0, 0)
+            if not found.is_blocked:
+                advanced_s = time.monotonic()
+            elif time.monotonic() > advanced_s + self._timeout_s:
+                raise IndefiniteError(
+                    ErrorCode.PENDING,
+                    f"the erasure is stored, but waits for {found.detail}. It continues by itself; "
+                    "repeat the action to wait for it again",
+                )
+            # Poll, because one call cannot last as long as a compaction.
+            time.sleep(POLL_S)
+
+    def _ask(self, method: str, payload: bytes, kind: type[T]) -> T:
+        until_s = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                return msgspec.msgpack.decode(self._call(method, payload), type=kind)
+            except IndefiniteError:
+                if time.monotonic() > until_s:
+                    raise
+                time.sleep(POLL_S)

@@ -1,0 +1,129 @@
+"""Completes stored erasures: erases the ledgers, and then compacts every database.
+
+The log's actor runs this work, so that an erasure finishes even if the operator's process exits.
+Every step can be repeated, and is repeated until it succeeds.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
+from functools import partial
+from typing import Final, TypeVar, cast
+
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.rpc.transport import MakePort, service_actor
+from raytx.orchestrator.storage.erasure import ErasableTables, erase_ledger_rows
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.transaction_log.erasures import Remaining
+from raytx.orchestrator.transaction_log.group_commit import LogWriter
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.erasure import EraseRequest, ErasureProgress
+from raytx.orchestrator.wire.records import encode
+
+RETRY_S_MIN: Final = 0.1
+# An attempt to compact can delay transactions, so a lasting obstacle must not be tried often.
+RETRY_S_MAX: Final = 10.0
+_LOG: Final = "the transaction log"
+
+T = TypeVar("T")
+
+
+class Eraser:
+    """Works through the stored erasures on the log's event loop; `progress` reports how far."""
+
+    def __init__(
+        self, writer: LogWriter, place: Place, run: str, make_port: MakePort, finished: int
+    ) -> None:
+        self._writer, self._place, self._run, self._make_port = writer, place, run, make_port
+        self._wanted = asyncio.Event()
+        self.progress = ErasureProgress(finished)
+
+    def wake(self) -> None:
+        self._wanted.set()
+
+    async def run(self) -> None:
+        while True:
+            self._wanted.clear()
+            part = await self._in_log(lambda store: store.erasures.remaining())
+            if part.number <= self.progress.finished:
+                await self._wanted.wait()
+            else:
+                await self._complete(part)
+
+    async def _complete(self, part: Remaining) -> None:
+        if part.transactions:
+            await self._at_all_services("erasing", EraseRequest(part.transactions))
+        elif part.compacts and not part.last_act and not self._place.is_shared:
+            await self._compact(part.number)
+        await self._in_log(lambda store: store.erasures.complete(part))
+        if not part.last_act:
+            self.progress = ErasureProgress(part.number)
+            log_event("erased", message=f"erasure {part.number} is complete")
+
+    async def _compact(self, number: int) -> None:
+        retention = await self._in_log(lambda store: store.retention)
+        await self._at_all_services("compacting", EraseRequest([], number, *retention))
+        compact = partial(self._writer.call, lambda store: store.erasures.tables.compact(number))
+        await self._repeat("compacting", _LOG, compact)
+
+    async def _at_all_services(self, action: str, request: EraseRequest) -> None:
+        services: dict[str, bool] = {}
+
+        async def list_services() -> str:
+            services.update(await asyncio.to_thread(self._services))
+            return ""
+
+        await self._repeat(action, "the deployment", list_services)
+        for name, is_deployed in services.items():
+            attempt = partial(self._ask, name, request, is_deployed=is_deployed)
+            await self._repeat(action, f"service {name!r}", attempt)
+
+    def _services(self) -> Mapping[str, bool]:
+        """Return the services that have a store, and whether each has an actor."""
+        manifest, record = self._place.manifest(), self._place.record()
+        assert manifest is not None
+        return {name: record is None or name in record.services for name in manifest.services}
+
+    async def _ask(self, service: str, request: EraseRequest, *, is_deployed: bool) -> str:
+        if not is_deployed:
+            return await asyncio.to_thread(self._erase_removed, service, request)
+        answer = await self._make_port(service_actor(service), "erase").call(encode(request))
+        return answer.decode()
+
+    def _erase_removed(self, service: str, request: EraseRequest) -> str:
+        """Erase the store of a service that the app no longer has, as that store's owner."""
+        with closing(self._place.open_service(service, self._run)) as opened:
+            tables = cast("ErasableTables", opened)
+            if request.compaction:
+                return tables.compact(request.compaction)
+            return erase_ledger_rows(tables, request.transactions, can_finish=False)
+
+    async def _in_log(self, job: Callable[[LogStore], T]) -> T:
+        results: list[T] = []
+
+        async def attempt() -> str:
+            results.append(await self._writer.call(job))
+            return ""
+
+        await self._repeat("erasing", _LOG, attempt)
+        return results[0]
+
+    async def _repeat(self, action: str, where: str, attempt: Callable[[], Awaitable[str]]) -> None:
+        """Repeat an attempt until it reports no obstacle."""
+        self.progress = ErasureProgress(self.progress.finished, f"{action} {where}")
+        pause_s = RETRY_S_MIN
+        while True:
+            try:
+                obstacle = await attempt()
+            except (RaytxError, StoreError) as error:
+                obstacle = str(error)
+            if not obstacle:
+                return
+            blocked = ErasureProgress(self.progress.finished, f"{where}: {obstacle}", True)
+            if blocked != self.progress:
+                log_event("erasure_blocked", level="WARNING", message=blocked.detail)
+            self.progress = blocked
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, RETRY_S_MAX)

@@ -1,0 +1,76 @@
+"""Converts stored values to JSON data for an export, without changing any number."""
+
+import base64
+import json
+import math
+import re
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+
+from pydantic_core import to_jsonable_python
+
+from raytx.orchestrator.values.redaction import REDACTED, is_secret_name
+from raytx.orchestrator.values.value_types import Secret
+
+# Readers round larger integers as soon as a column also contains a fraction.
+EXACT_INT_MAX: Final = 2**53
+_CARD_TOKEN: Final = re.compile(r"tok_[A-Za-z0-9_\-]+")
+
+
+class JsonValues:
+    """Converts values, and counts in `redacted` the secrets that it has left out.
+
+    Unlike `redact`, this class does not guess that a long number is a card number, because it would
+    then also remove barcodes, times and amounts. A number that JSON readers would round or refuse,
+    such as a `Decimal`, becomes text.
+    """
+
+    def __init__(self, *, reveal_secrets: bool) -> None:
+        self._reveals = reveal_secrets
+        self.redacted = 0
+
+    def of(self, value: Any, name: str = "") -> Any:
+        """Convert a value; `name` is its key in the state or in its parent map."""
+        if not self._reveals and _is_secret(value, name):
+            self.redacted += 1
+            return REDACTED
+        if isinstance(value, dict):
+            return self._of_map(value)
+        if isinstance(value, list | tuple):
+            return [self.of(one) for one in value]
+        if isinstance(value, set | frozenset):
+            return sorted(map(self.of, value), key=json.dumps)
+        if isinstance(value, Secret):
+            return self.of(value.get_secret_value())
+        return self.of(value.value) if isinstance(value, Enum) else _scalar(value)
+
+    def _of_map(self, value: dict[Any, Any]) -> Any:
+        pairs = [
+            (self.of(key), self.of(one, key if isinstance(key, str) else ""))
+            for key, one in value.items()
+        ]
+        found = {key if isinstance(key, str) else json.dumps(key): one for key, one in pairs}
+        # Keys such as 1 and "1" have the same text, so an object would lose one of their values.
+        return found if len(found) == len(pairs) else [list(pair) for pair in pairs]
+
+
+def _is_secret(value: Any, name: str) -> bool:
+    if isinstance(value, Secret) or (name and is_secret_name(name) and value not in ("", None)):
+        return True
+    return isinstance(value, str) and _CARD_TOKEN.fullmatch(value) is not None
+
+
+def _scalar(value: Any) -> Any:
+    if isinstance(value, int):
+        return value if abs(value) <= EXACT_INT_MAX else format(Decimal(value), "f")
+    if isinstance(value, float):
+        return value if math.isfinite(value) else json.dumps(value)
+    if isinstance(value, bytes | bytearray):
+        return base64.b64encode(value).decode()
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, timedelta):
+        return to_jsonable_python(value)
+    return value if value is None or isinstance(value, str) else str(value)

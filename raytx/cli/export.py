@@ -1,0 +1,64 @@
+"""`raytx export`: writes the state of the services as JSON Lines."""
+
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raytx.cli.backup import interrupted_by_sigterm
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
+from raytx.cli.output import print_note, print_result, progress_bar
+from raytx.orchestrator.admin.backup import unfinished_backups
+from raytx.orchestrator.admin.deployed import existing, import_app
+from raytx.orchestrator.admin.export import Export
+from raytx.orchestrator.admin.export import export as run_export
+from raytx.orchestrator.admin.number_text import plural
+
+
+def export(
+    context: typer.Context,
+    out: Annotated[Path, typer.Argument(metavar="OUT", help="A new or empty directory.")],
+    *,
+    data: Data = DATA_DEFAULT,
+    service: Annotated[
+        list[str] | None, option("NAME", "Export only this service; repeatable.")
+    ] = None,
+    reveal_secrets: Annotated[
+        bool, typer.Option("--reveal-secrets", help="Write secrets instead of redacting them.")
+    ] = False,
+    app: AppPath = None,
+    as_json: Json = False,
+) -> None:
+    """Write the state of each service to OUT/NAME.jsonl, all at one position of the log.
+
+    The deployment need not be running, and transactions are not paused.
+
+    Example: raytx export monday --data orders --service payment
+    """
+    place, out = existing(data), out.expanduser().resolve()
+    deployed = import_app(place, app_path(place, app, str(context.obj)))
+    for path in unfinished_backups(out.parent):
+        print_note(f"{path} was left behind by an interrupted export or backup: delete it")
+    with interrupted_by_sigterm(), progress_bar() as progress:
+        made = run_export(
+            place,
+            deployed,
+            out,
+            services=service or (),
+            reveal_secrets=reveal_secrets,
+            progress=progress,
+        )
+    print_result(
+        {"export": str(out), **msgspec.to_builtins(made)}, _text(made, out), as_json=as_json
+    )
+
+
+def _text(made: Export, out: Path) -> Text:
+    lines = [f"export of {made.source} at log position {made.position}: {out}"]
+    for one in made.services.values():
+        redacted = f", {plural(one.redacted, 'secret')} redacted" if one.redacted else ""
+        lines.append(f"{one.file}: {plural(one.keys, 'key')}{redacted}")
+    lines += [f"left out: {name}, because {why}" for name, why in made.left_out.items()]
+    return Text("\n".join(lines))

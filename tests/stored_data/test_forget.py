@@ -1,0 +1,243 @@
+"""`Operator.forget` erases every trace of a transaction's content, and survives crashes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import typing
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+from typer.testing import CliRunner
+
+from raytx import (
+    App,
+    DefiniteError,
+    IndefiniteError,
+    MissingResultsError,
+    Operator,
+    TransactionQuery,
+    connect,
+)
+from raytx.cli.main import cli
+from raytx.orchestrator.admin.timeline import timeline
+from raytx.orchestrator.storage.postgres.tables import PostgresTables
+from raytx.orchestrator.storage.sqlite.tables import SqliteTables
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.transaction_log import erasures
+from raytx.orchestrator.wire.erasure import REPLACEMENTS
+from raytx.orchestrator.wire.records import Record
+from raytx.testing.postgres_server import find_programs
+from stored_data import clinic
+from stored_data.clinic import ANN, BOB, answered, asleep, assert_audit_passes, settle, until, visit
+
+OF_ANN = TransactionQuery(labels={"patient": ANN})
+on_sqlite = pytest.mark.parametrize("data", ["sqlite"], indirect=True)
+
+
+def places_of(text: str, data: str) -> list[str]:
+    """Return the database files that contain a text, or "dump" if a dump of PostgreSQL does."""
+    if "://" in data:
+        url, _, schema = data.partition("&schema=")
+        command = [str(Path(find_programs(), "pg_dump")), "--schema", schema, url]
+        dump = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        return ["dump"] if text in dump or text.encode().hex() in dump else []
+    # Another process reads the files, because closing them here would release SQLite's locks.
+    command = ["grep", "-rlF", "--include=*.sqlite*", text, data]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
+
+
+def history(client, email: str) -> None:
+    """Leave committed and aborted sagas and flows, one of which spans many database pages."""
+    visit(client, email, key=f"walk {email[:3]}", notes=f"{email} " * 2_000)
+    visit(client, email, key=f"refused {email[:3]}", fee=-1)
+    answered(client, asleep(client, email, f"yes {email[:3]}"), email)
+    answered(client, asleep(client, email, f"no {email[:3]}"), email, "no")
+    cancelled = asleep(client, email).transaction
+    Operator(client).cancel([cancelled], who="desk", reason=f"{email} has called")
+    until(lambda: not client.transactions(TransactionQuery(state="open")).answer())
+
+
+def forget(client, selection=OF_ANN, timeout_s: float = 30, **more) -> list[tuple[str, str]]:
+    results = Operator(client, timeout_s).forget(selection, who="dpo", **more)
+    return [(one.done, one.code) for one in results]
+
+
+def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
+    history(client, ANN)
+    history(client, BOB)
+    assert forget(client, dry_run=True) == [("dry_run", "")] * 5
+    assert places_of(ANN, data)
+    assert forget(client, reason="ticket 7") == [("done", "")] * 5
+    assert places_of(ANN, data) == []
+    assert_audit_passes(client.deployment.place)
+
+    again = visit(client, ANN, key="walk ann", notes=f"{ANN} " * 2_000)
+    flow = client.submit(clinic.booking, {"email": ANN}, key="yes ann").outcome()
+    for outcome in (again, flow):
+        assert (outcome.committed, outcome.has_results) == (True, False)
+        with pytest.raises(MissingResultsError, match="erased"):
+            _ = outcome.value
+    refused = visit(client, ANN, key="refused ann", fee=-1)
+    assert (refused.code, refused.message) == ("NO_ROOM", "[erased]")
+    with pytest.raises(DefiniteError, match="E_KEY_CONFLICT"):
+        visit(client, ANN, key="walk ann")
+    with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+        client.signal(clinic.answer, {"text": ANN}, key="yes ann", item=ANN).answer()
+    assert places_of(ANN, data) == []
+    assert client.lookup(key="yes bob").outcome().value == {"text": f"booked for {BOB}"}
+    assert len(client.transactions().answer()) == 10
+    acts = [one.act for one in Operator(client).acts() if one.act.kind.name == "FORGET"]
+    assert [(one.who, one.reason) for one in acts] == [("dpo", "ticket 7")] * 5
+    assert forget(client, ["walk ann"]) == [("done", "")]
+    assert len(Operator(client).acts()) == 7
+
+
+def test_an_open_transaction_is_refused_and_can_still_commit(client, data) -> None:
+    visit(client, ANN)
+    handle = asleep(client, ANN)
+    settle(client)
+    assert forget(client) == [("refused", "E_STILL_OPEN"), ("done", "")]
+    assert answered(client, handle, ANN).value == {"text": f"booked for {ANN}"}
+    until(lambda: forget(client) == [("done", "")])
+    assert places_of(ANN, data) == []
+
+
+def test_a_flow_names_the_transactions_that_it_has_passed_data_to(client, data) -> None:
+    sleeper = asleep(client, BOB, "of bob")
+    parent = visit(client, ANN, "refer", notes="of bob").transaction
+    sleeper.applied().answer(30)
+    child = client.lookup(key="referred").applied().answer(30).transaction
+    settle(client)
+    (result,) = Operator(client).forget(OF_ANN, who="dpo")
+    assert result.message.endswith(" ".join(sorted([sleeper.transaction, child])))
+    assert_audit_passes(client.deployment.place)
+    assert ANN not in repr(timeline(client.deployment.place.path, clinic.app, parent))
+    assert forget(client, [sleeper.transaction, child]) == [("done", "")] * 2
+    assert places_of(ANN, data) == []
+    assert_audit_passes(client.deployment.place)
+
+
+def test_more_transactions_than_a_page_or_a_write_holds_are_erased(client, data) -> None:
+    count = 2 * erasures.TRANSACTIONS_MAX + 1
+    for handle in [client.submit("walk_in", {"email": ANN, "fee": -1}) for _ in range(count)]:
+        handle.outcome()
+    settle(client)
+    assert forget(client) == [("done", "")] * count
+    assert places_of(ANN, data) == []
+
+
+@on_sqlite
+def test_state_that_a_transaction_has_deleted_leaves_no_trace_either(client, data) -> None:
+    visit(client, ANN, "register", notes="allergic " * 3_000)
+    visit(client, ANN, "remove")
+    settle(client)
+    forget(client, compact=False)
+    assert places_of("allergic", data)
+    assert forget(client) == []
+    assert places_of("allergic", data) == places_of(ANN, data) == []
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_an_erasure_finishes_by_itself_after_a_crash_at_every_write(
+    client, data, monkeypatch, is_durable
+) -> None:
+    tables = PostgresTables if "://" in data else SqliteTables
+    rewrite, crashed = tables.rewrite, set()
+
+    def crash_once(self, statements, meta):
+        write = self.name, tuple(meta)
+        if write in crashed or is_durable:
+            rewrite(self, statements, meta)
+        if write not in crashed:
+            crashed.add(write)
+            raise StoreError("a simulated crash")
+
+    answered(client, asleep(client, ANN), ANN)
+    settle(client)
+    monkeypatch.setattr(tables, "rewrite", crash_once)
+    assert forget(client) == [("done", "")]
+    assert len(crashed) >= 6
+    assert places_of(ANN, data) == []
+    assert len(Operator(client).acts()) == 1
+    assert_audit_passes(client.deployment.place)
+
+
+@on_sqlite
+def test_a_blocked_erasure_says_why_and_finishes_after_a_restart(data) -> None:
+    with connect(data, app=clinic.app, in_process=True) as client:
+        visit(client, ANN)
+        settle(client)
+        reader = client.deployment.place.read_service("rooms")
+        with pytest.raises(IndefiniteError, match=r"E_PENDING.*'rooms'.*reading an old snapshot"):
+            forget(client, timeout_s=0.5)
+        assert visit(client, BOB).committed
+    with closing(reader), connect(data, app=clinic.app, in_process=True) as client:
+        assert places_of(ANN, data)
+        reader.close()
+        until(lambda: not places_of(ANN, data))
+
+
+def test_the_ledger_of_a_service_that_was_removed_is_erased_too(data) -> None:
+    with connect(data, app=clinic.app, in_process=True) as client:
+        answered(client, asleep(client, ANN), ANN)
+        settle(client)
+    smaller = App(services=[clinic.rooms, clinic.till], sagas=[clinic.walk_in])
+    with connect(data, app=smaller, in_process=True) as client:
+        assert forget(client) == [("done", "")]
+        assert places_of(ANN, data) == []
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("selection", "reason", "problem"),
+    [
+        (TransactionQuery(), "", "selection: give labels"),
+        (TransactionQuery(labels={}, key=""), "", "selection: give labels"),
+        ("abc", "", "selection: must be a list"),
+        (OF_ANN, f"<{ANN.upper()}> asked", "reason: it is stored"),
+    ],
+)
+def test_a_dangerous_request_is_refused(client, selection, reason, problem) -> None:
+    with pytest.raises(DefiniteError, match=problem):
+        forget(client, selection, reason=reason)
+
+
+@on_sqlite
+def test_the_command_exits_with_1_for_an_open_match_and_show_still_works(client, data) -> None:
+    ended = answered(client, asleep(client, ANN), ANN).transaction
+    asleep(client, ANN)
+    settle(client)
+    command = ["forget", "--label", f"patient={ANN}", "--data", data, "--json"]
+    assert CliRunner().invoke(cli, command, input="n\n").exit_code == 2
+    ran = CliRunner().invoke(cli, [*command, "--yes"])
+    assert (ran.exit_code, json.loads(ran.stdout)["counts"]) == (1, {"refused": 1, "done": 1})
+    shown = CliRunner().invoke(
+        cli, ["show", ended, "--data", data, "--app", "stored_data.clinic:app"]
+    )
+    assert (shown.exit_code, "[erased]" in shown.stdout, ANN in shown.stdout) == (0, True, False)
+
+
+# The text and binary fields of records that an erasure keeps, because they hold no input.
+KEPT = {
+    *("transaction", "key", "fingerprint", "saga", "traceparent", "outline", "commits", "code"),
+    *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
+    *("any_of", "schedule", "target"),
+}
+
+
+def unclassified(kind) -> set[str]:
+    """Return the fields that can hold text or bytes, and are neither erased nor listed as kept."""
+    if kind in (str, bytes):
+        return {""}
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        fields = [one for one in msgspec.structs.fields(kind) if one.name not in REPLACEMENTS]
+        return {inner or one.name for one in fields for inner in unclassified(one.type)} - KEPT
+    return {name for part in typing.get_args(kind) for name in unclassified(part)}
+
+
+def test_every_field_of_a_record_is_either_erased_or_known_to_be_harmless() -> None:
+    assert unclassified(Record) == set()
+    assert unclassified(msgspec.defstruct("New", [("comment", list[str] | None)])) == {"comment"}
