@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import socket
 import time
 import weakref
@@ -28,6 +27,7 @@ from raytx.orchestrator.rpc.framing import (
     decode,
     detect_lost_host,
     frame,
+    leave_socket_to_parent,
 )
 from raytx.orchestrator.rpc.transport import ActorPort, SharedCall
 from raytx.orchestrator.storage.system import is_same_user, this_host
@@ -238,17 +238,8 @@ class Session(asyncio.Protocol):
         self._transport.abort()
 
     def leave_to_parent(self) -> None:
-        """Release a forked child's copy of the socket.
-
-        Otherwise the connection would stay open after the parent has closed its own copy.
-        """
-        number = self._transport.get_extra_info("socket").fileno()
-        if self.open and number >= 0:
-            nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-            # Replace the descriptor instead of closing it, because the transport may close the same
-            # number later.
-            os.dup2(nothing, number, inheritable=False)
-            os.close(nothing)
+        if self.open:
+            leave_socket_to_parent(self._transport)
 
     def _settle(self, response: Response) -> None:
         answer = self._waiting.get(response.number)

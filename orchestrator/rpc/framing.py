@@ -5,6 +5,7 @@ The first frame is a `Handshake` of at most `HANDSHAKE_BYTES_MAX`. Then `Request
 """
 
 import asyncio
+import os
 import socket
 from collections.abc import Iterator
 from typing import Any
@@ -114,6 +115,20 @@ def detect_lost_host(transport: asyncio.Transport) -> None:
         TCP_KEEPINTVL=1,
         TCP_USER_TIMEOUT=TCP_SILENCE_MS_MAX,
     )
+
+
+def leave_socket_to_parent(transport: asyncio.Transport) -> None:
+    """Release a forked child's copy of a socket.
+
+    Otherwise the connection would stay open after the parent has closed its own copy.
+    """
+    number = transport.get_extra_info("socket").fileno()
+    if number >= 0:
+        nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+        # Replace the descriptor instead of closing it, because the transport may close the same
+        # number later.
+        os.dup2(nothing, number, inheritable=False)
+        os.close(nothing)
 
 
 def frame(message: Handshake | Request | Response) -> bytes:

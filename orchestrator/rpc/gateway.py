@@ -15,6 +15,7 @@ import msgspec
 
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
+from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.storage.system import this_host
@@ -72,6 +73,7 @@ class Gateway:
             frame_bytes_max=FRAME_BYTES_MAX,
         )
         self._loop = asyncio.new_event_loop()
+        self._loop.set_default_executor(LateExecutor())
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="raytx-gateway", daemon=True
         )

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
+import os
 import secrets
 import uuid
+import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, cast
@@ -27,6 +29,7 @@ from raytx.orchestrator.rpc.framing import (
     detect_lost_host,
     encode,
     frame,
+    leave_socket_to_parent,
 )
 from raytx.orchestrator.storage.system import is_same_user, remove_socket, socket_path, this_host
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -148,6 +151,7 @@ class _Session(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         detect_lost_host(self._transport)
         self._endpoint.sessions.add(self)
+        _ACCEPTED.add(self)
         self._endpoint.unauthenticated += 1
         self._handshake_timer = asyncio.get_running_loop().call_later(
             HANDSHAKE_S_MAX, self._refuse, "silent"
@@ -178,6 +182,10 @@ class _Session(asyncio.Protocol):
 
     def end(self) -> None:
         self._transport.abort()
+
+    def leave_to_parent(self) -> None:
+        if not self._transport.is_closing():
+            leave_socket_to_parent(self._transport)
 
     def _authenticate(self, body: bytes) -> None:
         handshake = decode(HANDSHAKES, body)
@@ -228,3 +236,12 @@ def _node_ip() -> str:
     import ray  # noqa: PLC0415 - slow to import, and only where other hosts connect
 
     return str(ray.util.get_node_ip_address())
+
+
+def _leave_all_to_parent() -> None:
+    for session in list(_ACCEPTED):
+        session.leave_to_parent()
+
+
+_ACCEPTED: weakref.WeakSet[_Session] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_leave_all_to_parent)

@@ -25,6 +25,8 @@ from raytx.orchestrator.errors import config_error
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # The pid, uid and gid returned by SO_PEERCRED; see unix(7).
 _CREDENTIALS = struct.Struct("3i")
+# Linux's `struct flock`; see fcntl(2).
+_LOCK = struct.Struct("hhqqi4x")
 # macOS allows 103 bytes in the path of a socket, of which the file's name takes up to 41.
 _SOCKET_DIRECTORY_BYTES_MAX = 62
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
@@ -123,6 +125,21 @@ def allocate(fd: int, size: int) -> None:
     end = os.fstat(fd).st_size
     while end < size:
         end += os.pwrite(fd, _ZEROS[: size - end], end)
+
+
+def hold_read_lock(path: Path, start: int, length: int) -> int | None:
+    """Lock bytes of a file until the returned descriptor is closed, or return None outside Linux.
+
+    Unlike an ordinary POSIX lock, this lock survives when another descriptor of the file is closed.
+    """
+    if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
+        return None
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    # Keep the descriptor even if the file system refuses the lock, because closing the descriptor
+    # would release the process's other locks on the file.
+    with suppress(OSError):
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _LOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, start, length, 0))
+    return fd
 
 
 def mounted_file_systems() -> list[tuple[str, str, str]]:

@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 
 from raytx.orchestrator.time_limit import is_in_debugger
 
@@ -13,6 +14,8 @@ LOOK_S = 0.1
 # Editors suspend every thread, including the one that looks for them. Under such a debugger, the
 # clock therefore runs at most this far beyond the last check.
 UNCHECKED_S_MAX = 0.5
+# Tests often freeze `time.monotonic`, which would stop all retries and timeouts.
+_real_s = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
 
 
 class DebuggerClock:
@@ -33,11 +36,11 @@ class DebuggerClock:
 
     def now_s(self) -> float:
         stops_s, paused_s = self._state
-        return min(time.monotonic(), stops_s) - paused_s
+        return min(_real_s(), stops_s) - paused_s
 
     @property
     def is_stopped(self) -> bool:
-        return time.monotonic() > self._state[0]
+        return _real_s() > self._state[0]
 
     def close(self) -> None:
         self._closed.set()
@@ -48,7 +51,7 @@ class DebuggerClock:
         self._advance(is_paused=False, is_last=True)
 
     def _advance(self, *, is_paused: bool, is_last: bool = False) -> None:
-        (stops_s, paused_s), now_s = self._state, time.monotonic()
+        (stops_s, paused_s), now_s = self._state, _real_s()
         if is_paused:
             # Stop slightly in the future, so that no concurrent reader sees the clock go back.
             self._state = (min(stops_s, now_s + LOOK_S / 10), paused_s)

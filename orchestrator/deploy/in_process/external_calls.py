@@ -10,6 +10,7 @@ import threading
 from contextlib import suppress
 
 from raytx.actors.runtime.async_calls import CLOSE_S_MAX, CallThread
+from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.runtime.app_loop import lend_app_loop, return_app_loop
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 
@@ -42,6 +43,9 @@ class AppLoopThread(CallThread):
         with self._lock:
             if self._loop is None:
                 loop = lend_app_loop()
+                # Name lookups and `asyncio.to_thread` use this executor.
+                if getattr(loop, "_default_executor", None) is None:
+                    loop.set_default_executor(LateExecutor())
                 self._thread = threading.Thread(
                     target=_run, args=(loop,), name=self._name, daemon=True
                 )

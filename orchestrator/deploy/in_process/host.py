@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from contextvars import Context
@@ -22,6 +23,7 @@ from raytx.orchestrator.deploy.code_copy import DeployedCode, copy_code, remove_
 from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.in_process.actor_group import ActorGroup
 from raytx.orchestrator.deploy.in_process.loaded_code import digest_of_loaded
+from raytx.orchestrator.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.orchestrator.deploy.launch import (
     Supervision,
     check_settings,
@@ -47,6 +49,7 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 # How long to wait for the services to apply decided transactions. Any that remain are finished at
 # the next start.
 FINISH_S_MAX = 5.0
+_FINISH_POLL_S = 0.01
 
 
 class Host:
@@ -101,6 +104,16 @@ class Host:
         if code is not None:
             remove_other_code(place.path, code.digest)
 
+    @property
+    def has_its_data(self) -> bool:
+        """Whether the data is still there. A program may remove a directory that is in use."""
+        if self.place.is_shared:
+            return True
+        with suppress(RaytxError):
+            found = self.place.record()
+            return found is not None and found.run == self.record.run
+        return False
+
     def crash(self, actor: str) -> None:
         if self._group is not None:
             self._group.crash(actor)
@@ -126,9 +139,12 @@ class Host:
 
     def finish(self) -> None:
         """Give the open transactions a few seconds to end."""
-        if not self.failure:
-            with suppress(RaytxError):
-                wait_until_finished(self.place, FINISH_S_MAX)
+        # Count the attempts instead of reading a clock, which a test may have frozen.
+        with suppress(RaytxError):
+            for _ in range(round(FINISH_S_MAX / _FINISH_POLL_S)):
+                if self.failure or wait_until_finished(self.place, 0):
+                    return
+                time.sleep(_FINISH_POLL_S)
 
     def stop(self) -> bool:
         """Stop the deployment, and return whether the data location has been released.
@@ -168,6 +184,7 @@ class Host:
     def _serve(self, settings: Settings, definitions: Definitions) -> None:
         events = EventSink(self.place.path / "logs", settings.log_level)
         self._held.callback(events.close)
+        self._held.callback(LOCK_KEEPER.release, self.place.path)
         launches = launches_of(self.place, self.record, self.app)
         group = self._group = ActorGroup(self.app, launches, events, self.fail)
         try:
@@ -191,9 +208,10 @@ class Host:
             context.run(log_event, "exposed", level="WARNING", message=text)
 
     def _note_stop(self) -> None:
-        # The directory may have been removed, or the database may be unavailable.
+        # The disk may be full, or the database may be unavailable.
         with suppress(RaytxError):
-            self.place.write_record(stopped(self.record))
+            if self.has_its_data:
+                self.place.write_record(stopped(self.record))
 
 
 def _refuse_surviving_actors(place: Place) -> None:

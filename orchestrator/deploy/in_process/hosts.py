@@ -77,6 +77,8 @@ def share_or_start(
     with _HOSTS.lock:
         host = _HOSTS.by_path.get(path)
         if host is not None:
+            if not host.failure and not host.has_its_data:
+                host.announce_end("its directory was removed")
             if not host.failure and _runs(host, app_path, app):
                 return InProcessDeployment(host, owned=False)
             _replace(host)

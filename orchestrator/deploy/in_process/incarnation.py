@@ -17,12 +17,14 @@ from raytx.actors.runtime.store import Store
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
 from raytx.orchestrator.deploy.in_process.actor_writer import ActorWriter
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
+from raytx.orchestrator.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.orchestrator.deploy.in_process.loop import LIFETIME, ActorEnded, Lifetime, SharedLoop
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.sqlite.tables import SqliteTables
 from raytx.orchestrator.storage.tables import Tables
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
@@ -89,12 +91,12 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
         store = super().open_log(spec, retention_ms)
-        self._tables.append(store.tables)
+        self._opened(store.tables)
         return store
 
     def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
         store = super().open_store(spec, service)
-        self._tables.append(store.tables)
+        self._opened(store.tables)
         return store
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
@@ -136,6 +138,11 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
             with suppress(OSError):
                 self._tables.pop().close()
         return True
+
+    def _opened(self, tables: Tables) -> None:
+        self._tables.append(tables)
+        if isinstance(tables, SqliteTables):
+            LOCK_KEEPER.keep(tables.database.path)
 
     def _blame(self, error: BaseException) -> None:
         """Leave a crash mark for the external call that has raised an exception."""

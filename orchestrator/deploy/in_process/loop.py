@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 import uvloop
 
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
+from raytx.orchestrator.rpc.late_executor import settle
 
 # The number of threads for blocking work, such as the log's reads.
 WORKERS = 2
@@ -79,7 +80,7 @@ class SharedLoop(uvloop.Loop):
 
     def run_in_executor(self, _executor: Any, function: Any, *args: Any) -> Any:  # type: ignore[override]
         future: Future[Any] = Future()
-        self._jobs.put(partial(copy_context().run, _settle, future, partial(function, *args)))
+        self._jobs.put(partial(copy_context().run, settle, future, partial(function, *args)))
         return asyncio.wrap_future(future, loop=self)
 
     def set_exception_handler(self, handler: Any) -> None:
@@ -152,11 +153,3 @@ def _start(name: str, context: Context, work: Callable[[], None]) -> threading.T
     thread = threading.Thread(target=context.copy().run, args=(work,), name=name, daemon=True)
     thread.start()
     return thread
-
-
-def _settle(future: Future[Any], work: Callable[[], Any]) -> None:
-    if future.set_running_or_notify_cancel():
-        try:
-            future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - the caller raises it
-            future.set_exception(error)
