@@ -29,3 +29,17 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/conda
         shell: bash -el {0}
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: pip install -e '.[test]' --constraint .ci/constraints.txt
+      - run: raytx demo --in-process
+      - run: >-
+          pytest -k "not postgresql" tests/unit/orchestrator/deploy/in_process
+          tests/unit/test_other_systems.py tests/unit/test_pytest_plugin.py

@@ -96,7 +96,7 @@ def test_the_tutorial_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_tutorial_commands_print_the_output_shown(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    page = (ROOT / "docs/tutorial/first-transaction.md").read_text().partition("## Look inside")[2]
+    page = (ROOT / "docs/tutorial/first-transaction.md").read_text().partition("## Move to Ray")[2]
     _, *commands = "".join(blocks("console", page)).split("$ raytx ")
     assert [one.split()[0] for one in commands] == ["up", "list", "show", "query", "down"]
     run(tmp_path, "travel.py")

@@ -47,6 +47,7 @@ RUN_ELSEWHERE = {
     },
     "integration/test_sql_service_on_ray.py": {"warehouse", "sell"},
     "postgres/test_orms.py": {"orm_warehouse", "django_step"},
+    "unit/test_pytest_plugin.py": {"test_last_seat"},
     "stored_data/test_manual.py": {"my_trips"},
     "postgres/test_sql_service.py": {"test_warehouse"},
 }
