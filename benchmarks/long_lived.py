@@ -101,7 +101,8 @@ def _submitted_per_s(client: Client, name: str, count: int) -> float:
 
 def _started_per_s(client: Client, name: str, count: int, *, is_delayed: bool) -> float:
     """Start children in waves that have as many transactions as the client keeps in flight."""
-    began_s, before = time.perf_counter(), _counts(client)
+    _wait_until_idle(client)
+    before, began_s = _counts(client), time.perf_counter()
     parents, wave = count // CHILDREN_PER_PARENT, IN_FLIGHT // CHILDREN_PER_PARENT
 
     def submit(number: int) -> Any:

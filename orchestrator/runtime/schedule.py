@@ -13,7 +13,7 @@ from cronsim import CronSim, CronSimError
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.time_limit import thread_limit
+from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError, thread_limit
 from raytx.orchestrator.user_code import describe_failure, fresh_context, location_of
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -99,7 +99,9 @@ class Schedule:
             payload: bytes = thread_limit().call(fresh_context().run, build)
         except DefiniteError as error:
             problem = f"returned an invalid input: {error.message}{location_of(self.input)}"
-        except BaseException as error:  # noqa: BLE001 - the app's code may raise anything, or hang
+        except TookTooLongError as error:
+            problem = f"did not return within {CALL_S_MAX:g} s{error.where}"
+        except BaseException as error:  # noqa: BLE001 - the app's code may raise anything
             problem = f"raised {describe_failure(error)}"
         else:
             return payload

@@ -43,7 +43,7 @@ from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.shard.log_load import Found, Loader
 from raytx.orchestrator.shard.metrics import ShardMeter
-from raytx.orchestrator.shard.relay import Relay
+from raytx.orchestrator.shard.relay import RELAY_PREFIX, Relay
 from raytx.orchestrator.shard.scheduler import Scheduler
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
@@ -127,7 +127,7 @@ class Shard(Actor):
         )
         self._services: dict[str, BatchingClient[Command, Reply]] = {}
         self._relay = Relay(
-            f"relay-{self._incarnation}",
+            RELAY_PREFIX + self._incarnation,
             (spec.index, spec.shards),
             self._make_port,
             self._handle,
@@ -435,7 +435,8 @@ class Shard(Actor):
         debug = debug_enabled()
         for reply_to, outcome in outcomes:
             by_peer.setdefault(reply_to.peer, []).append(outcome)
-            if outcome.status is _REJECTED:
+            # A refused start is only delayed, so it does not count as a refusal.
+            if outcome.status is _REJECTED and not reply_to.peer.startswith(RELAY_PREFIX):
                 # Keep a refusal's message only if the refusal is temporary, because other messages
                 # may quote the caller's input.
                 why = outcome.message if outcome.retry_after_ms else ""

@@ -33,6 +33,8 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import encode
 from raytx.orchestrator.wire.sends import StartStep, decode_send
 
+# The names of relays begin with this text.
+RELAY_PREFIX = "relay-"
 RelayedRequest = SubmitRequest | SignalRequest
 _OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
 

@@ -27,6 +27,8 @@ MISSED_MAX = 1_000
 LATE_MS = 60_000
 # How often the wall clock is read, since it may be adjusted, and how often a tick is retried.
 CHECK_S = 1.0
+# A failing `input` function may be slow and blocks the shard, so it is retried less and less often.
+INPUT_RETRY_S_MIN = 30.0
 
 
 class Scheduler:
@@ -50,6 +52,8 @@ class Scheduler:
         self._log, self._relay, self._wall_ms = log, relay, wall_ms
         self.next_ms = 0
         self.code = self.message = ""
+        # When to call a failed `input` function again, by the event loop's clock.
+        self._input_retry_at_s, self._input_pause_s = 0.0, 0.0
 
     def report(self) -> dict[str, Any]:
         """Return the schedule's entry in the shard's status."""
@@ -67,6 +71,8 @@ class Scheduler:
             if not self.next_ms:
                 return
             if self.next_ms > self._wall_ms():
+                # An operator may have skipped a tick whose input could not be built.
+                self._input_retry_at_s = 0.0
                 self._note("", "")
                 while (left_ms := self.next_ms - self._wall_ms()) > 0:  # noqa: ASYNC110 - the clock may be set
                     await asyncio.sleep(min(left_ms / 1_000, CHECK_S))
@@ -93,10 +99,7 @@ class Scheduler:
 
     async def _start(self, tick_ms: int) -> bool:
         schedule, self.next_ms = self._schedule, tick_ms
-        try:
-            payload = schedule.encode_input(self._saga, tick_ms)
-        except DefiniteError as error:
-            self._note(error.code, error.message)
+        if (payload := self._input_of(tick_ms)) is None:
             return False
         key, origin = schedule.key_of(tick_ms), Tick(schedule.name, tick_ms)
         answer = await self._relay.submit(
@@ -113,6 +116,20 @@ class Scheduler:
         level = "WARNING" if is_temporary(answer) else "ERROR"
         self._note(answer.code, answer.message, level)
         return False
+
+    def _input_of(self, tick_ms: int) -> bytes | None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s < self._input_retry_at_s:
+            return None
+        try:
+            payload = self._schedule.encode_input(self._saga, tick_ms)
+        except DefiniteError as error:
+            self._input_pause_s = max(2 * self._input_pause_s, INPUT_RETRY_S_MIN)
+            self._input_retry_at_s = now_s + self._input_pause_s
+            self._note(error.code, error.message)
+            return None
+        self._input_pause_s = 0.0
+        return payload
 
     def _due(self, after_ms: int, wall_ms: int) -> list[int]:
         due = takewhile(wall_ms.__ge__, self._schedule.ticks_after(after_ms))

@@ -15,12 +15,19 @@ from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.backup import back_up
 from raytx.orchestrator.deploy.code_copy import CodeCopier, read_code
 from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.storage.postgres import loading
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import AppendRequest, AppendStatus, EpochRecord, TakeRequest
 from release.reading import contents, expected, unpack
 from release.test_formats import lost
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order
+from unit.console import market
+from unit.console.site import BEGAN_MS, write_log
+from unit.console.test_starts_and_schedules import CHILD, LATER_MS, PARENT, flow, parent_records
 
 
 def copy(source, target, *more):
@@ -54,6 +61,25 @@ def test_open_transactions_and_keys_still_work_in_each_copy(tmp_path, postgres_u
         report = audit(data, app)
         assert (report.ok, report.committed, report.open) == (True, number, 1)
     assert len(first) == 1
+
+
+def test_a_copy_repeats_no_start_and_no_tick(tmp_path, postgres_url):
+    origin, source = Parent(PARENT, "start"), tmp_path / "first"
+    child = flow(CHILD, "child", origin=origin, start_ms=LATER_MS)
+    records = [*parent_records("child"), child]
+    write_log(DataDirectory(source), records, services=market.app.by_service)
+    places = [source, postgres_url, tmp_path / "back"]
+    for number, data in enumerate(places):
+        if number:
+            assert copy(places[number - 1], data, "--app", market.PATH)[0] == 0
+        with closing(LogStore(place_at(data).open_log("run"), "run", 10**9)) as log:
+            request = TakeRequest(1, 0, str(number), [7], 1, "run", schedules={"daily": "rule"})
+            (epoch,) = log.take(request, BEGAN_MS + number).epochs
+            again = EpochRecord(epoch, replace(child, transaction=CHILD[:-1] + "f", key="expired"))
+            (reply,) = log.append([AppendRequest(1, 0, str(number), 1, [again])], BEGAN_MS)
+            assert reply.results[0].status is AppendStatus.ALREADY_SENT
+            assert [state.through_ms for state in log.schedules] == [BEGAN_MS]
+            assert log.sleeper_counts == {("checkout", 1): 1}
 
 
 def test_webhooks_resume_at_their_position_in_a_copy(tmp_path, postgres_url):

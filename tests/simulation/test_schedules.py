@@ -192,6 +192,22 @@ def test_a_failing_input_function_harms_only_its_schedule(build, problem: str) -
         given(app).lasting(DAY).run()
 
 
+def test_a_hanging_input_function_is_interrupted_and_rarely_retried() -> None:
+    calls = []
+
+    def hang(at: datetime) -> None:
+        calls.append(at)
+        while True:
+            pass
+
+    with driven(app_of(schedule_of(input=hang)), NOON, LATER) as cluster:
+        cluster.jump(DAY)
+        cluster.run_for(20_000)
+        assert len(calls) == 1
+        assert "did not return within 1 s" in report_of(cluster)["message"]
+        assert "test_schedules.py, line" in report_of(cluster)["message"]
+
+
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [

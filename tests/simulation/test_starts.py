@@ -185,6 +185,7 @@ def test_parents_of_a_paused_saga_hold_up_only_their_own_saga() -> None:
         assert core.overloaded == {
             "parent": "16 transactions of parent are waiting to start others"
         }
+        assert "E_PAUSED" not in cluster.roles["shard-0"].actor._meter.refusals
         assert "is paused by operator" in cluster.stored("0").waits[0].message
         cluster.submit("renewal", Membership(member="ada"), "ada/0")
         cluster.run_for()

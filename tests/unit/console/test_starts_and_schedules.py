@@ -35,8 +35,8 @@ def flow(txn: str, key: str, **fields) -> Begun:
     )
 
 
-def parent_records() -> list:
-    request = encode(StartStep(HOSTILE, "checkout", INPUT, LATER_MS))
+def parent_records(key: str = HOSTILE) -> list:
+    request = encode(StartStep(key, "checkout", INPUT, LATER_MS))
     end = FlowEnd(performs=[LoggedStep("start", OWN_SERVICE, "start", request=request)])
     return [
         flow(PARENT, "parent"),
