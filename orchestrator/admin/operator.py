@@ -33,7 +33,7 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Pauses, StoredTransaction
+from raytx.orchestrator.wire.records import Act, Pauses, ScheduleMove, StoredTransaction
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
@@ -248,6 +248,28 @@ class Operator:
         The arguments and errors are the same as for `pause`.
         """
         return self._change_pause(ActKind.RESUME, saga, service, who, reason)
+
+    def catch_up(self, schedule: str, *, skip: bool = False, who: str, reason: str = "") -> None:
+        """Let a schedule continue after it has missed too many ticks, or is stuck at one.
+
+        Args:
+            schedule: the schedule's name.
+            skip: whether to drop all ticks up to now, instead of applying the `missed` policy.
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE if the log did not answer. Call `catch_up` again.
+        """
+        if (problem := check_act(who, reason)) is not None:
+            raise invalid_input(problem)
+        now_ms, kind = time.time_ns() // 1_000_000, ActKind.CANCEL if skip else ActKind.RESUME
+        act = Act("", kind, who, reason, now_ms, schedule=schedule)
+        move = ScheduleMove(schedule, now_ms if skip else 0, confirmed_ms=now_ms, act=act)
+        answer = self._call(LOG_ACTOR, "move_schedule", msgspec.msgpack.encode(move))
+        if msgspec.msgpack.decode(answer) is None:
+            raise invalid_input(f"schedule: there is no {schedule!r}; `raytx status` lists them")
 
     def pauses(self) -> Pauses:
         """Return the paused sagas and services, with who paused them and why."""

@@ -68,7 +68,8 @@ def json_outcome(
     if isinstance(found, Waiting):
         since, until = (iso(round(time.timestamp() * 1000)) for time in (found.since, found.until))
         wait = {"event": found.event, "item": found.item, "since": since, "until": until}
-        return {"transaction": found.transaction, "results": results, "waiting": wait}
+        any_of = {"any_of": list(found.events)} if len(found.events) > 1 else {}
+        return {"transaction": found.transaction, "results": results, "waiting": wait | any_of}
     value = None
     if found.encoded_value:
         value = json_value(_value_models(sagas), found.encoded_value, redacted=redacted)

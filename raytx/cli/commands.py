@@ -12,7 +12,7 @@ from raytx.cli.backup import backup, copy
 from raytx.cli.doctor import doctor
 from raytx.cli.export import export
 from raytx.cli.lifecycle import down, parse_settings, reload, up
-from raytx.cli.operate import acts, cancel, forget, pause, resolve, resume, retry
+from raytx.cli.operate import acts, cancel, catch_up, forget, pause, resolve, resume, retry
 from raytx.cli.options import as_command
 from raytx.cli.query import query
 from raytx.cli.show import show
@@ -102,6 +102,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "forget": forget,
         "pause": pause,
         "resume": resume,
+        "catch-up": catch_up,
     },
     "Test": {"test": prove},
 }

@@ -1,4 +1,4 @@
-"""The commands `retry`, `cancel`, `resolve`, `forget`, `pause` and `resume`, and `acts`."""
+"""An operator's acts, from `retry` and `cancel` to `catch-up`, and their list, `acts`."""
 
 import getpass
 import os
@@ -223,6 +223,25 @@ def resume(
     _set_paused(acting, saga, service, reason, paused=False, as_json=as_json)
 
 
+def catch_up(
+    schedule: Annotated[str, typer.Argument(metavar="SCHEDULE", help="The schedule's name.")],
+    *,
+    skip: Annotated[bool, typer.Option("--skip", help="Drop all ticks up to now.")] = False,
+    reason: Reason = "",
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
+    """Let a schedule continue after it has missed more than 1,000 ticks, or is stuck at one.
+
+    Example: raytx catch-up payouts --skip
+    """
+    with acting.operator() as operator:
+        operator.catch_up(schedule, skip=skip, who=acting.name, reason=reason)
+    does = "skips its missed ticks" if skip else "catches up"
+    result = {"schedule": schedule, "skipped": skip}
+    print_result(result, f"schedule {schedule} {does}", as_json=as_json)
+
+
 def acts(
     transaction: Annotated[
         str | None, typer.Argument(metavar="ID", help="Only actions on this transaction.")
@@ -243,7 +262,7 @@ def acts(
     plain = [_action_json(one) for one in found]
     table = make_table("time", "who", "action", "on", "step", "reason")
     for one in plain:
-        on = one["transaction"] or _target(one["saga"], one["service"])
+        on = one["transaction"] or _target(one["saga"], one["service"], one.get("schedule"))
         cells = (iso(one["stored_ms"]), one["who"], one["act"], on, one["step"], one["reason"])
         table.add_row(*map(Text, cells))
     print_result(
@@ -303,7 +322,9 @@ def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
     return [one.transaction for one in found]
 
 
-def _target(saga: str | None, service: str | None) -> str:
+def _target(saga: str | None, service: str | None, schedule: str | None = None) -> str:
+    if schedule:
+        return f"schedule {schedule}"
     return f"saga {saga}" if saga else f"service {service}"
 
 
@@ -318,6 +339,7 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
         **{
             name: getattr(act, name) for name in ("at_ms", "transaction", "step", "saga", "service")
         },
+        **({"schedule": act.schedule} if act.schedule else {}),
     }
 
 

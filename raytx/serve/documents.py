@@ -70,13 +70,16 @@ _STATUS_OF: Final = {
 }
 
 
-class Wait(msgspec.Struct, frozen=True, kw_only=True):
+class Wait(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The event or timer that a sleeping flow is waiting for."""
 
     event: Annotated[str, Meta(description="The event's name; empty for a timer.")]
     item: Annotated[str, Meta(description="Distinguishes several events with the same name.")]
     since: Annotated[str, Meta(description="When the wait began (ISO 8601, UTC).")]
     until: Annotated[str, Meta(description="When it times out, or the timer is due.")]
+    any_of: Annotated[
+        list[str], Meta(description="All events that end the wait, if there are several.")
+    ] = []
 
 
 class Transaction(msgspec.Struct, frozen=True, kw_only=True):
