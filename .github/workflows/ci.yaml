@@ -41,5 +41,5 @@ jobs:
       - run: pip install -e '.[test]' --constraint .ci/constraints.txt
       - run: raytx demo --in-process
       - run: >-
-          pytest -k "not postgresql" tests/unit/orchestrator/deploy/in_process
+          pytest -m "" -k "not postgresql" tests/unit/orchestrator/deploy/in_process
           tests/unit/test_other_systems.py tests/unit/test_pytest_plugin.py

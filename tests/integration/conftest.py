@@ -62,10 +62,16 @@ def shop_of(head: None, tmp_path: Path) -> Iterator[Callable[..., Shop]]:
 
 @pytest.fixture(scope="module")
 def shop(
-    head: None, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Shop]:
-    """Open one stocked shop for all tests of a file, with the file's SETTINGS if it has any."""
+    """Open one stocked shop for all tests of a file, with the file's SETTINGS if it has any.
+
+    The shop runs on Ray if one of the file's slow tests is selected, and otherwise in this process.
+    """
+    selected = (item for item in request.session.items if item.path == request.path)
+    if on_ray := any(item.get_closest_marker("slow") for item in selected):
+        request.getfixturevalue("head")
     settings = getattr(request.module, "SETTINGS", Settings())
-    opened = open_shop(tmp_path_factory.mktemp("shop") / "data", settings)
+    opened = open_shop(tmp_path_factory.mktemp("shop") / "data", settings, in_process=not on_ray)
     yield opened
     opened.close()

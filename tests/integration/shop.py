@@ -103,10 +103,20 @@ class Shop:
 
 
 def open_shop(
-    data: Path, settings: Settings, *, stock: int = STOCK, credit: int = CREDIT, app: str = APP
+    data: Path,
+    settings: Settings,
+    *,
+    stock: int = STOCK,
+    credit: int = CREDIT,
+    app: str = APP,
+    in_process: bool = False,
 ) -> Shop:
     ending = ExitStack()
-    client = ending.enter_context(running(data, app, settings))
+    client = ending.enter_context(
+        connect(data, app=app, settings=settings, in_process=True)
+        if in_process
+        else running(data, app, settings)
+    )
     books = {
         "stock": [{"sku": "85123A", "quantity": stock}, {"sku": "22423", "quantity": stock}],
         "accounts": [

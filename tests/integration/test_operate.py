@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -12,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from integration.shop import running
+from raytx import connect
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.operator import ActionStatus, Operator
 from raytx.orchestrator.admin.timeline import timeline
@@ -28,9 +26,9 @@ WHO = "ann@desk"
 
 
 @pytest.fixture(scope="module")
-def client(head: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     data = tmp_path_factory.mktemp("operate") / "data"
-    with running(data, "integration.broken_app:app") as opened:
+    with connect(data, app="integration.broken_app:app", in_process=True) as opened:
         yield opened
 
 
@@ -41,11 +39,6 @@ def until(what: Callable[[], Any]) -> Any:
         assert time.monotonic() < end_s, "it does not come true"
         time.sleep(0.05)
     return found
-
-
-def kill_shard(client: Client) -> None:
-    (pid,) = [one["pid"] for one in client.deployment.statuses() if one["role"] == "orchestrator"]
-    os.kill(pid, signal.SIGKILL)
 
 
 def audited(client: Client) -> AuditReport:
@@ -85,7 +78,7 @@ def test_an_operator_can_resolve_a_compensation_that_always_fails(
         operator.resolve(txn, "coat", who=WHO, reason="handed over at the door").done
         is ActionStatus.DONE
     )
-    kill_shard(client)
+    client.deployment.crash("shard-0")
     assert audited(client).asserted == 1
     resolved = until(lambda: _done(operator.resolve(txn, "bag", who=WHO, reason="posted")))
     assert resolved.transaction == txn
@@ -100,7 +93,7 @@ def test_an_operator_can_resolve_a_compensation_that_always_fails(
     assert kinds == [ActKind.RESOLVE, ActKind.RESOLVE, ActKind.RETRY]
 
     # The transaction has ended, but its step is still being retried.
-    kill_shard(client)
+    client.deployment.crash("shard-0")
     fixed.touch()
     until(lambda: audited(client).asserted == 0)
     assert [row for row in _rows(client, txn) if row.state != "ROLLED_BACK"] == []
@@ -118,7 +111,7 @@ def test_a_pause_is_durable_and_obeyed_by_every_shard(client: Client) -> None:
         assert refused.value.code == ErrorCode.PAUSED
         assert refused.value.retry_after_ms > 0
         # The shard's successor must obey the pause too.
-        kill_shard(client)
+        client.deployment.crash("shard-0")
         # A duplicate submit is still answered. This call also waits for the successor. Otherwise
         # the next submit could hit the lost connection and be sent twice, and refusing one copy is
         # not a definite refusal.

@@ -20,12 +20,12 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 
 
 @pytest.fixture(scope="module")
-def slow_shop(head: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+def slow_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     """Open one shop whose shipping takes 2 s, and which refuses the sixth open order."""
     settings = Settings(
         open_transactions_max=5, faults={"shipping": FaultSettings(latency_ms=2_000)}
     )
-    opened = open_shop(tmp_path_factory.mktemp("slow") / "data", settings)
+    opened = open_shop(tmp_path_factory.mktemp("slow") / "data", settings, in_process=True)
     yield opened
     opened.close()
 

@@ -7,6 +7,7 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
 import ray
 
 from integration.bank_app import NAMESPACE, SILENT, Bank
@@ -24,6 +25,7 @@ def until(reached) -> None:
         time.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: Path) -> None:
     bank = ray.remote(Bank).options(name="bank", namespace=NAMESPACE, num_cpus=0).remote()
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from integration.shop import running
 from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, blocks, patched, write_examples
 from raytx import Operator, RefusedForNowError, connect
 
@@ -167,10 +166,10 @@ def test_one_trip_of_the_tutorial_commits_under_load(tmp_path: Path) -> None:
 
 
 def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(
-    head: None, tmp_path: Path
+    tmp_path: Path,
 ) -> None:
     write_examples(tmp_path)
-    with running(tmp_path / "shop-data", "raytx.actors.shop:app"):
+    with connect(tmp_path / "shop-data", app="raytx.actors.shop:app", in_process=True):
         assert run(tmp_path, "order.py") == OUTPUTS["order"]
         assert run(tmp_path, "order.py") == OUTPUTS["order"]
         assert run(tmp_path, "-c", SHOP) == ["OUT_OF_STOCK"]

@@ -93,11 +93,13 @@ def python(tmp_path: Path):
     return run
 
 
+@pytest.mark.slow
 def test_the_readme_example_the_commands_and_the_console_work(python) -> None:
     assert python("trip.py", RAYTX_IN_PROCESS="1").splitlines() == OUTPUTS["trip"]
     assert "without Ray" in python("-c", BESIDE)
 
 
+@pytest.mark.slow
 def test_an_app_can_be_tested(python) -> None:
     python("-m", "raytx.cli.main", "test", "trips:trip", "--seeds", "2")
 

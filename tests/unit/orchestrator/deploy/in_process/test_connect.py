@@ -176,6 +176,7 @@ app = App(services=[mail, rooms], sagas=[Saga(name="stay", input=Stay, steps=ste
 """
 
 
+@pytest.mark.slow
 def test_unsent_requests_are_compared_with_those_of_the_previous_code(tmp_path: Path) -> None:
     program = """
 from raytx import DefiniteError

@@ -78,6 +78,7 @@ with connect("data", app=app, settings=Settings(stuck_after_ms=1500), in_process
 """
 
 
+@pytest.mark.slow
 def test_a_pause_in_a_debugger_expires_nothing(tmp_path: Path) -> None:
     programs = []
     for where in ("flow", "book", "draft"):

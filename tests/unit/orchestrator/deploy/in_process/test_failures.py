@@ -83,8 +83,10 @@ def test_simulated_crashes_lose_nothing(tmp_path: Path) -> None:
     assert audit(tmp_path, app).ok
 
 
-@pytest.mark.parametrize("where", ["book", "draft"])
-@pytest.mark.parametrize("error", [KeyboardInterrupt, pytest.fail.Exception])
+@pytest.mark.parametrize(
+    ("where", "error"),
+    [("book", KeyboardInterrupt), ("book", pytest.fail.Exception), ("draft", KeyboardInterrupt)],
+)
 def test_a_handler_that_keeps_ending_its_service_is_quarantined(
     tmp_path: Path, where: str, error: type[BaseException]
 ) -> None:

@@ -42,6 +42,7 @@ with connect("data", app=app, in_process=True) as client:
     assert (ended.stdout, ended.stderr) == ("0 R4 ['R1', 'R2', 'R3', 'R4']\n", "")
 
 
+@pytest.mark.slow
 def test_a_program_that_daemonizes_is_told_to_connect_again(tmp_path: Path) -> None:
     program = """
 import time
@@ -62,6 +63,7 @@ with connect("data", app=app, in_process=True) as client:
     assert run_script(tmp_path, FORKS + program).stdout == "E_UNREACHABLE\nR2 ['R1', 'R2']\n"
 
 
+@pytest.mark.slow
 def test_threads_and_exit_handlers_work_after_the_main_thread_has_returned(tmp_path: Path) -> None:
     program = """
 import asyncio, atexit, threading
@@ -203,6 +205,7 @@ def test_tracing_tools_such_as_coverage_see_flows_and_handlers(tmp_path: Path) -
     assert {"reserve", "transact_book", "prepare_draft"} <= called
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_the_program_and_loses_nothing(tmp_path: Path) -> None:
     program = """
 import signal
