@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from loguru import logger
@@ -13,6 +14,20 @@ if TYPE_CHECKING:
 FlowLogger: TypeAlias = "Logger"
 
 
+class _Flows:
+    are_muted = False
+
+
+@contextmanager
+def flows_muted() -> Iterator[None]:
+    """Drop the lines of all flows in this process, which `raytx test` runs thousands of times."""
+    before, _Flows.are_muted = _Flows.are_muted, True
+    try:
+        yield
+    finally:
+        _Flows.are_muted = before
+
+
 def flow_logger(transaction: str, is_silent: Callable[[], bool]) -> Logger:
     """Return a logger for a transaction, which drops each line while `is_silent` returns True.
 
@@ -20,7 +35,7 @@ def flow_logger(transaction: str, is_silent: Callable[[], bool]) -> Logger:
     """
 
     def drop_if_silent(record: Record) -> None:
-        if is_silent():
+        if _Flows.are_muted or is_silent():
             # Every sink ignores a level below 0.
             record["level"].no = -1
 

@@ -22,6 +22,7 @@ from rich.text import Text
 
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
+from raytx.orchestrator.flow_log import flows_muted
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.participant import refuse_own_tables
@@ -149,7 +150,7 @@ def _with_headings(tracebacks: Tracebacks) -> list[str]:
 @contextmanager
 def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
     """Collect the app's exceptions in this process, and attach them to any error that is raised."""
-    with tracebacks_collected() as tracebacks:
+    with tracebacks_collected() as tracebacks, flows_muted():
         try:
             yield tracebacks
         except (Exception, OutsideCall, BaseExceptionGroup) as error:

@@ -50,6 +50,13 @@ def test_random_schedules_keep_every_guarantee(app: App, saga: str) -> None:
     assert len(explored.traces) == SEEDS
 
 
+def test_a_doubled_submit_may_commit_after_its_first_copy_was_rejected() -> None:
+    options = Options(
+        transactions=6, spread_ms=600, phase_ms=300, double=0.4, delay_ms=300, disk_full_ms=300
+    )
+    assert Simulator(Workload(shop, "place_order")).run(132, options).violation is None
+
+
 def test_a_saga_with_one_step_gets_valid_schedules() -> None:
     whole = trips.saga("book_trip")
     short = Saga(name="short", input=whole.input, example=whole.example, steps=whole.steps[:1])

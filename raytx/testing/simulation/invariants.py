@@ -15,6 +15,7 @@ from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
+from raytx.testing.simulation.calm_phase import REQUESTS
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.isolation import anomalies, differences_from_serial_run
@@ -222,9 +223,16 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
         for answer in cluster.answers
         if answer.outcome.status is OutcomeStatus.REJECTED and not answer.cancel
     )
+    # A copy that the network made is a further submit, whose answer nobody sees.
+    copies = [
+        submit
+        for message in cluster.doubled
+        if message.method == "exchange"
+        for submit in REQUESTS.decode(message.body).submits
+    ]
     for key, times in rejected.items():
         stored = log.by_key(key)
-        submits = sum(one.key == key for one in cluster.submits)
+        submits = sum(one.key == key for one in (*cluster.submits, *copies))
         if times == submits and stored and stored.state is TransactionState.COMMITTED:
             yield (
                 Guarantee.KEPT,

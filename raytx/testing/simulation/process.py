@@ -104,6 +104,7 @@ class Network(World):
         self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
         # The steps in `refusals` that have been refused so far.
         self.refused: set[str] = set()
+        self.doubled: list[NetworkMessage] = []
         self.stores = initial.stores(self)
         # Each event has a time, a sequence number, a process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
@@ -279,6 +280,7 @@ class Network(World):
             self._break(message)
         if options.double and rng.hits("double", options.double):
             self.note("doubled", f"{message.method} to {target}")
+            self.doubled.append(message)
             self._deliver_after(self._delay_ms(), message)
 
     def _break(self, message: NetworkMessage) -> None:

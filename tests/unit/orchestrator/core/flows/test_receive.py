@@ -6,6 +6,7 @@ import pytest
 from loguru import logger
 
 from raytx import Event, StepFailed, WaitTimeout
+from raytx.orchestrator.flow_log import flows_muted
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Staged, Woken
 from unit.orchestrator.core.flows.flow_bench import (
@@ -210,6 +211,8 @@ def test_the_log_of_a_flow_has_each_line_once() -> None:
         bench = started(run)
         for _ in range(3):
             bench.wait(DAY_MS)
+        with flows_muted():
+            started(run)
     finally:
         logger.remove(sink)
     assert [one["message"] for one in lines] == ["round 0", "round 1", "round 2", "over"]
