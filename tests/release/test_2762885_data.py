@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from integration.shop import running
+from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sql_tables import load_lock_rows
 from raytx.orchestrator.storage.tables import is_whole_lock
@@ -71,9 +71,9 @@ def test_the_data_holds_sleepers_an_abandoned_hold_and_a_parked_flow(name: str) 
     ]
 
 
-def test_stored_flows_replay_and_finish_as_they_did_in_the_old_release(head: None, name: str, data: Path) -> None:
+def test_stored_flows_replay_and_finish_as_they_did_in_the_old_release(name: str, data: Path) -> None:
     then = expected(name)
-    with running(data, "release.gallery:app") as client:
+    with connect(data, app="release.gallery:app", in_process=True) as client:
         answers = gallery_orders.finish(client, data)
         values = {
             key: gallery_orders.submit(client, key).outcome(WAIT_S).value

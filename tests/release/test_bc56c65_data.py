@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from starlette.testclient import TestClient
 
-from integration.shop import running
+from raytx import connect
 from raytx import Client, Operator
 from raytx.orchestrator.storage.engines import place_at
 from raytx.serve import create_app
@@ -49,18 +49,18 @@ def test_the_data_holds_open_asked_and_parked_steps(name: str) -> None:
     assert found["audit"]["open"] == len(STOPPED)
 
 
-def test_the_directory_of_a_killed_deployment_still_works(head: None, tmp_path: Path) -> None:
+def test_the_directory_of_a_killed_deployment_still_works(tmp_path: Path) -> None:
     go_on("agency", unpack("agency", tmp_path), "release.agency:app")
 
 
-def test_the_database_of_a_stopped_deployment_still_works(head: None, postgres: Any) -> None:
+def test_the_database_of_a_stopped_deployment_still_works(postgres: Any) -> None:
     go_on("sql_agency", place_at(restore_in_place("sql_agency", postgres)).path, "release.agency:sql_app")
 
 
 def go_on(name: str, data: Path, app: str) -> None:
     then = expected(name)
     assert lost(then["found"], contents(data, every=True)) == []
-    with running(data, app) as client:
+    with connect(data, app=app, in_process=True) as client:
         wait_until_ended(data)
         ended = contents(data)
         assert lost(lasting(then["ended"]), lasting(ended)) == []

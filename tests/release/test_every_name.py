@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from integration.shop import running
 from raytx.orchestrator import Settings
 from release import every_name
@@ -21,6 +23,7 @@ def test_sagas_pass_the_testing_tools() -> None:
     every_name.prove()
 
 
+@pytest.mark.slow
 def test_transactions_can_be_submitted_and_operated_on(head: None, tmp_path: Path) -> None:
     with running(tmp_path / "data", "release.every_name:app", Settings(shards=2)):
         every_name.place(tmp_path / "data", "release.every_name:app")

@@ -13,7 +13,7 @@ from actors.samples import sample_order, sample_return
 from orchestrator.operate.acts import Operator
 
 from actors.bank import sample_transfer
-from integration.shop import running
+from raytx import connect
 from orchestrator import Client, DefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from release.postgres_dumps import DUMPS, restore
@@ -156,13 +156,13 @@ REPEATED = {
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_an_old_directory_opens_finishes_its_transactions_and_accepts_new_ones(head: None, name: str, tmp_path: Path) -> None:
+def test_an_old_directory_opens_finishes_its_transactions_and_accepts_new_ones(name: str, tmp_path: Path) -> None:
     end_and_use(name, unpack(name, tmp_path))
 
 
 @pytest.mark.parametrize("name", DUMPS)
 @pytest.mark.slow
-def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(head: None, name: str, postgres) -> None:
+def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(name: str, postgres) -> None:
     data = place_at(restore(name, postgres)).path
     assert lost(expected(name)["found"], contents(data)) == []
     end_and_use(name, data)
@@ -170,7 +170,7 @@ def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(head: 
 
 def end_and_use(name: str, data: Path) -> None:
     then = expected(name)
-    with running(data, APPS.get(name) or place_at(data).record().app) as client:
+    with connect(data, app=APPS.get(name), in_process=True) as client:
         wait_until_ended(data)
         ended = contents(data)
         assert lost(lasting(then["ended"]), lasting(ended)) == []
