@@ -4,7 +4,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from raytx.orchestrator.deploy.app_outline import outline_of
+from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App, load_app
@@ -41,4 +41,4 @@ def import_app(place: Place, path: str) -> App:
 def app_or_outline(place: Place, path: str) -> App:
     """Like `import_app`, but return an outline of an app that has no import path."""
     record = None if path else place.record()
-    return import_app(place, path) if record is None else outline_of(record)
+    return import_app(place, path) if record is None else AppOutline(record)

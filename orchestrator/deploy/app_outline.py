@@ -1,7 +1,7 @@
 """Stands in for an app that only its own program can import, such as one from a notebook.
 
-The outline has the services' names, which is enough to read the ledgers and to send events. It has
-no sagas, models or handlers.
+The outline names the services and sagas, which is enough to read the ledgers, send events
+and operate on transactions. It has no models or handlers.
 """
 
 from typing import NoReturn
@@ -12,7 +12,15 @@ from raytx.orchestrator.storage.place import DeploymentRecord
 
 
 class AppOutline(App):
-    __slots__ = ()
+    _saga_names: set[str]
+
+    def __init__(self, record: DeploymentRecord) -> None:
+        super().__init__([_ServiceOutline(name) for name in record.services], [])
+        object.__setattr__(self, "_saga_names", set(record.input_shapes))
+
+    @property
+    def saga_names(self) -> set[str]:
+        return self._saga_names
 
     def saga(self, name: str, version: int | None = None) -> NoReturn:  # noqa: ARG002 - see `App`
         raise not_importable()
@@ -22,6 +30,6 @@ class _ServiceOutline(Service):
     def __init__(self, name: str) -> None:
         self.name, self._bound = name, {}
 
-
-def outline_of(record: DeploymentRecord) -> App:
-    return AppOutline([_ServiceOutline(name) for name in record.services], [])
+    @property
+    def bound_queries(self) -> NoReturn:
+        raise not_importable()

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
-from raytx.orchestrator.deploy.app_outline import outline_of
+from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.orchestrator.deploy.record import (
@@ -278,7 +278,7 @@ def _attach(place: Place, *, used: bool) -> Deployment:
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     add_deployed_code(place, record.app)
     return Deployment(
-        place, record, load_app(record.app) if record.app else outline_of(record), used=used
+        place, record, load_app(record.app) if record.app else AppOutline(record), used=used
     )
 
 

@@ -87,6 +87,11 @@ class App:
         """The names of the serializable services, whose steps take locks."""
         return frozenset(one.name for one in self.services if one.is_serializable)
 
+    @property
+    def saga_names(self) -> set[str]:
+        """The names of the sagas and flows."""
+        return {saga.name for saga in self.sagas}
+
     def saga(self, name: str, version: int | None = None) -> Saga:
         """Return the named saga in the given version, or in its newest version by default.
 

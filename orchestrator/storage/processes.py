@@ -11,7 +11,6 @@ from contextlib import ExitStack, suppress
 import msgspec
 
 from raytx.orchestrator.storage.system import HAS_PROC, boot_id, pid_namespace, state_and_start
-from raytx.orchestrator.storage.system import boot_ms as boot_ms  # noqa: PLC0414
 
 # Python wraps these system calls only if it was built with recent kernel headers, and conda-forge's
 # builds were not. The numbers are the same on x86-64 and Arm.

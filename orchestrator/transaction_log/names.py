@@ -30,7 +30,7 @@ class Names(NamedTuple):
 
 
 def names_of(app: App) -> Names:
-    return Names({saga.name for saga in app.sagas}, list(app.by_service))
+    return Names(app.saga_names, list(app.by_service))
 
 
 def deployed_names(place: Place) -> Names:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.rpc.batching import count_that_fits
 from raytx.orchestrator.storage.log_rows import TimeIndex
-from raytx.orchestrator.storage.processes import boot_ms
+from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
     LogChanges,
     LogMemory,

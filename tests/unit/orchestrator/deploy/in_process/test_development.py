@@ -116,6 +116,7 @@ def test_commands_work_beside_the_program(tmp_path: Path, deployed) -> None:
         handle = client.submit("stay", Stay(room="R1", needs_approval=True), key="R1")
         handle.waiting().answer()
         assert {one["state"] for one in raytx("status")["actors"]} == {"serving"}
+        raytx("pause", "--saga", "stay", "--reason", "a test")
         raytx("signal", "R1", "approval", "{}")
         shown = raytx("show", handle.outcome(60).transaction)
         assert [step["service"] for step in shown["steps"]] == ["mail", "rooms"]
@@ -128,3 +129,10 @@ def test_commands_never_signal_the_program(tmp_path: Path, command: str) -> None
         assert result.exit_code != 0
         assert "program" in f"{result.output}{result.exception}"
         assert book(client, "R1").value == "R1"
+
+
+def test_a_command_that_needs_the_models_says_why_it_lacks_them(tmp_path: Path) -> None:
+    with connect(tmp_path, app=App(app.services, app.sagas), in_process=True):
+        for command in (["query", "rooms", "booked"], ["audit"]):
+            result = CliRunner().invoke(cli, [*command, "--data", str(tmp_path), "--json"])
+            assert "other programs cannot import it" in result.output
