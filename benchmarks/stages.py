@@ -24,7 +24,13 @@ from rich.table import Table
 
 from benchmarks import orders
 from benchmarks.run_plan import Plan
-from benchmarks.stores import FLOW_SHOP, SHOP, BaselineStores
+from benchmarks.stores import (
+    FLOW_SHOP,
+    SERIALIZABLE_FLOW_SHOP,
+    SERIALIZABLE_SHOP,
+    SHOP,
+    BaselineStores,
+)
 from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention
@@ -65,7 +71,9 @@ class Stages:
         self._stores = stores
         self._saga = stores.app.saga("place_order")
         self._core = Coordinator(
-            {(saga.name, saga.version): saga for saga in stores.app.sagas}, open_max=OPEN_MAX
+            {(saga.name, saga.version): saga for saga in stores.app.sagas},
+            open_max=OPEN_MAX,
+            serializable=stores.app.serializable,
         )
         self._core.take_partitions(stores.epochs, [], stores.now_ms())
         self._lazy: list[Record] = []
@@ -174,10 +182,10 @@ class Models:
             state.merge()
 
 
-def measure(count: int, group: int, app: str = SHOP) -> dict[str, float]:
+def measure(count: int, group: int, app: str = SHOP, lines: str = LINES) -> dict[str, float]:
     """Return the CPU time of an order in microseconds, by stage and for the models alone."""
     groups = -(-count // group)
-    workload = orders.workload_of(Plan(orders=(WARM_UP_GROUPS + groups) * group, lines=LINES))
+    workload = orders.workload_of(Plan(orders=(WARM_UP_GROUPS + groups) * group, lines=lines))
     with TemporaryDirectory(prefix="raytx-stages-") as data:
         found = _staged(Path(data), app, workload, groups, group)
     return found | {MODELS: _modelled(workload, groups * group)}
@@ -215,8 +223,15 @@ def main(
     group: Annotated[int, typer.Option(min=1, max=OPEN_MAX, help="Orders per group.")] = 512,
     *,
     flow: Annotated[bool, typer.Option("--flow", help="Write the order as a Flow.")] = False,
+    serializable: Annotated[
+        bool, typer.Option("--serializable", help="Use the serializable services.")
+    ] = False,
+    lines: Annotated[
+        str, typer.Option(metavar="MIN-MAX", help="Lines per order; '' as at a real shop.")
+    ] = LINES,
 ) -> None:
-    found = measure(count, group, FLOW_SHOP if flow else SHOP)
+    shops = (SERIALIZABLE_SHOP, SERIALIZABLE_FLOW_SHOP) if serializable else (SHOP, FLOW_SHOP)
+    found = measure(count, group, shops[flow], lines)
     alone = found.pop(MODELS)
     table = Table("stage", "CPU us per order", box=None)
     totals = {"all": sum(found.values()), "models and handlers alone": alone}

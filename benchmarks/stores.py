@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from benchmarks.orders import WEEK_MS
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.store import Retention, Store
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain
@@ -32,6 +33,8 @@ from raytx.orchestrator.wire.records import (
 
 SHOP = "raytx.actors.shop:app"
 FLOW_SHOP = "raytx.actors.shop.flow:app"
+SERIALIZABLE_SHOP = "raytx.actors.shop.serializable:app"
+SERIALIZABLE_FLOW_SHOP = "raytx.actors.shop.flow:serializable_app"
 RUN = "direct"
 SHARD = 0
 DEADLINE_MS = 30_000
@@ -63,7 +66,7 @@ class BaselineStores:
             self._closing = undo.pop_all()
         services: Any = self.app.by_service
         self.runners = {
-            name: BatchRunner(name, services[name].bound, store)
+            name: runner_of(services[name], services[name].bound, store)
             for name, store in self.services.items()
         }
         self._incarnation = f"direct-{os.getpid()}-{time.time_ns()}"

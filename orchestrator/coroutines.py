@@ -10,7 +10,13 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from raytx.orchestrator.import_path import source_file_of
-from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError, thread_limit
+from raytx.orchestrator.time_limit import (
+    CALL_S_MAX,
+    CHECKS,
+    SPECULATION_CHECKS,
+    TookTooLongError,
+    thread_limit,
+)
 
 T = TypeVar("T")
 
@@ -43,6 +49,16 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
 def interrupt() -> None:
     """Interrupt the code that `NoEventLoop` is running in this thread, as a timeout would."""
     thread_limit().interrupt()
+
+
+def call_speculatively(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a function, and interrupt the coroutines that it drives sooner than usual."""
+    limit = thread_limit()
+    limit.checks_max = SPECULATION_CHECKS
+    try:
+        return function(*arguments)
+    finally:
+        limit.checks_max = CHECKS
 
 
 def describe_interruption(error: BaseException) -> str:

@@ -24,6 +24,9 @@ T = TypeVar("T")
 # A call is interrupted after this many consecutive checks have found it running. Counting checks
 # instead of time avoids blaming the call when the whole process was suspended.
 CHECKS = 10
+# The stricter limit for code that may have seen only a part of another transaction.
+SPECULATION_CHECKS = 2
+UNLIMITED = sys.maxsize
 # The time limit that `thread_limit` enforces.
 CALL_S_MAX = 1.0
 _ROUNDS = 100
@@ -31,6 +34,8 @@ _ROUNDS = 100
 # stopped in a debugger or is importing a module.
 _DEBUGGERS = ("bdb", "pydevd", "_pydevd")
 _EXCUSED = (*_DEBUGGERS, "importlib._bootstrap")
+# An interruption is postponed while the call reads from a database, whose connection would break.
+_STORAGE = ("raytx.orchestrator.storage.",)
 _set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
@@ -60,10 +65,13 @@ class _UncatchableError(TookTooLongError):
 
 
 class TimeLimit:
-    """Runs calls one at a time, and lets another thread interrupt a call that takes too long."""
+    """Runs calls one at a time, and lets another thread interrupt a call that takes too long.
+
+    A caller may lower or raise `checks_max`, even during a call, and must then restore it.
+    """
 
     def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
+        self.seconds, self.checks_max = seconds, CHECKS
         self._thread = 0
         # `_calls` counts the calls, and `_running` is the number of the current call, or 0.
         self._calls = self._running = 0
@@ -108,11 +116,11 @@ class TimeLimit:
         running = self._running
         self._checks = self._checks + 1 if running and running == self._checked else 0
         self._checked = running
-        if self._checks and not self._is_excused() and self._checks >= CHECKS:
+        if self._checks and not self._is_excused() and self._checks >= self.checks_max:
             self._note_line()
             self._is_interrupting = True
             # The call may have ended in the meantime, and another call may have begun.
-            if self._running == running:
+            if self._running == running and not self._is_in(_STORAGE):
                 error = _UncatchableError if self._was_interrupted else TookTooLongError
                 self._was_interrupted = True
                 interrupt_thread(self._thread, error)
@@ -144,10 +152,14 @@ class TimeLimit:
             self._where = app_line(traceback.extract_stack(frame))
 
     def _is_excused(self) -> bool:
+        if is_excused := self._is_in(_EXCUSED):
+            self._checks = 0
+        return is_excused
+
+    def _is_in(self, modules: tuple[str, ...]) -> bool:
         frame = self._frame()
         while frame is not None and frame.f_code is not TimeLimit.call.__code__:
-            if str(frame.f_globals.get("__name__")).startswith(_EXCUSED):
-                self._checks = 0
+            if str(frame.f_globals.get("__name__")).startswith(modules):
                 return True
             frame = frame.f_back
         return False

@@ -445,7 +445,7 @@ class ServiceActor(Actor):
                 continue
             key, status = (reply.transaction, reply.step), reply.status
             answers[reply.kind][status] += 1
-            if status is Status.YES:
+            if status is Status.YES or (reply.ticket and status is Status.NO):
                 self._in_doubt.refresh(key, now_ms)
             elif status is Status.ACK:
                 self._in_doubt.remove(key)

@@ -90,7 +90,7 @@ def run_batch(
         store.rollback()
         if not store.tables.make_room(error):
             raise
-    runner.reload_epochs()
+    runner.reload()
     return runner.run(works, retention, now_ms, admitting=False)
 
 
@@ -229,7 +229,7 @@ class BatchRunner:
                 f"then make it a {now}",
             )
 
-    def reload_epochs(self) -> None:
+    def reload(self) -> None:
         """Reload the stored epochs after a batch has failed.
 
         The retry of the batch then sees its epochs as new again, and stores them.

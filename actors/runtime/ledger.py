@@ -4,7 +4,7 @@
 docs/explanation/protocol.md is generated from `TABLE`. All functions are pure.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from enum import Enum, IntEnum
 from typing import Any, Final
 
@@ -179,7 +179,15 @@ def reply_for(action: Action, row: Row | None, command: Command) -> Reply:
     return answer(command, Status.VIOLATION, ErrorCode.VIOLATION, message)
 
 
-def vote(command: Command, row: Row) -> Reply:
+def vote(
+    command: Command,
+    row: Row,
+    ticket: int = 0,
+    after: Sequence[tuple[str, int]] = (),
+    *,
+    is_read_only: bool = False,
+) -> Reply:
+    """Make the vote for a row. Only a locking step has the further arguments; see `Reply`."""
     status = _NO if row.state is _REFUSED else _YES
     result = row.result
     if result.startswith(BEGINS_EXACT):
@@ -196,6 +204,10 @@ def vote(command: Command, row: Row) -> Reply:
         0,
         0,
         command.execution,
+        None,
+        ticket,
+        after,
+        is_read_only,
     )
 
 

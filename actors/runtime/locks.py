@@ -1,408 +1,356 @@
-"""The lock table of a serializable service: holders, waiters and wounds, without I/O.
+"""The lock table of a serializable service, without I/O.
 
-Transaction ids sort by age, so a smaller id is an older transaction. Only the methods for reports
-and repeated wounds iterate over all locks or all waiters.
+An *entry* is all of one transaction's steps at this service. Either all of its steps hold their
+locks and are stored as lock rows, or the entry holds nothing and is a *waiter*.
 
-A waiter *claims* the one key that blocks it. No younger step may take a claimed key in a
-conflicting mode, so a stream of readers cannot starve a writer. The waiter's other keys stay
-available, because otherwise one large order would block every order that shares an item with the
-large one. When the claimed key becomes free, the waiter may therefore be blocked by another key.
-This is called a *setback*. After a bounded number of setbacks, the waiter claims all its keys. It
-then waits only for older transactions and for the current holders, and it wounds those holders.
+Entries may hold conflicting locks if they form a *chain*: the younger entry has run on the pending
+writes of the older one, and can commit only after the older one. An entry is *behind* the entries
+that it conflicts with, and those entries are *ahead* of it. If an entry is dropped, every entry
+behind it is *voided*: it becomes a waiter, and runs again under a new *ticket*.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator, Mapping
-from heapq import heappop, heappush
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import count
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
-from raytx.actors.runtime.ledger import Key, Row
-from raytx.orchestrator.wire.messages import LockWait
+from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.orchestrator.wire.ids import begin_order
+from raytx.orchestrator.wire.messages import Caution
 
-# Modes are bit flags. A transaction that holds both of the weaker modes excludes all other
-# transactions, as if it held EXCLUSIVE.
 SHARED: Final = 1
-INSERT: Final = 2
-EXCLUSIVE: Final = SHARED | INSERT
-# This lock key represents the set of all keys. Iteration reads the set, and creating or deleting a
-# key changes the set.
+EXCLUSIVE: Final = 3
+# Data formats 4 to 7 have no ranges. Their lock rows lock this key instead, in mode SHARED for any
+# iteration and in mode INSERT for any insertion or deletion.
 KEY_SET: Final = None
-# A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
-# were fixed, all waiters in a long queue would reach the limit, and would then run strictly one at
-# a time.
-SETBACKS_MIN: Final = 8
+INSERT: Final = 2
+# An entry joins the chain on a key only if the chain is shorter than this. Each rerun divides the
+# entry's limit by four, so that an entry whose runs are wasted waits instead.
+CHAIN_MAX: Final = 256
 
 LockKey = str | None
-Modes = dict[LockKey, int]
 # Encoded values by key. A value of None deletes the key.
 Writes = dict[str, bytes | None]
-_NOBODY: Final[Mapping[str, Any]] = {}
-
-
-def conflict(mode: int, other: int) -> bool:
-    return mode | other == EXCLUSIVE
+# An inclusive start and an exclusive end. The end is None if the range is unbounded.
+KeyRange = tuple[str, str | None]
+ALL_KEYS: Final[KeyRange] = ("", None)
+_NO_ROWS: Final[Mapping[str, Any]] = {}
+_REFUSED = RowState.REFUSED
 
 
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The yes vote of a locking step, stored as msgpack in the `data` column of table `locks`."""
+    """The vote of a locking step, stored as msgpack in the `data` column of table `locks`."""
 
-    # The step's PREPARED row, which is written to the ledger at the commit or the final rollback.
+    # The step's PREPARED or REFUSED row. A PREPARED row is written to the ledger at the commit or
+    # the final rollback.
     row: Row
     execution: int
-    # The order in which this step ran within its transaction.
+    # The position of this step in its entry.
     position: int
-    modes: Modes
+    # The locks on keys that the step has only read. Every written key is locked exclusively.
+    modes: dict[LockKey, int]
     writes: Writes
+    ticket: int = 0
+    # The ranges in which no other transaction may insert or delete a key.
+    ranges: tuple[KeyRange, ...] = ()
+    # The name of the shard that sent the step.
+    shard: str = ""
 
 
-class Waiter(msgspec.Struct, gc=False):
-    """A step that waits for locks."""
+class LockSet(msgspec.Struct, frozen=True, gc=False):
+    """The locks that one or more steps need."""
 
-    key: Key
+    shared: Mapping[str, Any]
+    exclusive: Mapping[str, Any]
+    writes: Writes
+    ranges: tuple[KeyRange, ...]
+
+    @classmethod
+    def of(cls, lock: LockRow) -> LockSet:
+        modes = {key: mode for key, mode in lock.modes.items() if key is not KEY_SET}
+        ranges = (ALL_KEYS,) if lock.modes.get(KEY_SET, 0) & SHARED else lock.ranges
+        shared = {key: mode for key, mode in modes.items() if mode == SHARED}
+        exclusive = {key: mode for key, mode in modes.items() if mode != SHARED}
+        return cls(shared, {**exclusive, **lock.writes}, lock.writes, ranges)
+
+    def joined(self, later: LockSet) -> LockSet:
+        if self is NOTHING:
+            return later
+        return LockSet(
+            {**self.shared, **later.shared},
+            {**self.exclusive, **later.exclusive},
+            {**self.writes, **later.writes},
+            self.ranges + later.ranges,
+        )
+
+
+NOTHING: Final = LockSet({}, {}, {}, ())
+
+
+class Blocker(msgspec.Struct, frozen=True):
+    """The key that a waiter cannot lock, and the entry that holds or claims that key."""
+
+    key: str
+    entry: Entry
+
+
+class Entry(msgspec.Struct, eq=False):
+    """One transaction's steps at this service."""
+
+    transaction: str
     execution: int
-    modes: Modes
-    # The data that the caller needs to run the step again.
-    work: Any
-    # When the step began to wait, in Unix ms.
-    since_ms: int
-    # The key that blocks this waiter. The waiter is checked again only when this key is released.
-    blocked_on: LockKey = None
+    # Entries of one chain follow each other in this order.
+    order: str
+    # Decides which of two conflicting entries goes first. A smaller age is older.
+    age: tuple[int, str, str]
+    # The shard process that sent the steps, or "" if that process is unknown.
+    peer: str
+    caution: Caution
+    ticket: int
+    # The prepares of `execution`, by position. The first `placed` of them have lock rows.
+    works: list[Any] = []
+    placed: int = 0
+    # The lock rows by step. After a shard's crash, they include rows of an earlier execution.
+    rows: dict[str, LockRow] = {}
+    # The locks of all rows, and the writes of the rows of `execution`.
+    held: LockSet = NOTHING
+    # Whether the last placed step was refused. No later step runs then.
+    is_refused: bool = False
+    # These dicts serve as ordered sets, so that every process visits entries in the same order.
+    ahead: dict[Entry, None] = {}
+    behind: dict[Entry, None] = {}
+    reruns: int = 0
+    is_wounded: bool = False
+    # The positions of the prepares that need a reply at the end of the batch.
+    unanswered: dict[int, None] = {}
+    # The commits that have arrived while other entries are still ahead.
+    commits: list[Any] = []
+    # The remaining fields describe a waiter. `needs` has the locks of its last run.
+    needs: LockSet | None = None
+    blocker: Blocker | None = None
+    # When the entry began to wait, in Unix ms; 0 if it has not waited.
+    since_ms: int = 0
+    # How often the waiter was blocked by a different key than before.
     setbacks: int = 0
+    # Whether the waiter claims only the key that blocks it.
+    is_patient: bool = False
+
+    def may_follow(self, other: Entry) -> bool:
+        """Whether this entry may hold its locks behind an entry that it conflicts with."""
+        return (
+            other.order < self.order
+            and other.peer == self.peer
+            and not (self.caution or other.caution)
+        )
 
 
-class Contest(NamedTuple):
-    """A locked key that has waiters, and whether any waiter is older than the holder."""
-
-    key: LockKey
-    wounds: bool
-
-
-class _Queue:
-    """The waiters of one key, oldest first.
-
-    The waiters that claim the key are listed by mode. The waiters that are blocked on the key are
-    listed separately.
-    """
-
-    __slots__ = ("blocked", "by_mode")
-
-    def __init__(self) -> None:
-        self.by_mode: dict[int, list[Key]] = {}
-        self.blocked: list[Key] = []
-
-    def oldest_in_conflict(self, mode: int) -> str:
-        """The oldest transaction that claims a conflicting mode; "" if there is none."""
-        oldest = ""
-        for wanted, steps in self.by_mode.items():
-            if conflict(mode, wanted) and (not oldest or steps[0][0] < oldest):
-                oldest = steps[0][0]
-        return oldest
+def covers(ranges: Iterable[KeyRange], key: str) -> bool:
+    return any(start <= key and (end is None or key < end) for start, end in ranges)
 
 
 class LockTable:
-    """Lock rows and waiters, with the changes that are not durable yet.
+    """The entries of a service, with the changes to their lock rows that are not durable yet.
 
-    The holders of a key never conflict with each other. If a key has several holders, they all have
-    the same mode, so checking any one holder shows whether a request conflicts.
+    Args:
+        first_ticket: must exceed every ticket that the service has ever used.
 
     Attributes:
+        committed: reads a committed value. The caller sets this attribute for each batch.
+        waiters: the entries that have steps to run, by transaction.
+        writers: the entries that hold each key exclusively, in the order of their chain.
+        voided: the entries that were voided since the caller last emptied this list.
+        has_freed: whether any lock was released since the caller last reset this flag.
         changed: the previous row of each step whose row has changed since `settle`.
     """
 
-    def __init__(self, rows: Iterable[LockRow] = (), waiters: Iterable[Waiter] = ()) -> None:
-        # The lock rows by transaction and step, ordered by `position`.
-        self._rows: dict[str, dict[str, LockRow]] = {}
-        self._holders: dict[LockKey, dict[str, int]] = {}
-        self._buffers: dict[str, tuple[int, Writes]] = {}
-        self._waiters: dict[str, dict[str, Waiter]] = {}
-        self._claims: dict[Key, Modes] = {}
-        self._queues: dict[LockKey, _Queue] = {}
-        # This dict serves as an ordered set, because the order of a set of strings differs between
-        # processes.
-        self._freed: dict[LockKey, None] = {}
-        self._unsent_wounds: dict[str, LockKey] = {}
-        self._wounded: set[str] = set()
-        self._waited: dict[Key, Waiter | None] = {}
+    def __init__(self, committed: Callable[[str], bytes | None], first_ticket: int = 1) -> None:
+        self.committed = committed
+        self.entries: dict[str, Entry] = {}
+        self.waiters: dict[str, Entry] = {}
+        self.writers: dict[str, list[Entry]] = {}
+        self.voided: list[Entry] = []
+        self.has_freed = False
         self.changed: dict[Key, LockRow | None] = {}
-        for lock in sorted(rows, key=attrgetter("position")):
-            self._add(lock)
-        for waiter in waiters:
-            self._enqueue(waiter)
-        self.settle()
+        self.tickets = count(first_ticket)
+        self._readers: dict[str, dict[Entry, None]] = {}
+        self._scanners: dict[Entry, None] = {}
 
     @property
     def holding(self) -> int:
         """The number of transactions that hold locks."""
-        return len(self._rows)
+        return max(len(self.entries) - len(self.waiters), 0)
 
     @property
     def waiting(self) -> int:
-        return len(self._claims)
-
-    @property
-    def has_freed(self) -> bool:
-        """Whether `unblocked` may find a waiter."""
-        return bool(self._freed)
+        return len(self.waiters)
 
     @property
     def locked_keys(self) -> int:
-        return len(self._holders)
+        """The number of locked keys. A key with both readers and writers counts twice."""
+        return len(self.writers) + len(self._readers)
 
     def rows(self) -> list[LockRow]:
-        return [lock for steps in self._rows.values() for lock in steps.values()]
+        return [lock for entry in self.entries.values() for lock in entry.rows.values()]
 
     def rows_of(self, transaction: str) -> Mapping[str, LockRow]:
-        """A transaction's lock rows by step, in the order in which the steps ran."""
-        return self._rows.get(transaction, _NOBODY)
+        entry = self.entries.get(transaction)
+        return _NO_ROWS if entry is None else entry.rows
 
-    def waiters_of(self, transaction: str) -> Mapping[str, Waiter]:
-        return self._waiters.get(transaction, _NOBODY)
+    def load(self, rows: Iterable[LockRow], age_of: Callable[[str, str], Any]) -> None:
+        """Rebuild the entries and their chains from the stored rows."""
+        by_transaction: dict[str, list[LockRow]] = {}
+        for lock in sorted(rows, key=attrgetter("execution", "position")):
+            by_transaction.setdefault(lock.row.transaction, []).append(lock)
+        for transaction in sorted(by_transaction, key=begin_order):
+            locks = by_transaction[transaction]
+            age, first = age_of(transaction, locks[-1].shard), locks[0]
+            entry = Entry(transaction, first.execution, age[2], age, "", Caution.ALONE, 0)
+            self.entries[transaction] = entry
+            for lock in locks:
+                if lock.execution != entry.execution:
+                    self.supersede(entry, lock.execution)
+                needs, entry.ticket = LockSet.of(lock), lock.ticket
+                self.hold(entry, lock, needs, self.conflicts(entry, needs))
+        self.settle()
 
-    def waiters(self) -> list[Waiter]:
-        return [waiter for steps in self._waiters.values() for waiter in steps.values()]
+    def conflicts(self, entry: Entry, needs: LockSet) -> dict[Entry, str]:
+        """Return the entries that conflict directly with these locks, each with one of the keys.
 
-    def next_position(self, transaction: str) -> int:
-        rows = self._rows.get(transaction)
-        return next(reversed(rows.values())).position + 1 if rows else 0
+        For each key, these entries are the last writer and, for an exclusive lock, the readers
+        since that writer.
+        """
+        found: dict[Entry, str] = {}
+        writers, readers = self.writers, self._readers
+        for key in needs.shared:
+            if key in writers:
+                found[writers[key][-1]] = key
+        for key in needs.exclusive:
+            if key in writers:
+                found[writers[key][-1]] = key
+            if key in readers:
+                since = writers[key][-1].order if key in writers else ""
+                found.update((one, key) for one in readers[key] if one.order > since)
+        if needs.ranges or self._scanners:
+            found.update(self._range_conflicts(needs))
+        found.pop(entry, None)
+        return found
 
-    def buffered(self, transaction: str, execution: int) -> Writes:
-        """The writes of one execution's steps so far; the caller must not change them."""
-        buffer = self._buffers.get(transaction)
-        if buffer is None or buffer[0] != execution:
-            buffer = self._buffers[transaction] = execution, {}
-            for lock in self._rows[transaction].values():
-                if lock.execution == execution:
-                    buffer[1].update(lock.writes)
-        return buffer[1]
-
-    def blocker(self, transaction: str, modes: Modes) -> LockWait | None:
-        """Return the first lock that the transaction cannot get now, or None if all are free."""
-        holders, queues = self._holders, self._queues
-        for key, mode in modes.items():
-            if (key in holders or key in queues) and (
-                other := self._blocker_of(transaction, key, mode)
-            ):
-                return LockWait(key, other)
+    def blocker(self, entry: Entry, conflicts: Mapping[Entry, str]) -> Blocker | None:
+        """Return a conflict that keeps an entry from joining the chains, if there is one."""
+        length_max, writers = CHAIN_MAX >> 2 * entry.reruns, self.writers
+        for other, key in conflicts.items():
+            is_full = len(writers.get(key, ())) >= length_max
+            if (is_full or not entry.may_follow(other)) and other not in entry.ahead:
+                return Blocker(key, other)
         return None
 
-    def hold(self, lock: LockRow) -> None:
-        """Grant a step's locks, for which `blocker` must have returned None.
+    def changed_in(self, ranges: Collection[KeyRange], writes: Writes) -> str | None:
+        """Return a key that the writes insert into the ranges or delete from them, if any."""
+        for key, value in writes.items():
+            if covers(ranges, key) and (value is None or self.may_be_absent(key)):
+                return key
+        return None
 
-        The step's lock row replaces any row from an earlier execution.
-        """
-        transaction, step = lock.row.transaction, lock.row.step
-        if earlier := self._rows.get(transaction, _NOBODY).get(step):
-            self._drop(transaction, [earlier])
-        self.changed.setdefault((transaction, step), None)
-        self._add(lock)
+    def may_be_absent(self, key: str) -> bool:
+        """Whether a key is absent from the committed state, or a pending write deletes the key."""
+        pending = (entry.held.writes.get(key, b"") for entry in self.writers.get(key, ()))
+        return None in pending or self.committed(key) is None
 
-    def release(self, transaction: str, execution_max: int) -> list[LockRow]:
-        """Drop a transaction's rows and waiters up to an execution, and return the rows."""
-        if transaction in self._waiters:
-            for waiter in list(self._waiters[transaction].values()):
-                if waiter.execution <= execution_max:
-                    self.leave(waiter)
-        rows = self._rows.get(transaction, _NOBODY).values()
-        dropped = [lock for lock in rows if lock.execution <= execution_max]
-        if dropped:
-            self._drop(transaction, dropped)
-        return dropped
+    def holders(self, key: str) -> Iterator[Entry]:
+        yield from self.writers.get(key, ())
+        yield from self._readers.get(key, ())
 
-    def wait(self, waiter: Waiter) -> None:
-        """Queue a new waiter, and wound the younger holders that block it."""
-        self._waited.setdefault(waiter.key, None)
-        self._enqueue(waiter)
+    def hold(self, entry: Entry, lock: LockRow, needs: LockSet, ahead: Iterable[Entry]) -> None:
+        """Give an entry's next step its locks, behind the entries that the step conflicts with."""
+        step, writers, readers = lock.row.step, self.writers, self._readers
+        self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
+        entry.rows[step], entry.held = lock, entry.held.joined(needs)
+        entry.placed += 1
+        entry.is_refused = lock.row.state is _REFUSED
+        for key in needs.exclusive:
+            if key not in writers:
+                writers[key] = [entry]
+            elif writers[key][-1] is not entry:
+                writers[key].append(entry)
+        for key in needs.shared:
+            if key in readers:
+                readers[key][entry] = None
+            else:
+                readers[key] = {entry: None}
+        if needs.ranges:
+            self._scanners[entry] = None
+        for other in ahead:
+            entry.ahead[other] = other.behind[entry] = None
 
-    def leave(self, waiter: Waiter) -> None:
-        transaction, step = waiter.key
-        self._waited.setdefault(waiter.key, waiter)
-        del self._waiters[transaction][step]
-        if not self._waiters[transaction]:
-            del self._waiters[transaction]
-        self._unclaim(waiter)
+    def supersede(self, entry: Entry, execution: int) -> None:
+        """Begin a new execution that keeps the entry's locks, but does not see its writes."""
+        self.void(entry.behind)
+        entry.execution, entry.ticket = execution, next(self.tickets)
+        entry.works, entry.placed, entry.unanswered = [], 0, {}
+        entry.is_refused = entry.is_wounded = False
+        entry.held = msgspec.structs.replace(entry.held, writes={})
 
-    def set_back(self, waiter: Waiter, setbacks: int, blocked_on: LockKey) -> None:
-        """Record a setback, which means that a queued waiter was retried but is blocked again."""
-        self._unclaim(waiter)
-        waiter.setbacks, waiter.blocked_on = setbacks + 1, blocked_on
-        self._claim(waiter)
+    def remove(self, entry: Entry) -> Collection[Entry]:
+        """Remove an entry, and return the entries that were directly behind it."""
+        del self.entries[entry.transaction]
+        self.waiters.pop(entry.transaction, None)
+        return self._release(entry)
 
-    def unblocked(self) -> Iterator[Waiter]:
-        """Yield the waiters that can get their locks, oldest first.
+    def drop(self, entry: Entry) -> None:
+        """Remove an entry whose writes will never be applied."""
+        self.void(self.remove(entry))
 
-        The caller must run each waiter before taking the next one.
-        """
-        candidates: list[Key] = []
-        while self._freed or candidates:
-            while self._freed:
-                for step in self._first_in_line(self._freed.popitem()[0]):
-                    heappush(candidates, step)
-            if candidates:
-                transaction, name = heappop(candidates)
-                waiter = self.waiters_of(transaction).get(name)
-                if waiter is not None and self._review(waiter):
-                    self.leave(waiter)
-                    yield waiter
-
-    def take_wounds(self) -> dict[str, Contest]:
-        """The holders that were wounded since the last call."""
-        wounds, self._unsent_wounds = self._unsent_wounds, {}
-        return {holder: Contest(key, wounds=True) for holder, key in wounds.items()}
-
-    def in_the_way(self) -> dict[str, Contest]:
-        """Return all holders that are blocking other transactions."""
-        found: dict[str, Contest] = {}
-        for key, queue in self._queues.items():
-            for holder, mode in self._holders.get(key, _NOBODY).items():
-                oldest = queue.oldest_in_conflict(mode)
-                if oldest and (oldest < holder or holder not in found):
-                    found[holder] = Contest(key, wounds=oldest < holder)
-        return found
+    def void(self, entries: Iterable[Entry]) -> None:
+        """Turn these entries, and all entries behind them, into waiters."""
+        stack = list(entries)
+        while stack:
+            entry = stack.pop()
+            if not entry.rows:
+                continue
+            entry.needs, entry.blocker = entry.held, None
+            stack += self._release(entry)
+            entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
+            entry.unanswered = dict.fromkeys(range(len(entry.works)))
+            self.waiters[entry.transaction] = entry
+            self.voided.append(entry)
 
     def settle(self) -> None:
         """Clear the record of changes, once the changes are durable."""
-        self.changed, self._waited = {}, {}
+        self.changed = {}
 
-    def undone(self) -> LockTable:
-        """Return a copy of this table as it was at the last `settle`."""
-        rows = {(one.row.transaction, one.row.step): one for one in self.rows()} | self.changed
-        waiters = {one.key: one for one in self.waiters()} | self._waited
-        table = LockTable(filter(None, rows.values()), filter(None, waiters.values()))
-        # The undone changes may have moved a waiter's `blocked_on` to a key that is free again.
-        table._freed = dict.fromkeys(table._queues)
-        return table
+    def _range_conflicts(self, needs: LockSet) -> Iterator[tuple[Entry, str]]:
+        for other in self.entries.values() if needs.ranges else ():
+            if (key := self.changed_in(needs.ranges, other.held.writes)) is not None:
+                yield other, key
+        for other in self._scanners:
+            if (key := self.changed_in(other.held.ranges, needs.writes)) is not None:
+                yield other, key
 
-    def _blocker_of(self, transaction: str, key: LockKey, mode: int) -> str:
-        """Return the transaction that blocks a lock request, or "" if there is none.
-
-        The blocker is a conflicting holder, or else an older waiter with a conflicting claim.
-        """
-        holders = self._holders.get(key, _NOBODY)
-        for holder, held in holders.items():
-            if holder != transaction:
-                if conflict(mode, held):
-                    return holder
-                break
-        queue = self._queues.get(key)
-        # A holder skips the queue, because the queued steps may be waiting for this transaction.
-        if queue is None or transaction in holders:
-            return ""
-        oldest = queue.oldest_in_conflict(mode)
-        return oldest if oldest < transaction else ""
-
-    def _first_in_line(self, key: LockKey) -> list[Key]:
-        """Return the waiters that a change to this key may have unblocked.
-
-        The waiters behind the oldest waiter want either the same mode or a conflicting mode. They
-        therefore keep waiting until the oldest waiter has left the queue.
-        """
-        queue, holders = self._queues.get(key), self._holders.get(key, _NOBODY)
-        if queue is None:
-            return []
-        if len(holders) != 1:
-            return queue.blocked[:1]
-        # The sole holder may be waiting to upgrade its lock. The holder is then queued behind steps
-        # that cannot run until it finishes.
-        own = self.waiters_of(next(iter(holders))).values()
-        return queue.blocked[:1] + [waiter.key for waiter in own]
-
-    def _review(self, waiter: Waiter) -> bool:
-        """Return True if a waiter is unblocked. Otherwise, queue the waiter on its blocking key."""
-        transaction = waiter.key[0]
-        if self._blocker_of(transaction, waiter.blocked_on, waiter.modes[waiter.blocked_on]):
-            return False
-        found = self.blocker(transaction, waiter.modes)
-        if found is not None:
-            self.set_back(waiter, waiter.setbacks, found.key)
-        return found is None
-
-    def _enqueue(self, waiter: Waiter) -> None:
-        transaction, step = waiter.key
-        self._waiters.setdefault(transaction, {})[step] = waiter
-        self._claim(waiter)
-
-    def _claim(self, waiter: Waiter) -> None:
-        modes, blocked_on = waiter.modes, waiter.blocked_on
-        is_patient = waiter.setbacks < max(SETBACKS_MIN, self.waiting)
-        claims = {blocked_on: modes[blocked_on]} if is_patient else modes
-        self._claims[waiter.key] = claims
-        for key, mode in claims.items():
-            queue = self._queues.get(key) or self._queues.setdefault(key, _Queue())
-            steps = queue.by_mode.setdefault(mode, [])
-            insort(steps, waiter.key)
-            # If this waiter is not the oldest for its mode, an older one has already wounded the
-            # holders.
-            if steps[0] == waiter.key:
-                self._wound_younger_holders(waiter.key[0], key, mode)
-        insort(self._queues[blocked_on].blocked, waiter.key)
-
-    def _unclaim(self, waiter: Waiter) -> None:
-        _remove(self._queues[waiter.blocked_on].blocked, waiter.key)
-        for key, mode in self._claims.pop(waiter.key).items():
-            queue = self._queues[key]
-            _remove(queue.by_mode[mode], waiter.key)
-            if not queue.by_mode[mode]:
-                del queue.by_mode[mode]
-            if queue.by_mode:
-                self._freed[key] = None
+    def _release(self, entry: Entry) -> Collection[Entry]:
+        writers, readers, behind = self.writers, self._readers, entry.behind
+        for key in entry.held.exclusive:
+            if len(writers[key]) == 1:
+                del writers[key]
             else:
-                del self._queues[key]
-
-    def _wound_younger_holders(self, transaction: str, key: LockKey, mode: int) -> None:
-        for holder, held in self._holders.get(key, _NOBODY).items():
-            if holder != transaction and not conflict(mode, held):
-                return
-            if holder > transaction:
-                self._wound(holder, key)
-
-    def _wound(self, transaction: str, key: LockKey) -> None:
-        if transaction not in self._wounded:
-            self._wounded.add(transaction)
-            self._unsent_wounds[transaction] = key
-
-    def _add(self, lock: LockRow) -> None:
-        transaction = lock.row.transaction
-        self._rows.setdefault(transaction, {})[lock.row.step] = lock
-        buffer = self._buffers.get(transaction)
-        if buffer is not None and buffer[0] == lock.execution:
-            buffer[1].update(lock.writes)
-        for key, mode in lock.modes.items():
-            holders = self._holders.get(key)
-            if holders is None:
-                self._holders[key] = {transaction: mode}
+                writers[key].remove(entry)
+        for key in entry.held.shared:
+            if len(readers[key]) == 1:
+                del readers[key]
             else:
-                holders[transaction] = holders.get(transaction, 0) | mode
-            # Wound this transaction if it has skipped the queue and now blocks an older waiter.
-            if (
-                key in self._queues
-                and "" < self._queues[key].oldest_in_conflict(mode) < transaction
-            ):
-                self._wound(transaction, key)
-
-    def _drop(self, transaction: str, dropped: list[LockRow]) -> None:
-        """Release all of a transaction's locks, then reacquire the locks of its remaining rows."""
-        rows = self._rows.pop(transaction)
-        self._buffers.pop(transaction, None)
-        self._wounded.discard(transaction)
-        for lock in rows.values():
-            for key in lock.modes:
-                holders = self._holders.get(key)
-                if holders is not None and holders.pop(transaction, 0):
-                    if not holders:
-                        del self._holders[key]
-                    if key in self._queues:
-                        self._freed[key] = None
-        for lock in dropped:
-            self.changed.setdefault((transaction, lock.row.step), lock)
-            del rows[lock.row.step]
-        for lock in rows.values():
-            self._add(lock)
-
-
-def _remove(steps: list[Key], step: Key) -> None:
-    del steps[bisect_left(steps, step)]
+                del readers[key][entry]
+        if entry.held.ranges:
+            del self._scanners[entry]
+        for other in entry.ahead:
+            del other.behind[entry]
+        for other in behind:
+            del other.ahead[entry]
+        for step, lock in entry.rows.items():
+            self.changed.setdefault((entry.transaction, step), lock)
+        entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
+        entry.placed, entry.is_refused, entry.is_wounded = 0, False, False
+        self.has_freed = True
+        return behind

@@ -63,6 +63,7 @@ class ServiceMeter:
             metrics.value("lock_holders", locking.locks.holding, service=service)
             metrics.value("lock_waiters", locking.locks.waiting, service=service)
             metrics.value("locked_keys", locking.locks.locked_keys, service=service)
+            metrics.value("lock_reruns", locking.reruns, service=service)
             metrics.value("wounds", self.wounds, service=service)
             metrics.histogram("lock_wait_ms", locking.wait_ms, service=service)
         for kind, counts in zip(_KINDS, self.answers, strict=True):

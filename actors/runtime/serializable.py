@@ -1,74 +1,86 @@
 """Runs the batches of a serializable service: a step runs first, and then takes its locks.
 
-A yes vote is stored as a lock row that contains the step's buffered writes. A commit applies the
-lock rows of the decided execution without calling the app's code. A step gets a ledger row only at
-that point.
+A batch applies its commits and rollbacks, adds its prepares to their entries, and then tries all
+waiters, oldest first. A vote is stored as a lock row that contains the step's buffered writes. A
+commit applies the entry's writes without calling the app's code, and only then does a step get a
+ledger row. See `locks` for the terms.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from heapq import nsmallest
-from operator import attrgetter
-from typing import Any, ClassVar, Final, TypeVar
+from collections.abc import Iterable, Mapping
+from heapq import heapify, heappop, heappush
+from typing import Any, ClassVar, Final
 
-import msgspec
-from pydantic import BaseModel
+from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import (
     UNASKED,
     BatchRunner,
     Handled,
-    RefusedRequest,
     Runs,
     ServiceBatch,
     Work,
-    encode_result,
     is_fatal,
 )
-from raytx.actors.runtime.ledger import Action, Key, Row, decide, reply_for
-from raytx.actors.runtime.locks import (
-    EXCLUSIVE,
-    INSERT,
-    KEY_SET,
-    SHARED,
-    Contest,
-    LockKey,
-    LockRow,
-    LockTable,
-    Modes,
-    Waiter,
-    Writes,
-)
+from raytx.actors.runtime.claims import Claims
+from raytx.actors.runtime.contests import Contests
+from raytx.actors.runtime.keys_used import KeyIsChanging, KeysUsed, check_size, modes_of, shown
+from raytx.actors.runtime.ledger import Action, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.state import BatchState, Items, OperationState, refuse_late_use
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.ids import began_ms_of, partition_of
+from raytx.orchestrator.time_limit import CHECKS, TookTooLongError, thread_limit
+from raytx.orchestrator.wire.ids import began_ms_of, begin_order, partition_of
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
+    Caution,
     Command,
     Inquiry,
     Kind,
     LockWait,
     Reply,
     Status,
+    epoch_of_execution,
 )
 
-T = TypeVar("T")
-
-# Keys are shortened to this length, because they appear in replies, reports and errors.
-KEY_SHOWN_CHARS_MAX: Final = 256
+# Within this period, all transactions of one shard count as older than those of the next shard.
+# Shards therefore take turns at a contended key with whole chains, not with single transactions.
+SLICE_MS: Final = 100
+# A ticket has the store's epoch above this many bits, so that no later process reuses the ticket.
+_TICKET_BITS: Final = 40
+# `_transact` returns this placeholder for a step that it has added to the trial.
+_HAS_RUN: Final = Reply("", "", Kind.PREPARE, 0, Status.YES)
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _COMMIT, _ROLLBACK = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
-_encode = msgspec.msgpack.Encoder().encode
+_RUN_PREPARE, _STRICT = Action.RUN_PREPARE, Caution.STRICT
+
+
+def age_of(transaction: str, shard: str) -> tuple[int, str, str]:
+    return began_ms_of(transaction) // SLICE_MS, shard, begin_order(transaction)
+
+
+class _Trial:
+    """The steps of one entry that have just run, but have no locks yet."""
+
+    __slots__ = ("entry", "is_complete", "needs", "steps")
+
+    def __init__(self, entry: Entry) -> None:
+        self.entry, self.needs = entry, NOTHING
+        self.steps: list[tuple[LockRow, LockSet]] = []
+        # Whether no further step may run, because a step was refused or stopped.
+        self.is_complete = False
 
 
 class SerializableRunner(BatchRunner):
-    """Runs the batches of a `SerializableService`. `locks` is rebuilt from the stored lock rows."""
+    """Runs the batches of a `SerializableService`. `locks` is rebuilt from the stored lock rows.
+
+    Attributes:
+        wait_ms: the wait times of the entries that have waited for locks and then run.
+        reruns: how often an entry has run again because it was voided.
+    """
 
     locks: LockTable
 
@@ -80,30 +92,36 @@ class SerializableRunner(BatchRunner):
         provider: Provider | None = None,
     ) -> None:
         super().__init__(service, operations, store, provider)
-        self.locks = LockTable(store.lock_rows())
-        # The wait times of the steps that have waited for locks and then run.
-        self.wait_ms = Histogram()
+        self.wait_ms, self.reruns, self._steps_run = Histogram(), 0, 0
+        self._trial: _Trial
+        # The entries that may have unanswered prepares or commits in this batch.
+        self._touched: dict[Entry, None] = {}
+        self._load_locks(store.tables.epoch << _TICKET_BITS | 1)
+
+    @property
+    def handled(self) -> int:
+        return len(self._outcomes) + self._steps_run
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
-        """See `BatchRunner`. The outcomes include earlier steps that were waiting for locks."""
-        try:
-            outcomes = super().run(works, retention, now_ms, admitting=admitting)
-        except BaseException:
-            # Undo the lock changes, because the batch runs again if the disk is full.
-            self.locks = self.locks.undone()
-            raise
+        """See `BatchRunner`. The outcomes include new votes for the steps of earlier batches."""
+        outcomes = super().run(works, retention, now_ms, admitting=admitting)
         self.locks.settle()
         return outcomes
 
+    def reload(self) -> None:
+        """Also reload the lock rows. The waiters are lost, and the shards will resend them."""
+        super().reload()
+        self._load_locks(next(self.locks.tickets))
+
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
-        found = {}
-        for transaction, step in keys:
-            if lock := self.locks.rows_of(transaction).get(step):
-                key = next((key for key in (*lock.writes, *lock.modes) if key), None)
-                found[transaction, step] = self._inquiry(lock, Contest(key, wounds=False))
-        return found
+        rows_of = self.locks.rows_of
+        return {
+            key: self.contests.inquiry(self.locks.entries[key[0]], self.fence.epochs, key[1])
+            for key in keys
+            if key[1] in rows_of(key[0])
+        }
 
     def open_keys(self, limit: int) -> list[Key]:  # noqa: ARG002 - they are all in memory anyway
         return sorted((lock.row.transaction, lock.row.step) for lock in self.locks.rows())
@@ -111,56 +129,32 @@ class SerializableRunner(BatchRunner):
     def check_kind(self) -> None:
         self._refuse_other_kind(self._store.open_keys(limit=1), "Service", "SerializableService")
 
-    def new_wounds(self) -> list[Inquiry]:
-        return self._inquiries(self.locks.take_wounds())
-
-    def repeated_wounds(self) -> list[Inquiry]:
-        """Return an inquiry about each lock holder that blocks a step.
-
-        The inquiry carries a wound if the holder is younger than the waiter.
-        """
-        return self._inquiries(self.locks.in_the_way())
-
-    def waits(self, limit: int) -> list[dict[str, Any]]:
-        """List the oldest lock waiters, for the service's status.
-
-        A key of None stands for the set of all keys.
-        """
-        found = []
-        for waiter in nsmallest(limit, self.locks.waiters(), key=attrgetter("key")):
-            transaction, step = waiter.key
-            if blocker := self.locks.blocker(transaction, waiter.modes):
-                wait = {"transaction": transaction, "step": step, "since_ms": waiter.since_ms}
-                found.append(wait | {"key": _shown(blocker.key), "holder": blocker.holder})
-        return found
-
-    def _inquiries(self, holders: Mapping[str, Contest]) -> list[Inquiry]:
-        """Return one inquiry for each execution that holds locks.
-
-        One inquiry is enough, because the answer covers all lock rows of the execution.
-        """
-        return [
-            self._inquiry(lock, contest)
-            for holder, contest in holders.items()
-            for lock in {one.execution: one for one in self.locks.rows_of(holder).values()}.values()
-        ]
-
-    def _inquiry(self, lock: LockRow, contest: Contest) -> Inquiry:
-        transaction, step = lock.row.transaction, lock.row.step
-        epoch = self.fence.epochs.get(partition_of(transaction), 0)
-        return Inquiry(
-            transaction, step, epoch, lock.execution, contest.wounds, _shown(contest.key)
-        )
+    def _load_locks(self, first_ticket: int) -> None:
+        self.locks = LockTable(self._store.value, first_ticket)
+        self.locks.load(self._store.lock_rows(), age_of)
+        self.contests, self._touched = Contests(self.locks), {}
+        for entry in self.locks.entries.values():
+            rows = [lock for lock in entry.rows.values() if lock.execution == entry.execution]
+            entry.works = [_work_of(lock) for lock in rows]
 
     def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
-        """Handle the messages; waiters run after the commits and rollbacks, before new steps."""
-        locks, add = self.locks, self._outcomes.append
+        locks, add, has_prepares = self.locks, self._outcomes.append, False
+        locks.committed, self._steps_run = batch.state.value, 0
         for work in works:
-            if locks.has_freed and work.command.kind is _PREPARE:
-                self._resume_waiters(batch, runs)
-            add(Handled(work, self._handle(work, batch, runs)))
-        self._resume_waiters(batch, runs)
-        batch.locks = locks.changed
+            if work.command.kind is _PREPARE:
+                has_prepares = True
+                self._accept(work, batch)
+                continue
+            if has_prepares:
+                # The message follows a prepare of its own step, which must be handled first.
+                self._run_waiters(batch, runs)
+                self._answer_touched()
+            if (reply := self._handle(work, batch, runs)) is not _HAS_RUN:
+                add(Handled(work, reply))
+        if has_prepares or locks.has_freed:
+            self._run_waiters(batch, runs)
+        self._answer_touched()
+        locks.committed, batch.locks = self._store.value, locks.changed
         self._store.change_locks(
             {
                 key: now
@@ -169,141 +163,293 @@ class SerializableRunner(BatchRunner):
             }
         )
 
-    def _resume_waiters(self, batch: ServiceBatch, runs: Runs) -> None:
-        for waiter in self.locks.unblocked():
-            self._outcomes.append(Handled(waiter.work, self._resume(waiter, batch, runs)))
-
-    def _resume(self, waiter: Waiter, batch: ServiceBatch, runs: Runs) -> Reply | None:
-        command: Command = waiter.work.command
-        if not self.fence.admits(partition_of(command.transaction), command.epoch):
-            return ledger.fenced(command)
-        reply = self._handle(waiter.work, batch, runs)
-        if again := self.locks.waiters_of(command.transaction).get(command.step):
-            # The step read different values this time, and now needs other keys. Keep the time at
-            # which it first began to wait.
-            again.since_ms = waiter.since_ms
-            self.locks.set_back(again, waiter.setbacks, again.blocked_on)
-        else:
-            self.wait_ms.observe(max(batch.now_ms - waiter.since_ms, 0))
-        return reply
-
     def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         kind = work.command.kind
         if kind is _COMMIT:
-            return self._commit(work.command, batch)
+            return self._commit(work, batch)
         if kind is _ROLLBACK:
             return self._rollback(work.command, batch)
-        if kind is _PREPARE and (reply := self._answer_known(work)):
-            return reply
         return super()._handle(work, batch, runs)
 
-    def _answer_known(self, work: Work) -> Reply | None:
-        """Answer a prepare whose step holds or awaits locks. Return None if the step must run."""
-        command = work.command
-        lock = self.locks.rows_of(command.transaction).get(command.step)
-        waiter = self.locks.waiters_of(command.transaction).get(command.step)
-        if lock is None and waiter is None:
-            return None
-        if lock is not None and lock.execution == command.execution:
-            return reply_for(
-                decide(lock.row, command, watermark_ms=0, exempt=()), lock.row, command
-            )
-        if any(one and one.execution > command.execution for one in (lock, waiter)):
+    def _accept(self, work: Work, batch: ServiceBatch) -> None:
+        """Add a prepare to its entry, or answer it at once if it cannot run."""
+        command, locks = work.command, self.locks
+        row, action = self._ledger_action(command, batch)
+        entry = locks.entries.get(command.transaction)
+        is_current = entry is not None and entry.execution == command.execution
+        known = len(entry.works) if entry and is_current else 0
+        reply: Reply | None
+        if action is not _RUN_PREPARE:
+            reply = reply_for(action, row, command)
+        elif entry is not None and entry.execution > command.execution:
             message = "the step has been prepared again by a later execution"
-            return ledger.answer(command, Status.NO, ErrorCode.LATE_PREPARE, message)
-        if waiter is None:
+            reply = ledger.answer(command, Status.NO, ErrorCode.LATE_PREPARE, message)
+        elif entry is not None and command.position < known:
+            self._accept_again(entry, work)
+            return
+        elif work.answer is UNASKED and self._has_latency(command):
+            reply = None
+        elif command.position > known:
+            # An earlier step has not arrived, or was lost when the service restarted.
+            ticket = entry.ticket if entry and is_current else next(locks.tickets)
+            reply = ledger.answer(command, Status.WORKING, ticket=ticket)
+        else:
+            if entry is None or not is_current:
+                entry = self._new_entry(work, entry)
+            entry.works.append(work)
+            entry.unanswered[known] = self._touched[entry] = None
+            locks.waiters[command.transaction] = entry
+            return
+        self._outcomes.append(Handled(work, reply))
+
+    def _has_latency(self, command: Command) -> bool:
+        """A serializable operation makes an asynchronous call only to simulate latency."""
+        operation = self._operations.get(command.operation)
+        return operation is not None and operation.asks
+
+    def _accept_again(self, entry: Entry, work: Work) -> None:
+        """Answer a repeated prepare, and address later votes to its latest attempt."""
+        command, before = work.command, entry.works[work.command.position]
+        if (command.operation, command.request) != (
+            before.command.operation,
+            before.command.request,
+        ):
+            self._outcomes.append(Handled(work, reply_for(Action.OTHER_REQUEST, None, command)))
+            return
+        if command.attempt >= before.command.attempt:
+            entry.works[command.position] = replace(work, answer=before.answer)
+        if not entry.peer and len(entry.rows) == entry.placed:
+            entry.caution = command.caution
+        entry.peer = work.peer
+        entry.unanswered[command.position] = self._touched[entry] = None
+
+    def _new_entry(self, work: Work, earlier: Entry | None) -> Entry:
+        """Return the entry for a new execution, which replaces the entry of an earlier one."""
+        command, locks = work.command, self.locks
+        age = age_of(command.transaction, work.peer.partition("/")[0])
+        if earlier is not None:
+            epochs = map(epoch_of_execution, (earlier.execution, command.execution))
+            if earlier.rows and len(set(epochs)) > 1:
+                # The shard has restarted, and may already have sent a compensating step whose
+                # request rests on these locks. Keep them, so that the steps read the same values.
+                locks.supersede(earlier, command.execution)
+                earlier.age, earlier.peer, earlier.caution = age, work.peer, Caution.ALONE
+                return earlier
+            locks.drop(earlier)
+        entry = locks.entries[command.transaction] = Entry(
+            command.transaction,
+            command.execution,
+            age[2],
+            age,
+            work.peer,
+            command.caution,
+            next(locks.tickets),
+        )
+        return entry
+
+    def _run_waiters(self, batch: ServiceBatch, runs: Runs) -> None:
+        """Try the waiters, oldest first, and start over as long as that releases locks."""
+        locks = self.locks
+        locks.has_freed = True
+        while locks.has_freed:
+            locks.has_freed, claims = False, Claims(locks, batch.now_ms)
+            queue = [(entry.age, entry.ticket, entry) for entry in locks.waiters.values()]
+            heapify(queue)
+            while queue:
+                self._note_voided(None)
+                _, ticket, entry = heappop(queue)
+                if entry.ticket == ticket and locks.waiters.get(entry.transaction) is entry:
+                    self._attend(entry, claims, batch, runs)
+                    self._note_voided(queue)
+
+    def _note_voided(self, queue: list[Any] | None) -> None:
+        voided = self.locks.voided
+        while voided:
+            entry = voided.pop()
+            self._touched[entry] = None
+            self.reruns += 1
+            if queue is not None:
+                heappush(queue, (entry.age, entry.ticket, entry))
+
+    def _attend(self, entry: Entry, claims: Claims, batch: ServiceBatch, runs: Runs) -> None:
+        """Run a waiter's steps, unless the locks of its last run are still unavailable."""
+        needs, locks = entry.needs, self.locks
+        if needs is None or (blocker := self._find_blocker(entry, needs, claims)[0]) is None:
+            trial = self._run_steps(entry, batch, runs)
+            if trial is None:
+                return
+            needs = trial.needs
+            blocker, ahead = self._find_blocker(entry, needs, claims)
+            if blocker is None:
+                self._grant(trial, ahead, batch.now_ms)
+                return
+        if entry.rows:
+            # The shard cannot commit without the new step's vote, so the earlier steps may give up
+            # their locks. That also frees the keys of any entry that has been blocking this one
+            # from behind.
+            held = entry.held
+            locks.void([entry])
+            entry.needs = held.joined(needs)
+            return
+        entry.needs, entry.since_ms = needs, entry.since_ms or batch.now_ms
+        if entry.blocker != blocker:
+            entry.setbacks += entry.blocker is not None and entry.blocker.key != blocker.key
+            entry.blocker = blocker
+            self.contests.wound_for(entry, blocker)
+        claims.add(entry, needs, blocker)
+
+    def _find_blocker(
+        self, entry: Entry, needs: LockSet, claims: Claims
+    ) -> tuple[Blocker | None, Mapping[Entry, str]]:
+        """Return what blocks an entry, and the entries that would be ahead of it."""
+        if not claims.is_empty and (blocker := claims.blocker(entry, needs)) is not None:
+            return blocker, {}
+        conflicts = self.locks.conflicts(entry, needs)
+        return self.locks.blocker(entry, conflicts) if conflicts else None, conflicts
+
+    def _run_steps(self, entry: Entry, batch: ServiceBatch, runs: Runs) -> _Trial | None:
+        """Run the steps that have no lock row. Return None if the entry was dropped instead."""
+        works, add = entry.works, self._outcomes.append
+        if entry.needs is not None and not (works and self._is_admitted(works[-1].command)):
+            self._outcomes.extend(Handled(work, ledger.fenced(work.command)) for work in works)
+            self.locks.drop(entry)
             return None
-        blocker = self.locks.blocker(command.transaction, waiter.modes)
-        if waiter.execution < command.execution or blocker is None:
-            self.locks.leave(waiter)
-            return None
-        # Address the vote to the latest attempt.
-        if command.attempt >= waiter.work.command.attempt:
-            waiter.work = work
-        return _waiting(command, blocker)
+        trial = self._trial = _Trial(entry)
+        trial.is_complete = entry.is_refused
+        for position in range(entry.placed, len(works)):
+            if trial.is_complete:
+                break
+            self._steps_run += 1
+            if (reply := self._handle(works[position], batch, runs)) is _HAS_RUN:
+                continue
+            failed, *later = works[position:]
+            del works[position:]
+            add(Handled(failed, reply and replace(reply, ticket=entry.ticket)))
+            for work in later:
+                add(Handled(work, ledger.answer(work.command, Status.WORKING, ticket=entry.ticket)))
+            if not (works or entry.rows) or (reply and reply.status is Status.DOUBTED):
+                self.locks.drop(entry)
+                return None
+            break
+        return trial
+
+    def _is_admitted(self, command: Command) -> bool:
+        return self.fence.admits(partition_of(command.transaction), command.epoch)
 
     def _transact(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
-        """Run a step, and vote if every key that the step has used can be locked."""
-        command = work.command
-        operation, request = self._read(command, accepted=False)
-        # A serializable operation makes an asynchronous call only to simulate latency.
-        if operation.asks and work.answer is UNASKED:
-            return None
-        used = KeysUsed(self._seen_by(command, batch), operation.name)
+        """Run one step's handler, and add the step to the trial."""
+        command, trial, limit = work.command, self._trial, thread_limit()
+        entry = trial.entry
+        own = {**entry.held.writes, **trial.needs.writes} if trial.steps else entry.held.writes
+        used = KeysUsed(batch.state, self.locks, entry, own, limit)
+        # While an entry waits, its transaction may lose the locks on which the request rests.
+        if (command.is_speculative or entry.needs is not None) and entry.caution is not _STRICT:
+            used.speculate()
         try:
-            result = used.run(operation, command, request, work.answer)
+            operation, request = self._read(command, accepted=False)
+            result = limit.call(used.run, operation, command, request, work.answer)
+            if used.is_stopped:
+                raise KeyIsChanging  # noqa: TRY301 - the handler has caught the first one
+            needs = used.needs()
+            lock = _lock_row(work, result, needs, entry, batch.now_ms)
         except BaseException as error:
-            # The exception may be caused by a value that another transaction is changing. So wait
-            # for the locks before reporting the exception, as is done for a refusal.
-            if not is_fatal(error) and (reply := self._wait(work, used.modes(command), batch)):
-                return reply
+            if not isinstance(error, KeyIsChanging | TookTooLongError) and is_fatal(error):
+                raise
+            if used.is_stopped:
+                trial.needs, trial.is_complete = trial.needs.joined(used.needs()), True
+                return _HAS_RUN
+            if used.is_speculative:
+                return ledger.answer(command, Status.DOUBTED)
             raise
-        modes = used.modes(command, batch.state)
-        if reply := self._wait(work, modes, batch):
-            return reply
-        if isinstance(result, Refused):
-            return self._refuse(command, batch, result.code, result.message)
-        row = ledger.prepared(command, result, batch.now_ms)
-        position = self.locks.next_position(command.transaction)
-        lock = LockRow(row, command.execution, position, modes, used.writes)
-        check_size(lock)
-        self.locks.hold(lock)
-        return ledger.vote(command, row)
+        finally:
+            limit.checks_max = CHECKS
+        trial.steps.append((lock, needs))
+        trial.needs, trial.is_complete = trial.needs.joined(needs), isinstance(result, Refused)
+        return _HAS_RUN
 
-    def _seen_by(self, command: Command, batch: ServiceBatch) -> BatchState:
-        """Return the committed state, plus the buffered writes of the step's own execution."""
-        if not self.locks.rows_of(command.transaction):
-            return batch.state
-        return batch.state.layered(self.locks.buffered(command.transaction, command.execution), [])
+    def _grant(self, trial: _Trial, ahead: Iterable[Entry], now_ms: int) -> None:
+        entry = trial.entry
+        del self.locks.waiters[entry.transaction]
+        for lock, needs in trial.steps:
+            entry.unanswered[entry.placed] = None
+            self.locks.hold(entry, lock, needs, ahead)
+        self._touched[entry] = entry.needs = None
+        if entry.blocker is not None:
+            self.wait_ms.observe(max(now_ms - entry.since_ms, 0))
+            entry.blocker, entry.since_ms, entry.is_patient = None, 0, False
 
-    def _wait(self, work: Work, modes: Modes, batch: ServiceBatch) -> Reply | None:
-        """Queue the step if any of its locks is unavailable; otherwise return None."""
-        command = work.command
-        blocker = self.locks.blocker(command.transaction, modes)
-        if blocker is None:
-            return None
-        key = (command.transaction, command.step)
-        self.locks.wait(Waiter(key, command.execution, modes, work, batch.now_ms, blocker.key))
-        return _waiting(command, blocker)
+    def _answer_touched(self) -> None:
+        """Answer the prepares with their entries' final state in this batch."""
+        add, entries = self._outcomes.append, self.locks.entries
+        self._note_voided(None)
+        touched, self._touched = self._touched, {}
+        for entry in touched:
+            positions, entry.unanswered = entry.unanswered, {}
+            if entries.get(entry.transaction) is not entry:
+                continue
+            for position in positions:
+                if position < len(entry.works):
+                    work = entry.works[position]
+                    add(Handled(work, _reply_to(work.command, entry)))
+            for work in entry.commits:
+                add(Handled(work, ledger.answer(work.command, Status.WORKING)))
 
     def _refuse(self, command: Command, _batch: ServiceBatch, code: str, message: str) -> Reply:
-        """Refuse a step without writing a row.
-
-        A refused step holds no locks, and a later execution may supersede the refusal.
-        """
+        """Refuse a step that cannot run. It takes no locks, and its transaction must abort."""
         return ledger.answer(command, Status.NO, code, message)
 
-    def _commit(self, command: Command, batch: ServiceBatch) -> Reply:
-        """Apply the lock rows of the decided execution, in the order in which their steps ran.
-
-        The lock rows of all other executions are dropped.
-        """
-        key = (command.transaction, command.step)
-        own = self.locks.rows_of(command.transaction).get(command.step)
+    def _commit(self, work: Work, batch: ServiceBatch) -> Reply:
+        """Apply the entry of the decided execution, once no entry is ahead of it."""
+        command = work.command
+        entry = self.locks.entries.get(command.transaction)
+        own = None if entry is None else entry.rows.get(command.step)
         # Check that the decided execution has prepared this step. An inquiry reply (attempt 0) is
         # exempt, because it may concern a step that the decided execution does not have.
         if command.attempt and (own is None or own.execution != command.execution):
             row, action = self._ledger_action(command, batch)
             if action is Action.VIOLATION:
                 return reply_for(action, row, command)
-        for lock in self.locks.release(command.transaction, ALL_EXECUTIONS):
-            if lock.execution == command.execution:
-                batch.state.writes.update(lock.writes)
-                batch.put(ledger.finished(lock.row, command, batch.now_ms))
-        return ledger.ack(command, batch.changed.get(key) or batch.loaded.get(key))
+        if entry is None or entry.execution != command.execution or not entry.rows:
+            if entry is not None:
+                self.locks.drop(entry)
+            return _ack(command, batch)
+        if entry.commits:
+            entry.commits = [one for one in entry.commits if one.command.step != command.step]
+        entry.commits.append(work)
+        if entry.ahead:
+            self._touched[entry] = None
+        self._apply([entry], batch)
+        return _HAS_RUN
+
+    def _apply(self, entries: Iterable[Entry], batch: ServiceBatch) -> None:
+        """Apply those entries that are ready to commit, and then the entries behind them."""
+        stack = list(entries)
+        while stack:
+            entry = stack.pop()
+            if entry.ahead or not entry.commits:
+                continue
+            commits, entry.commits = entry.commits, []
+            batch.state.writes.update(entry.held.writes)
+            for lock in entry.rows.values():
+                if lock.execution == entry.execution:
+                    batch.put(ledger.finished(lock.row, commits[0].command, batch.now_ms))
+            stack += self.locks.remove(entry)
+            for work in commits:
+                self._outcomes.append(Handled(work, _ack(work.command, batch)))
 
     def _rollback(self, command: Command, batch: ServiceBatch) -> Reply:
-        """Drop the lock rows of an execution and of all earlier ones.
+        """Drop the entry of an execution or of any earlier one.
 
         Only the transaction's final rollback writes ledger rows.
         """
+        entry = self.locks.entries.get(command.transaction)
         if 0 < command.execution < ALL_EXECUTIONS:
-            self.locks.release(command.transaction, command.execution)
+            if entry is not None and entry.execution <= command.execution:
+                self.locks.drop(entry)
             return ledger.ack(command, None)
         row, action = self._ledger_action(command, batch)
         if action is Action.VIOLATION:
             return reply_for(action, row, command)
-        dropped = self.locks.release(command.transaction, ALL_EXECUTIONS)
         # An expired transaction needs no ledger rows, because they would be purged and the
         # watermark already rejects any late prepare.
         if not self._has_expired(command.transaction):
@@ -311,9 +457,23 @@ class SerializableRunner(BatchRunner):
             # shard's own rollback follows, and writes the tombstone.
             if action is Action.TOMBSTONE and command.attempt:
                 batch.put(ledger.tombstone(command, batch.now_ms))
-            for lock in dropped:
-                batch.put(ledger.finished(lock.row, command, batch.now_ms))
+            for row in _rolled_back(entry, command, batch.now_ms) if entry else ():
+                batch.put(row)
+        if entry is not None:
+            self._drop_aborted(entry, batch)
         return ledger.ack(command, None)
+
+    def _drop_aborted(self, entry: Entry, batch: ServiceBatch) -> None:
+        if entry.held.exclusive:
+            self.locks.drop(entry)
+            return
+        # Nobody has read anything from an entry without writes. The entries behind it stay valid,
+        # and may have been committed already.
+        behind = self.locks.remove(entry)
+        for other in behind:
+            if not other.commits:
+                other.unanswered, self._touched[other] = dict.fromkeys(range(other.placed)), None
+        self._apply(behind, batch)
 
     def _ledger_action(self, command: Command, batch: ServiceBatch) -> tuple[Row | None, Action]:
         key, retention = (command.transaction, command.step), self._store.retention
@@ -330,111 +490,70 @@ class SerializableRunner(BatchRunner):
     _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
 
 
-class KeysUsed:
-    """A `Layer` that records the keys that one step reads, and buffers the step's writes."""
-
-    __slots__ = ("_below", "_has_ended", "_operation", "key_length_max", "reads", "writes")
-
-    def __init__(self, below: BatchState, operation: str) -> None:
-        self._below, self._operation, self.key_length_max = below, operation, below.key_length_max
-        self.reads: Modes = {}
-        self.writes: Writes = {}
-        self._has_ended = False
-
-    def run(
-        self, operation: Operation, command: Command, request: BaseModel, answer: Any
-    ) -> bytes | Refused:
-        """Run the handler and encode its result.
-
-        The result is encoded here because encoding may also read keys from the state.
-        """
-        state = OperationState(self)
-        try:
-            result = operation.start(command, state, request, answer)
-            if isinstance(result, Refused):
-                return result
-            encoded, _ = encode_result(operation, result)
-            state.merge()
-            return encoded
-        finally:
-            state.end()
-            self._has_ended = True
-
-    def stored(self, key: str) -> bytes | None:
-        if self._has_ended:
-            refuse_late_use()
-        # A key is locked even if it is absent. An enum member is converted to a plain string.
-        self.reads[key if type(key) is str else str.__str__(key)] = SHARED
-        return self._below.value(key)
-
-    def keys(self) -> Iterator[str]:
-        self.reads[KEY_SET] = SHARED
-        return self._until_ended(self._below.keys())
-
-    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
-        self.reads[KEY_SET] = SHARED
-        for key, value in self._until_ended(self._below.scan(prefix, after, limit)):
-            self.reads[key] = SHARED
-            self._check_count(self.reads)
-            yield key, value
-
-    def modes(self, command: Command, committed: BatchState | None = None) -> Modes:
-        """Return the locks that the step needs, or raise `RefusedRequest` if it needs too many."""
-        modes = dict.fromkeys(self.reads, EXCLUSIVE) if command.exclusive else dict(self.reads)
-        modes.update(dict.fromkeys(self.writes, EXCLUSIVE))
-        self._check_count(modes)
-        if committed is not None:
-            for key, value in self.writes.items():
-                if (value is None) != (committed.value(key) is None):
-                    modes[KEY_SET] = modes.get(KEY_SET, 0) | INSERT
-                    break
-        return modes
-
-    def _until_ended(self, items: Iterator[T]) -> Iterator[T]:
-        while not self._has_ended:
-            if (item := next(items, None)) is None:
-                return
-            yield item
-        refuse_late_use()
-
-    def _check_count(self, modes: Modes) -> None:
-        if len(modes) - (KEY_SET in modes) > LOCK_KEYS_MAX:
-            beyond = [key for key in modes if key is not KEY_SET][LOCK_KEYS_MAX]
-            raise RefusedRequest(
-                ErrorCode.TOO_LARGE,
-                f"transact_{self._operation} used more than {LOCK_KEYS_MAX} keys, among them "
-                f"{_shown(beyond)!r}: give its scan a limit, or split the work into several steps",
-            )
-
-
-def check_size(lock: LockRow) -> None:
-    """Raise `RefusedRequest` for a row that is too large, naming its largest part."""
-    size = len(_encode(lock))
-    if size <= LOCK_ROW_BYTES_MAX:
-        return
-    row, written = lock.row, {key: len(value or b"") for key, value in lock.writes.items()}
-    parts = {
-        "its request": len(row.request),
-        "its result": len(row.result),
-        f"its {len(lock.modes)} keys": len(_encode(lock.modes)),
-    }
-    if written:
-        key = max(written, key=written.__getitem__)
-        parts[f"its writes, of which state[{_shown(key)!r}] is the largest"] = sum(written.values())
-    largest = max(parts, key=parts.__getitem__)
-    raise RefusedRequest(
-        ErrorCode.TOO_LARGE,
-        f"transact_{row.operation} needs {size} bytes of storage until its commit, but the limit "
-        f"is {LOCK_ROW_BYTES_MAX}. Of these, {parts[largest]} bytes are for {largest}: store "
-        "less, or split the work into several steps",
+def _lock_row(
+    work: Work, result: bytes | Refused, needs: LockSet, entry: Entry, now_ms: int
+) -> LockRow:
+    command = work.command
+    if isinstance(result, Refused):
+        row = ledger.refused(command, result.code, result.message, now_ms)
+    else:
+        row = ledger.prepared(command, result, now_ms)
+    lock = LockRow(
+        row,
+        command.execution,
+        command.position,
+        modes_of(needs),
+        needs.writes,
+        entry.ticket,
+        needs.ranges,
+        entry.age[1],
     )
+    check_size(lock)
+    return lock
 
 
-def _shown(key: LockKey) -> LockKey:
-    """Return a key redacted and shortened, for display to operators and clients."""
-    return key and clipped(redact(key), KEY_SHOWN_CHARS_MAX)
+def _work_of(lock: LockRow) -> Work:
+    """Rebuild the prepare of a stored lock row. Its sender is unknown, so it gets no reply."""
+    row = lock.row
+    command = Command(
+        row.transaction,
+        row.step,
+        _PREPARE,
+        0,
+        epoch_of_execution(lock.execution),
+        row.operation,
+        row.request,
+        execution=lock.execution,
+        position=lock.position,
+    )
+    return Work(command, "", answer=None)
 
 
-def _waiting(command: Command, blocker: LockWait) -> Reply:
-    lock = LockWait(_shown(blocker.key), blocker.holder)
-    return ledger.answer(command, Status.WORKING, lock=lock)
+def _reply_to(command: Command, entry: Entry) -> Reply:
+    """Return a step's vote with its conditions, or report what the step is waiting for."""
+    if command.position < entry.placed:
+        after = [(other.transaction, other.ticket) for other in entry.ahead]
+        row = entry.rows[command.step].row
+        return ledger.vote(command, row, entry.ticket, after, is_read_only=not entry.held.exclusive)
+    blocker = entry.blocker
+    lock = None if blocker is None else LockWait(shown(blocker.key), blocker.entry.transaction)
+    return ledger.answer(command, Status.WORKING, lock=lock, ticket=entry.ticket)
+
+
+def _ack(command: Command, batch: ServiceBatch) -> Reply:
+    key = (command.transaction, command.step)
+    return ledger.ack(command, batch.changed.get(key) or batch.loaded.get(key))
+
+
+def _rolled_back(entry: Entry, command: Command, now_ms: int) -> Iterable[Row]:
+    """Return the ledger rows of an aborted entry.
+
+    A request or result that may rest on an undecided transaction is not stored.
+    """
+    is_speculative = entry.ahead or any(work.command.is_speculative for work in entry.works)
+    for lock in entry.rows.values():
+        if is_speculative or lock.row.state is RowState.REFUSED:
+            step = replace(command, step=lock.row.step, operation=lock.row.operation)
+            yield ledger.tombstone(step, now_ms)
+        else:
+            yield ledger.finished(lock.row, command, now_ms)

@@ -89,7 +89,7 @@ class SqlBatchRunner(BatchRunner):
                 # the server's disk is full.
                 time.sleep(pause_s)
                 pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
-            self.reload_epochs()
+            self.reload()
 
     def why_no_snapshots(self) -> str:
         return "it is a SqlService, whose data is in the app's own tables"

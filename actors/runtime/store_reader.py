@@ -220,6 +220,9 @@ def locked_step(columns: tuple[object, ...]) -> LockedStep | None:
     if lock is None:
         return None
     modes = {key: _MODE_NAMES[mode] for key, mode in lock.modes.items()}
+    modes |= dict.fromkeys(lock.writes, _MODE_NAMES[EXCLUSIVE])
+    if lock.ranges:
+        modes[None] = _MODE_NAMES[SHARED]
     return LockedStep(_plain_row(lock.row), lock.execution, lock.position, modes, list(lock.writes))
 
 

@@ -20,6 +20,7 @@ from raytx.actors.runtime.state import BatchState, OperationState, QueryState
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.user_code import context_maker, is_app_error
+from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
 
 # How far back the undo log reaches.
@@ -263,9 +264,12 @@ def is_committed(row: Row, committing: Mapping[str, Committing]) -> bool:
 
 
 def decided_writes(locks: Iterable[LockRow], committing: Mapping[str, Committing]) -> Writes:
-    """Return the writes of decided executions; other lock rows have had no effect."""
+    """Return the writes of decided executions; other lock rows have had no effect.
+
+    The writes are applied in the order of their chains.
+    """
     writes: Writes = {}
-    for lock in sorted(locks, key=lambda lock: lock.position):
+    for lock in sorted(locks, key=lambda lock: (begin_order(lock.row.transaction), lock.position)):
         decided = committing.get(lock.row.transaction)
         if decided is not None and decided.execution == lock.execution:
             writes.update(lock.writes)

@@ -26,24 +26,24 @@ class WoundSender:
 
     def send_new(self) -> None:
         """Send the wounds of the batch that has just finished."""
-        self._unsent += self._runner.new_wounds()
+        self._unsent += self._runner.contests.new_wounds(self._runner.fence.epochs)
         if self._unsent and not self._is_sending:
             self._is_sending = True
             self._parts.spawn(self._send_unsent())
 
     def repeat(self) -> None:
-        """Resend the wounds, and ask about every holder that blocks a step.
+        """Resend the wounds, and ask about every holder that another transaction needs.
 
         This is needed because a holder's shard may have crashed.
         """
-        if self._runner.locks.waiting:
+        if len(self._runner.locks.entries) > 1:
             self._parts.spawn(self._repeat())
 
     def oldest_waits(self, *, is_batch_running: bool) -> list[dict[str, Any]]:
         """List the steps that wait for a lock; during a batch, the list may be out of date."""
         if not self._runner.locks.waiting:
             return []
-        return self._waits if is_batch_running else self._runner.waits(WAITS_SHOWN_MAX)
+        return self._waits if is_batch_running else self._runner.contests.waits(WAITS_SHOWN_MAX)
 
     async def _send_unsent(self) -> None:
         """Send the unsent wounds, one call at a time. If a shard hangs, `repeat` still works."""
@@ -58,10 +58,14 @@ class WoundSender:
             return
         self._is_repeating = True
         inquiries, self._waits = await self._parts.writer.result(
-            lambda: (self._runner.repeated_wounds(), self._runner.waits(WAITS_SHOWN_MAX))
+            lambda: (
+                self._runner.contests.repeated(self._runner.fence.epochs),
+                self._runner.contests.waits(WAITS_SHOWN_MAX),
+            )
         )
         self._is_repeating = False
-        await self._ask_holders(inquiries)
+        if inquiries:
+            await self._ask_holders(inquiries)
 
     async def _ask_holders(self, inquiries: list[Inquiry]) -> None:
         self._parts.meter.wounds += sum(inquiry.wound for inquiry in inquiries)

@@ -87,7 +87,7 @@ Ranked = tuple[int, TimelineEvent]
 
 
 class HeldLock(msgspec.Struct, frozen=True):
-    # None stands for the set of all keys.
+    # None stands for the ranges that the step has scanned.
     key: str | None
     # The mode is "shared", "exclusive" or "insert".
     mode: str

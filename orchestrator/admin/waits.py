@@ -26,14 +26,14 @@ class LockWaiter(NamedTuple):
     service: str
     transaction: str
     step: str
-    # None stands for the set of all keys, which is locked by scans.
+    # None if the step has voted, but its vote rests on the pending writes of `holder`.
     key: str | None
     holder: str
     since_ms: int
 
     @property
     def lock(self) -> str:
-        return describe_lock(self.key)
+        return describe_awaited(self.key)
 
     def describe(self, now_ms: int) -> str:
         waited = format_duration(max(now_ms - self.since_ms, 0))
@@ -76,7 +76,11 @@ def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[
 
 
 def describe_lock(key: str | None) -> str:
-    return "the set of all keys" if key is None else f"key {quoted(key)}"
+    return "a range of keys" if key is None else f"key {quoted(key)}"
+
+
+def describe_awaited(key: str | None) -> str:
+    return "pending writes" if key is None else describe_lock(key)
 
 
 def awaited(wait: FlowWait) -> str:

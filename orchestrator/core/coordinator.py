@@ -193,6 +193,7 @@ class Coordinator:
             txn = open_by_id.get(reply.transaction)
             if txn is not None:
                 protocol.on_reply(txn, reply)
+        protocol.executions.break_deadlocks()
         return effects
 
     def tick(self, now_ms: int) -> Effects:
@@ -304,6 +305,7 @@ class Coordinator:
         for inquiry in asked:
             if inquiry.execution and (txn := self._open.by_id.get(inquiry.transaction)):
                 self._protocol.executions.on_inquiry(txn, inquiry)
+        self._protocol.executions.break_deadlocks()
         return effects
 
     def inquire(self, asked: Iterable[Inquiry]) -> tuple[list[Command], list[Inquiry]]:
@@ -415,7 +417,8 @@ class Coordinator:
     @property
     def lock_waits(self) -> list[LockWaitReport]:
         """The steps that wait for a lock, the longest wait first."""
-        return lock_waits(self._open.by_id.values()) if self.executions.serializable else []
+        transactions = self._open.by_id.values() if self.executions.serializable else ()
+        return lock_waits(transactions, self.clock_step_ms)
 
     @property
     def wakes(self) -> int:
@@ -731,6 +734,9 @@ class Coordinator:
             self._sleepers.on_decided(record, result.decided)
             self._signals.release(record.transaction)
         if txn is None:
+            return
+        if result.decided is None and isinstance(record, Decided) and record.relies_on:
+            self._protocol.locking_votes.on_refused_decision(txn, record)
             return
         if result.decided is None:
             # The Begun record is durable before any decision is proposed. A log that does not know

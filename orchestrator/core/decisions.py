@@ -7,7 +7,10 @@ transaction's decision.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.chains import rests_on_others
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
@@ -18,7 +21,7 @@ from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transact
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision, Parked
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision, FlowEnd, Parked
 
 # A flow that has slept is parked if a handler still raises after this many attempts, which take a
 # few seconds.
@@ -59,7 +62,12 @@ class Decisions:
                 detail = f"; the retry did not commit ({decided.code}: {decided.message})"
                 self.hold_lost_decision(txn, detail)
                 return
-        self._call.append(decided)
+        execution, chains = txn.execution, self._executions.chains
+        if execution is None or not execution.is_concluding:
+            self._call.append(decided)
+            return
+        self._call.append(chains.guarded(execution, decided))
+        chains.pass_tickets(execution, decided)
 
     def decide_abort(
         self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
@@ -87,7 +95,7 @@ class Decisions:
                 step.service if step else "",
                 step.name if step else "",
                 attempts,
-                flow=txn.flow.end_of_abort() if txn.flow else None,
+                flow=_end_of_abort(txn),
             ),
         )
 
@@ -107,6 +115,8 @@ class Decisions:
             )
         txn.deciding = None
         txn.decided = decided
+        if txn.execution is not None:
+            self._executions.chains.on_decided(txn.execution, decided)
         if txn.run_state is _HELD:
             # The sleeper was cancelled while it was waking.
             txn.move_run(RunEvent.RELEASE)
@@ -219,6 +229,19 @@ class Decisions:
             )
         )
         self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
+
+
+def _end_of_abort(txn: Transaction) -> FlowEnd | None:
+    """Return a flow's data for its ABORT, without results that rest on undecided transactions."""
+    if txn.flow is None:
+        return None
+    end, execution = txn.flow.end_of_abort(), txn.execution
+    if execution is None or execution.is_concluding:
+        return end
+    if not (execution.has_changed or rests_on_others(execution)):
+        return end
+    locking = {step.name for step in end.locking}
+    return replace(end, answers=[one for one in end.answers if one.step not in locking])
 
 
 def parks_on_fault(txn: Transaction) -> bool:

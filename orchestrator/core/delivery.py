@@ -11,7 +11,7 @@ from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
 from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.orchestrator.wire.messages import Caution, Command, Kind, Reply
 from raytx.orchestrator.wire.records import TransactionState
 
 # The id of a timer that concerns no transaction.
@@ -19,7 +19,7 @@ NO_TRANSACTION = ""
 # How often to check whether a message to a paused service can be sent.
 PAUSED_CHECK_MS = 1_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_PREPARE = Kind.PREPARE
+_PREPARE, _NO_CAUTION = Kind.PREPARE, Caution.NONE
 
 
 class Delivery:
@@ -52,11 +52,13 @@ class Delivery:
         progress.due_ms = due_ms = now_ms + self.service_limits.on_send(progress, policy, now_ms)
         if due_ms < txn.armed_ms:
             self.arm(txn, due_ms)
-        exclusive = False
+        caution, is_speculative = _NO_CAUTION, False
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
             self._call.effects.urgent.add(step.service)
-            exclusive = kind is _PREPARE and txn.execution is not None and txn.execution.exclusive
+            if kind is _PREPARE and (execution := txn.execution) is not None:
+                caution = execution.caution
+                is_speculative = bool(execution.unsettled) or execution.has_changed
         self._call.effects.commands[step.service].append(
             Command(
                 txn.id,
@@ -70,8 +72,10 @@ class Delivery:
                 progress.resolved,
                 False,
                 progress.execution,
-                exclusive,
+                caution,
                 txn.flow is not None and txn.flow.has_slept,
+                progress.position,
+                is_speculative,
             )
         )
 

@@ -1,20 +1,32 @@
-"""Locking steps: waits for locks, wounds, and restarts.
+"""Locking steps: their entries at the services, waits for locks, and giving way.
 
-An execution is one run of a transaction's locking steps. A service wounds a transaction that holds
-a lock for which an older transaction is waiting. A wounded transaction restarts only while it is
-waiting for a lock itself, and every deadlock contains such a transaction. The shard then rolls back
-the transaction's locking steps and runs them again as the next execution. The restart is not
-logged. The transaction keeps its id, so it eventually becomes the oldest.
+An execution is one run of a transaction's locking steps. A service replaces the transaction's entry
+when a step of a later execution arrives, so a new execution begins without any round trip. It is
+not logged. The transaction keeps its id, so it eventually becomes the oldest.
+
+A new execution begins if a step's request has changed with an earlier result, or if the transaction
+*gives way* for one of two reasons:
+
+- It is wounded, and it waits for a lock or its conditions lead to a transaction that does. Every
+  deadlock contains such a transaction.
+- It is *stalled* while another transaction needs its locks. The new execution is then suspended
+  until the stalled step is retried or, for a compensating step, until that step has voted.
+
+A transaction never gives way once it is *frozen*, which means that it has sent a compensating step
+whose request may rest on its locks.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from copy import copy
 from typing import NamedTuple
 
+from raytx.orchestrator.core.chains import Chains
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -27,6 +39,7 @@ from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
+    Caution,
     Command,
     Inquiry,
     Kind,
@@ -35,6 +48,8 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import Decided
 
+# After this many restarts, a transaction becomes STRICT, so that its results no longer change.
+RESTARTS_BEFORE_STRICT = 2
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
@@ -50,7 +65,8 @@ class LockPlan(NamedTuple):
 class LockWaitReport(NamedTuple):
     """A step that waits for a lock, as operators see it.
 
-    `key` is None for the set of all keys. `since_ms` is Unix ms.
+    `key` is None for a step that has voted, but whose vote rests on the undecided transaction
+    `holder`. `since_ms` is Unix ms.
     """
 
     transaction: str
@@ -71,135 +87,277 @@ class Executions:
         restarts: by saga.
     """
 
-    def __init__(self, call: CoreCall, delivery: Delivery, serializable: Collection[str]) -> None:
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        serializable: Collection[str],
+    ) -> None:
         self.serializable = frozenset(serializable)
+        self.chains = Chains(delivery, open_transactions)
         self.waits: Counter[str] = Counter()
         self.restarts: Counter[str] = Counter()
-        self._call, self._delivery = call, delivery
+        # `Prepares` sets this callback, which sends the first steps of a new execution.
+        self.rerun: Callable[[Transaction], None]
+        self._call, self._delivery, self._open = call, delivery, open_transactions
         self._plans: dict[Saga, LockPlan] = {}
+        # The flows whose latest transaction was frozen. Their next transaction runs alone.
+        self._freezing: set[str] = set()
+        self._wounded: dict[Transaction, None] = {}
+
+    def plan_of(self, saga: Saga) -> LockPlan:
+        plan = self._plans.get(saga)
+        if plan is None:
+            plan = self._plans[saga] = lock_plan(saga, self.serializable)
+        return plan
 
     def unblocked(self, txn: Transaction) -> Iterator[Step]:
         """Return the unsent steps of a saga that are not waiting for its locking steps.
 
-        A compensating step that follows a locking step waits until all locking steps have voted
-        yes, so that a restart never has to undo the compensating step.
+        A compensating step that follows a locking step waits until all locking steps have voted yes
+        without conditions, so that a restart never has to undo the compensating step.
         """
         saga, execution = txn.saga, execution_of(txn)
         assert saga is not None
-        if saga not in self._plans:
-            self._plans[saga] = lock_plan(saga, self.serializable)
-        locking, gated = self._plans[saga]
-        has_all_locks = all(txn.steps[name].phase is Phase.YES for name in locking)
+        locking, gated = self.plan_of(saga)
+        has_all_locks = not execution.unsettled and all(
+            txn.steps[name].phase is Phase.YES for name in locking
+        )
         for step in saga.prepares:
             progress = txn.steps[step.name]
             if progress.phase is not Phase.WAITING or progress.due_ms != NEVER_MS:
                 continue
-            if step.name in gated and not has_all_locks:
-                continue
-            if step.name not in locking or not execution.releasing:
+            if step.name in gated and has_all_locks:
+                execution.is_frozen = True
+                yield step
+            elif step.name not in gated and not (step.name in locking and execution.stalled):
                 yield step
 
-    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
-        """Record that a locking step has acquired its locks."""
-        execution_of(txn).waiters.pop(progress.step.name, None)
-        self._limit_hold(txn)
+    def add_step(self, txn: Transaction, progress: StepProgress) -> None:
+        """Add a locking step to its service's entry, before the step's first prepare is sent."""
+        execution, step = txn.execution or execution_of(txn), progress.step
+        if not execution.sent and not execution.caution and self._will_freeze(txn):
+            execution.caution = Caution.ALONE
+        entry = execution.entries.setdefault(step.service, [])
+        progress.execution, progress.position = execution.number, len(entry)
+        entry.append(progress)
+        execution.sent.append(progress)
+        execution.unvoted += 1
+        if execution.failed and (before := execution.failed.pop(step.name, None)):
+            progress.attempt = progress.answered_attempt = before.attempt
+            progress.polls, progress.first_sent_ms = before.polls, before.first_sent_ms
+            progress.error_code, progress.error_message = before.error_code, before.error_message
+            progress.timeout_ms = min(progress.timeout_ms, before.timeout_ms)
 
-    def on_wait(self, txn: Transaction, progress: StepProgress, lock: LockWait) -> None:
-        """Record that a step waits for a lock. Its service votes once the lock is granted."""
-        waiters, step = execution_of(txn).waiters, progress.step
-        if step.name not in waiters:
-            self.waits[step.service] += 1
-        since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
-        waiters[step.name] = AwaitedLock(lock, since_ms)
-        progress.answered_attempt, progress.error_code = progress.attempt, ""
+    def note_end_of_locks(self, txn: Transaction, *, freezes: bool) -> None:
+        """Record whether a flow has sent compensating steps after its locking steps."""
+        if freezes:
+            self._freezing.add(txn.begun.saga)
+        elif self._freezing:
+            self._freezing.discard(txn.begun.saga)
+
+    def on_vote(self, txn: Transaction, execution: Execution, progress: StepProgress) -> None:
+        """Record that a locking step has acquired its locks."""
+        if execution.waiters:
+            execution.waiters.pop(progress.step.name, None)
+        if execution.expires_ms == NEVER_MS:
+            self._limit_hold(txn, execution)
+        entry = execution.entries[progress.step.service]
+        if entry[-1] is not progress and (following := entry[progress.position + 1]).is_out_of_turn:
+            # The service could not run the following step before this one.
+            self._send_again(txn, following)
+        for other in self.chains.ahead_of(progress) if progress.after else ():
+            if other.waits or (other.execution and other.execution.has_stalled):
+                self.give_way_if_stalled(other)
+
+    def on_wait(self, txn: Transaction, progress: StepProgress, lock: LockWait | None) -> None:
+        """Record that a step waits for a lock or, without `lock`, for an earlier step of its entry.
+
+        The service votes once the lock is granted.
+        """
+        execution, step = execution_of(txn), progress.step
+        progress.answered_attempt, progress.is_out_of_turn = progress.attempt, lock is None
         self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
-        self._give_way_if_due(txn)
+        if lock is not None:
+            waiters = execution.waiters
+            self.waits[step.service] += step.name not in waiters
+            since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
+            waiters[step.name], progress.error_code = AwaitedLock(lock, since_ms), ""
+        elif all(one.phase is Phase.YES for one in _before(execution, progress)):
+            # The prepare has overtaken an earlier one, or the service has lost the entry.
+            self._delivery.retry_at(txn, progress, 0)
 
     def remind(self, txn: Transaction, progress: StepProgress) -> None:
-        """Resend a waiting prepare with the same attempt number, in case the vote was lost."""
-        first_sent_ms = progress.first_sent_ms
-        progress.answered_attempt = progress.attempt = progress.attempt - 1
-        self._delivery.send(txn, progress)
-        progress.first_sent_ms = first_sent_ms
+        """Resend a prepare whose vote or new vote may have been lost, without counting an attempt.
+
+        The void steps before it are resent too, because a service does not store its waiters. A
+        step behind a frozen transaction leaves the chain instead, because the wait may be long.
+        """
+        execution = execution_of(txn)
+        ahead = (other.execution for other in self.chains.ahead_of(progress))
+        if any(theirs is not None and theirs.is_frozen for theirs in ahead):
+            self.restart(txn, Caution.ALONE)
+            return
+        for earlier in _before(execution, progress):
+            if earlier in execution.unsettled or earlier.step.name in execution.waiters:
+                self._send_again(txn, earlier)
+        self._send_again(txn, progress)
 
     def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
         """Handle a service's inquiry about a lock row, which may wound the transaction."""
         # Ignore wounds once a decision has been proposed, because the locks must then stay.
-        if txn.deciding is not None or txn.decided is not None:
-            return
-        if txn.run_state is RunState.QUEUED or txn.is_parked:
+        if not txn.is_undecided or txn.run_state is RunState.QUEUED or txn.is_parked:
             return
         execution = execution_of(txn)
-        if inquiry.key is not None and (inquiry.wound or execution.held is None):
+        if inquiry.key and (inquiry.is_contested or execution.held is None):
             execution.held = inquiry.step, inquiry.key
         # The lock row may be left over from before a crash.
-        self._limit_hold(txn)
-        if inquiry.wound and inquiry.execution == execution.number:
-            execution.is_wounded = True
-            self._give_way_if_due(txn)
+        if execution.expires_ms == NEVER_MS and not execution.stalled:
+            self._limit_hold(txn, execution)
+        if inquiry.execution != execution.number:
+            return
+        execution.is_contested |= inquiry.is_contested
+        if inquiry.wound:
+            execution.is_wounded, self._wounded[txn] = True, None
+        self.give_way_if_stalled(txn)
 
-    def on_released(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Record the rollback of a previous execution's step; return True if no others remain."""
-        execution, step = execution_of(txn), progress.step
+    def break_deadlocks(self) -> None:
+        """Restart the wounded transactions that may be part of a deadlock."""
+        if not self._wounded:
+            return
+        known: dict[str, bool] = {}
+        for txn in list(self._wounded):
+            if not (self._may_give_way(txn) and execution_of(txn).is_wounded):
+                del self._wounded[txn]
+            elif self.chains.leads_to_waiter(txn, known):
+                del self._wounded[txn]
+                self.restart(txn)
+
+    def give_way_if_stalled(self, txn: Transaction) -> bool:
+        """Release the locks of a stalled transaction if others need them; return True if so."""
+        execution = txn.execution
+        if execution is None or not (
+            stalled := next(filter(_is_stalled, txn.steps.values()), None)
+        ):
+            return False
+        execution.has_stalled = True
+        is_needed = execution.is_contested or execution.watchers
+        if not (is_needed and execution.sent and self._may_give_way(txn)):
+            return False
+        self._end_execution(txn, execution.caution, stalled)
+        return True
+
+    def resume(self, txn: Transaction) -> None:
+        """Begin a suspended execution."""
+        execution = execution_of(txn)
+        stalled, execution.stalled = execution.stalled, None
+        if stalled is not None and stalled.step.service in self.serializable:
+            self._reset_step(txn, stalled)
+        self.rerun(txn)
+
+    def restart(self, txn: Transaction, caution: Caution = Caution.NONE) -> None:
+        """Give up the transaction's locks, and run its locking steps again."""
+        ended = execution_of(txn)
+        if ended.restarts + 1 >= RESTARTS_BEFORE_STRICT:
+            caution = Caution.STRICT
+        self._end_execution(txn, max(caution, ended.caution), None)
+        execution_of(txn).restarts += 1
+        self.rerun(txn)
+
+    def release_idle(self, txn: Transaction) -> None:
+        """Release a parked transaction's locks."""
+        if txn.execution is not None:
+            self._release(txn, txn.execution)
+            txn.execution = Execution(txn.id, txn.execution.number + 1)
+
+    def _will_freeze(self, txn: Transaction) -> bool:
+        if txn.flow is not None:
+            return txn.begun.saga in self._freezing
+        assert txn.saga is not None
+        return bool(self.plan_of(txn.saga).gated)
+
+    def _may_give_way(self, txn: Transaction) -> bool:
+        is_open = self._open.by_id.get(txn.id) is txn and txn.run_state is not RunState.HELD
+        return is_open and txn.is_undecided and not execution_of(txn).is_frozen
+
+    def _limit_hold(self, txn: Transaction, execution: Execution) -> None:
+        execution.expires_ms = self._call.now_ms + LOCK_MS_MAX
+        self._delivery.arm(txn, execution.expires_ms)
+
+    def _send_again(self, txn: Transaction, progress: StepProgress) -> None:
+        first_sent_ms, attempt = progress.first_sent_ms, progress.attempt
+        progress.answered_attempt = progress.attempt = attempt - 1
+        self._delivery.send(txn, progress)
+        progress.first_sent_ms, progress.attempt = first_sent_ms, attempt
+        progress.is_out_of_turn = False
+
+    def _end_execution(
+        self, txn: Transaction, caution: Caution, stalled: StepProgress | None
+    ) -> None:
+        """Replace the execution. A `stalled` step keeps its timer, and suspends the new one."""
+        ended = execution_of(txn)
+        self.restarts[txn.begun.saga] += 1
+        self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
+        self._release(txn, ended)
+        txn.results = {}
+        txn.execution = Execution(
+            txn.id, ended.number + 1, caution, ended.restarts, stalled, ended.failed
+        )
+        for progress in list(txn.steps.values()):
+            if progress.step.service not in self.serializable:
+                continue
+            self._delivery.service_limits.stop_waiting(progress)
+            if progress is not stalled:
+                self._reset_step(txn, progress)
+            elif progress.phase is Phase.SENT:
+                txn.move_step(progress, StepEvent.SUSPEND)
+
+    def _reset_step(self, txn: Transaction, progress: StepProgress) -> None:
+        step = progress.step
+        if progress.error_code and not progress.has_voted:
+            execution_of(txn).failed[step.name] = copy(progress)
+        progress.due_ms = progress.timeout_ms = NEVER_MS
         if txn.flow is None:
-            txn.add_step(step)
+            # The old number records that a final rollback is needed.
+            txn.add_step(step).execution = progress.execution
         else:
             # Remove the step, because the next execution may ask for different steps.
             txn.remove_step(step.name)
-        execution.releasing -= 1
-        return not execution.releasing
 
-    def release_idle(self, txn: Transaction) -> None:
-        """Release a parked transaction's locks. A lost rollback is resent at the next inquiry."""
-        if txn.execution is None:
-            return
-        number = txn.execution.number
-        txn.execution = Execution(number + 1)
-        for progress in txn.steps.values():
-            if progress.execution:
-                step, effects = progress.step, self._call.effects
-                effects.urgent.add(step.service)
-                effects.commands[step.service].append(
-                    Command(txn.id, step.name, Kind.ROLLBACK, 0, txn.epoch, "", execution=number)
-                )
+    def _release(self, txn: Transaction, ended: Execution) -> None:
+        """Roll back an execution. A lost rollback is resent in reply to the next inquiry."""
+        effects = self._call.effects
+        for progress in ended.sent:
+            step = progress.step
+            effects.urgent.add(step.service)
+            effects.commands[step.service].append(
+                Command(txn.id, step.name, Kind.ROLLBACK, 0, txn.epoch, "", execution=ended.number)
+            )
 
-    def _limit_hold(self, txn: Transaction) -> None:
-        execution = execution_of(txn)
-        if execution.expires_ms == NEVER_MS:
-            execution.expires_ms = self._call.now_ms + LOCK_MS_MAX
-            self._delivery.arm(txn, execution.expires_ms)
 
-    def _give_way_if_due(self, txn: Transaction) -> None:
-        execution = execution_of(txn)
-        if execution.is_wounded and execution.waiters:
-            self._restart(txn, execution)
+def _before(execution: Execution, progress: StepProgress) -> list[StepProgress]:
+    return execution.entries[progress.step.service][: progress.position]
 
-    def _restart(self, txn: Transaction, ended: Execution) -> None:
-        """Roll back the locking steps; they run again when all rollbacks are acknowledged."""
-        self.restarts[txn.begun.saga] += 1
-        self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters)))
-        following = txn.execution = Execution(ended.number + 1, exclusive=True)
-        for name, progress in list(txn.steps.items()):
-            if progress.step.service not in self.serializable:
-                continue
-            progress.due_ms = progress.timeout_ms = NEVER_MS
-            if progress.phase is Phase.WAITING:
-                if txn.flow is not None:
-                    txn.remove_step(name)
-                continue
-            txn.set_result(progress, None)
-            txn.results.pop(name, None)
-            following.releasing += 1
-            txn.move_step(progress, StepEvent.RESTART)
-            self._delivery.send_first(txn, progress, Kind.ROLLBACK)
+
+def _is_stalled(progress: StepProgress) -> bool:
+    """Whether a step is waiting to be retried after an error, a pause or `NotYet`.
+
+    A locking step counts only between its attempts, because a restart would discard the attempt.
+    """
+    if progress.phase > Phase.SENT or progress.due_ms == NEVER_MS or progress.has_voted:
+        return False
+    if progress.execution:
+        return bool(progress.error_code) and progress.answered_attempt == progress.attempt
+    return progress.waits or bool(progress.error_code) or progress.attempt > 2  # noqa: PLR2004 - two timeouts
 
 
 def execution_of(txn: Transaction) -> Execution:
     """Return the execution number, which includes the epoch and so increases after recovery."""
     if txn.execution is None:
         wakes = 0 if txn.flow is None else len(txn.flow.records.wakes)
-        txn.execution = Execution(first_execution(txn.epoch) + wakes * EXECUTIONS_PER_WAKE)
+        txn.execution = Execution(txn.id, first_execution(txn.epoch) + wakes * EXECUTIONS_PER_WAKE)
     return txn.execution
 
 
@@ -214,28 +372,24 @@ def lock_plan(saga: Saga, serializable: Collection[str]) -> LockPlan:
     return LockPlan(locking, frozenset(gated) - locking)
 
 
-def lock_waits(transactions: Iterable[Transaction]) -> list[LockWaitReport]:
-    """The steps that wait for a lock, the longest wait first."""
-    found = [
-        LockWaitReport(
-            txn.id,
-            txn.begun.saga,
-            name,
-            txn.steps[name].step.service,
-            lock.key,
-            lock.holder,
-            since_ms,
-        )
-        for txn in transactions
-        if txn.execution is not None
-        for name, (lock, since_ms) in txn.execution.waiters.items()
-    ]
+def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[LockWaitReport]:
+    """The steps that wait for a lock or for a transaction ahead, the longest wait first."""
+    found = []
+    for txn in transactions:
+        for progress in txn.execution.sent if txn.execution and txn.is_undecided else ():
+            if (lock := txn.lock_wait_of(progress)) is None:
+                continue
+            step, waiter = progress.step, execution_of(txn).waiters.get(progress.step.name)
+            since_ms = waiter.since_ms if waiter else progress.first_sent_ms + clock_step_ms
+            where = txn.id, txn.begun.saga, step.name, step.service
+            found.append(LockWaitReport(*where, lock.key, lock.holder, since_ms))
     return sorted(found, key=lambda report: report.since_ms)
 
 
 def describe_wait(lock: LockWait) -> str:
-    what = "the set of all keys" if lock.key is None else _key_text(lock.key)
-    return f"{what} is locked by transaction {lock.holder}"
+    if lock.key is None:
+        return f"its vote rests on transaction {lock.holder}, which is not decided yet"
+    return f"{_key_text(lock.key)} is locked by transaction {lock.holder}"
 
 
 def describe_hold(txn: Transaction) -> str:

@@ -79,7 +79,7 @@ class Finishing:
                 continue
             if commit and (named is None or progress.step.name in named):
                 self._send_finish(txn, progress, _COMMIT)
-            elif progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None:
+            elif progress.phase is not Phase.WAITING or txn.recovered or _may_hold(txn, progress):
                 self._rollback_in_order(txn, progress)
             else:
                 # The step's prepare was never sent, so there is nothing to undo.
@@ -343,6 +343,11 @@ class Finishing:
         if txn.callers and self.apply_wait_ms and not step.is_performed:
             self._call.effects.urgent.add(step.service)
         self._delivery.send_first(txn, progress, kind, request)
+
+
+def _may_hold(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether an unsent step may have been sent before a flow slept, or in an earlier execution."""
+    return txn.flow is not None or progress.execution > 0
 
 
 def _performs_to_try(

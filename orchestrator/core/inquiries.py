@@ -10,7 +10,7 @@ from raytx.orchestrator.core.executions import execution_of, finishing_execution
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import Command, Inquiry, Kind
+from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, epoch_of_execution
 from raytx.orchestrator.wire.records import Decided, FlowRecords, StoredTransaction
 
 
@@ -91,7 +91,7 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
 def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """Whether to drop a lock row of an earlier execution.
 
-    Such a row is normally kept, so that the new execution reads the same values after a crash. The
+    A row from before a crash is normally kept, so that the new execution reads the same values. The
     row must be dropped if its transaction is idle. It must also be dropped if the transaction is
     waiting for a lock, because the row may then be part of a deadlock.
     """
@@ -100,7 +100,8 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     if txn.run_state is RunState.QUEUED:
         # A suspect may have a stored decision that has not been applied yet.
         return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
-    return txn.waits_for_lock or txn.is_parked
+    is_idle = txn.is_parked or txn.is_waiting or execution_of(txn).stalled is not None
+    return epoch_of_execution(inquiry.execution) == txn.epoch or txn.waits_for_lock or is_idle
 
 
 def _may_roll_back(records: FlowRecords, step: str) -> bool:

@@ -166,7 +166,7 @@ class OperatorActions:
             if progress.parked and progress.phase is Phase.WAITING:
                 # `perform_ready` then treats the step as if it had never been parked.
                 progress.due_ms = NEVER_MS
-            elif progress.phase in (Phase.SENT, Phase.RELEASING, Phase.FINISHING) and (
+            elif progress.phase in (Phase.SENT, Phase.FINISHING) and (
                 progress.parked or progress.due_ms != NEVER_MS
             ):
                 protocol.retry_step(txn, progress, by_operator=True)

@@ -1,14 +1,19 @@
 """The first phase: sends prepares, collects the votes, and retries or gives up.
 
 For a saga, the definition determines which steps are prepared next. For a flow, the function does.
+
+The vote of a locking step may have conditions, and may be replaced by a new vote; see
+`locking_votes`. A transaction continues on such votes, but *concludes* only when they are final.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Protocol
 
 from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.chains import is_conclusive
 from raytx.orchestrator.core.decisions import Decisions, parks_on_fault
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
@@ -38,7 +43,8 @@ from raytx.orchestrator.wire.records import Decided, Decision, StepAnswer, Trans
 _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING = TransactionState.PREPARING
-_YES = Status.YES
+_YES, REFUSALS = Status.YES, (Status.NO, Status.VIOLATION)
+_WAITING = Phase.WAITING
 _SEND_PREPARE, _VOTE_YES = StepEvent.SEND_PREPARE, StepEvent.VOTE_YES
 
 
@@ -47,6 +53,9 @@ class FlowDriver(Protocol):
 
     def start(self, txn: Transaction) -> None:
         """Run the flow's function from its first line. Every new execution starts this way."""
+
+    def replay(self, txn: Transaction) -> None:
+        """Run the function again on the latest votes; restart if it asks for different steps."""
 
     def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """Handle a step that has voted or failed."""
@@ -75,28 +84,33 @@ class Prepares:
         self._service_limits, self._serializable = delivery.service_limits, executions.serializable
         # `FlowStages` sets this attribute.
         self.flows: FlowDriver
+        executions.rerun = self.proceed
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
         """Send a step's first prepare, unless the service's circuit breaker is open."""
+        step = progress.step
+        is_locking = step.service in self._serializable
+        if is_locking and txn.execution is not None and txn.execution.stalled is progress:
+            self._executions.resume(txn)
+            return
         if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
-        step = progress.step
         if isinstance(step, StagedStep):
             progress.request = step.request
         else:
             try:
                 progress.request = build_request(txn, step, self._call.new_context)
             except BuilderError as error:
-                message = self._attempts.log_builder_error(txn, progress, error)
-                self._decisions.decide_abort(txn, ErrorCode.BUILDER_FAILED, message, progress)
+                self.conclude(txn, partial(self._abort_for_builder, txn, progress, error))
                 return
         txn.move_step(progress, _SEND_PREPARE)
-        if step.service in self._serializable:
-            progress.execution = execution_of(txn).number
+        if is_locking:
+            self._executions.add_step(txn, progress)
         self._delivery.send(txn, progress)
 
     def on_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Handle a reply to the prepare of a compensating step."""
         if txn.state is not _PREPARING or txn.deciding is not None:
             return
         status = reply.status
@@ -105,44 +119,39 @@ class Prepares:
             txn.move_step(progress, _VOTE_YES)
             txn.set_result(progress, reply.result)
             progress.due_ms = NEVER_MS
-            if progress.execution:
-                self._executions.on_yes(txn, progress)
-            self._on_yes(txn, progress)
-        elif status in (Status.NO, Status.VIOLATION):
+            self.on_yes(txn, progress)
+        elif status in REFUSALS:
             self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             self._fail_step(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
-        elif reply.lock is not None:
-            self._executions.on_wait(txn, progress, reply.lock)
-        elif status is Status.WORKING:
-            self._attempts.on_working(txn, progress, reply)
-        elif reply.attempt == progress.attempt:
-            self._attempts.note_transient(txn, progress, reply)
-            self._retry_prepare(txn, progress, reply)
-
-    def on_release_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """Begin the next execution when the last step of the previous one is rolled back."""
-        if txn.deciding is not None:
-            return
-        if reply.status is not Status.ACK:
-            # The step's timer will resend the rollback.
-            progress.answered_attempt = max(progress.answered_attempt, reply.attempt)
-            return
-        self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
-        if not self._executions.on_released(txn, progress):
-            return
-        if txn.flow is not None:
-            self.flows.start(txn)
         else:
-            self._prepare_ready(txn, self._executions.unblocked(txn))
+            self.on_transient(txn, progress, reply)
+
+    def conclude(self, txn: Transaction, conclusion: Callable[[], None]) -> None:
+        """End a transaction on its results, as soon as the votes of its locking steps are final."""
+        execution = txn.execution
+        if execution is None:
+            conclusion()
+            return
+        # An earlier conclusion has priority, because later steps may rest on a refused one.
+        execution.conclusion = conclusion = execution.conclusion or conclusion
+        if is_conclusive(execution):
+            execution.conclusion, execution.is_concluding = None, True
+            conclusion()
+            execution.is_concluding = False
+
+    def conclude_refusal(self, txn: Transaction, progress: StepProgress) -> None:
+        assert progress.refusal is not None
+        self.conclude(txn, partial(self._fail_step, txn, progress, *progress.refusal))
 
     def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
-        if not unanswered and txn.lock_wait_of(progress) is not None:
+        is_waiting = not unanswered and (progress.is_out_of_turn or txn.lock_wait_of(progress))
+        if progress.execution and (progress.has_voted or is_waiting):
             self._executions.remind(txn, progress)
         elif (unanswered or progress.working) and progress.step.prepare_retry.exhausted(
             progress.attempt - progress.polls
         ):
             self._fail_step(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress))
-        else:
+        elif not (unanswered and progress.execution and self._gives_way(txn, progress)):
             self._delivery.resend(txn, progress, unanswered=unanswered)
 
     def time_out(self, txn: Transaction, progress: StepProgress) -> None:
@@ -172,37 +181,83 @@ class Prepares:
         waits = f" while {_waited_for(txn, first)}" if first else ""
         self._decisions.decide_abort(txn, ErrorCode.TIMEOUT, why + waits, first)
 
-    def _on_yes(self, txn: Transaction, progress: StepProgress) -> None:
+    def on_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if reply.status is Status.WORKING:
+            self._attempts.on_working(txn, progress, reply)
+        elif reply.attempt == progress.attempt:
+            self._attempts.note_transient(txn, progress, reply)
+            self._retry_prepare(txn, progress, reply)
+            self._executions.give_way_if_stalled(txn)
+
+    def proceed(self, txn: Transaction) -> None:
+        """Send the steps that are ready, or conclude. A flow's function starts from the top."""
+        if txn.flow is not None:
+            self.flows.start(txn)
+        elif txn.votes_missing:
+            self._prepare_ready(txn, self._executions.unblocked(txn))
+        else:
+            self.conclude(txn, partial(self._commit_saga, txn))
+
+    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
         """Decide COMMIT if all of a saga's steps have voted; otherwise prepare the next steps."""
         if txn.flow is not None:
             answer = StepAnswer(progress.step.name, progress.result or b"")
             self.flows.on_answer(txn, progress, answer)
             return
-        assert txn.saga is not None
-        if not txn.votes_missing:
-            decided = Decided(
-                txn.id,
-                Decision.COMMIT,
-                self._call.wall_ms,
-                outline=txn.saga.outline,
-                execution=txn.execution_number,
-            )
-            self._decisions.decide(txn, decided)
-        elif txn.execution is None:
-            self._prepare_ready(txn, txn.saga.dependents[progress.step.name])
+        saga, execution = txn.saga, txn.execution
+        assert saga is not None
+        if execution is None and not txn.votes_missing:
+            self._commit_saga(txn)
+        elif execution is not None and execution.stalled is progress:
+            self._executions.resume(txn)
+        elif execution is None or (
+            txn.votes_missing and not (execution.stalled or self._executions.plan_of(saga).gated)
+        ):
+            self._prepare_ready(txn, saga.dependents[progress.step.name])
         else:
-            self._prepare_ready(txn, self._executions.unblocked(txn))
+            self.proceed(txn)
+
+    def _commit_saga(self, txn: Transaction) -> None:
+        assert txn.saga is not None
+        decided = Decided(
+            txn.id,
+            Decision.COMMIT,
+            self._call.wall_ms,
+            outline=txn.saga.outline,
+            execution=txn.execution_number,
+        )
+        self._decisions.decide(txn, decided)
+
+    def _abort_for_builder(
+        self, txn: Transaction, progress: StepProgress, error: BuilderError
+    ) -> None:
+        message = self._attempts.log_builder_error(txn, progress, error)
+        self._decisions.decide_abort(txn, ErrorCode.BUILDER_FAILED, message, progress)
 
     def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
         for step in steps:
-            if txn.deciding is None and is_ready(txn, step):
-                self.send(txn, txn.steps[step.name])
+            if txn.deciding is not None or (txn.execution and txn.execution.conclusion):
+                return
+            progress = txn.steps[step.name]
+            if progress.phase is _WAITING and progress.due_ms == NEVER_MS and is_ready(txn, step):
+                self.send(txn, progress)
+
+    def _gives_way(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Give way if others need the locks while a locking step keeps timing out."""
+        execution = execution_of(txn)
+        if progress.attempt < 2 or not (execution.is_contested or execution.watchers):  # noqa: PLR2004 - one timeout may be a lost message
+            return False
+        progress.answered_attempt = progress.attempt
+        progress.error_code = progress.error_code or ErrorCode.UNAVAILABLE
+        progress.error_message = progress.error_message or "the service does not answer"
+        self._delivery.retry_at(txn, progress, progress.step.prepare_retry.attempt_timeout_ms)
+        return self._executions.give_way_if_stalled(txn)
 
     def _fail_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Abort the transaction because a step failed, or let a flow continue without the step.
 
-        A flow cannot continue without a locking step. A refused step keeps no read locks, so a
-        fallback that is based on the refusal would not be serializable.
+        A flow cannot continue without a locking step, because a service runs no further step of an
+        entry after a refusal.
         """
         txn.move_step(progress, StepEvent.FAIL)
         if code in _MISFITS and parks_on_fault(txn):

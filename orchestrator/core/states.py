@@ -91,20 +91,18 @@ class Phase(IntEnum):
     YES = 2
     # The step was refused, has timed out, or is no longer awaited.
     REFUSED = 3
-    # A rollback was sent because the execution is restarting. The step is replaced once the
-    # rollback is acknowledged.
-    RELEASING = 4
     # The commit, rollback or perform was sent. Before the decision, only abandoned steps get here.
-    FINISHING = 5
+    FINISHING = 4
     # The step is acknowledged, or needs no message.
-    DONE = 6
+    DONE = 5
 
 
 class StepEvent(StrEnum):
     SEND_PREPARE = "send the prepare"
     VOTE_YES = "vote yes"
     FAIL = "fail"
-    RESTART = "restart"
+    CHANGE_VOTE = "change its vote"
+    SUSPEND = "be suspended"
     SEND_FINISH = "send the commit, rollback or perform"
     ACKNOWLEDGE = "acknowledge"
     SKIP = "skip"
@@ -120,12 +118,14 @@ STEP_TRANSITIONS: dict[tuple[Phase, StepEvent], Phase] = {
     (Phase.WAITING, StepEvent.SKIP): Phase.DONE,
     (Phase.SENT, StepEvent.VOTE_YES): Phase.YES,
     (Phase.SENT, StepEvent.FAIL): Phase.REFUSED,
-    (Phase.SENT, StepEvent.RESTART): Phase.RELEASING,
+    # A stalled locking step waits for the next execution.
+    (Phase.SENT, StepEvent.SUSPEND): Phase.WAITING,
     (Phase.SENT, StepEvent.SEND_FINISH): Phase.FINISHING,
-    (Phase.YES, StepEvent.RESTART): Phase.RELEASING,
+    # A locking step has run again, and is now refused. A refusal counts only once its conditions
+    # are met, so the step stays SENT until then.
+    (Phase.YES, StepEvent.CHANGE_VOTE): Phase.SENT,
     (Phase.YES, StepEvent.SEND_FINISH): Phase.FINISHING,
     (Phase.REFUSED, StepEvent.SEND_FINISH): Phase.FINISHING,
-    (Phase.RELEASING, StepEvent.SEND_FINISH): Phase.FINISHING,
     (Phase.FINISHING, StepEvent.ACKNOWLEDGE): Phase.DONE,
     # An operator has resolved a perform.
     (Phase.FINISHING, StepEvent.SKIP): Phase.DONE,

@@ -8,7 +8,7 @@ message a step gets next, whether it can be prepared, and what its request is.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import filterfalse
 from typing import Any, NamedTuple
 
@@ -44,6 +44,7 @@ from raytx.orchestrator.retry import RetryBudget
 from raytx.orchestrator.user_code import ContextMaker, fresh_context
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import (
+    Caution,
     Kind,
     LockWait,
     OutcomeMessage,
@@ -242,8 +243,10 @@ class Transaction(msgspec.Struct, eq=False):
         finishing = {name for name, one in self.steps.items() if one.phase >= _FINISHING}
         abandoned = flow.records.abandoned() if flow and finishing else {}
         yield finishing <= abandoned.keys(), "only abandoned steps finish before the decision"
-        if self.execution is not None and self.run_state is not RunState.HELD:
-            yield self.execution.releasing == phases.count(Phase.RELEASING), "releasing is counted"
+        if (execution := self.execution) is not None and self.deciding is None:
+            unvoted = sum(not progress.has_voted for progress in execution.sent)
+            yield execution.unvoted == unvoted, "unvoted is counted"
+            yield not (execution.is_frozen and execution.unsettled), "frozen votes are final"
         if flow is not None and flow.run is not None:
             missing = sum(answer is None for answer in flow.answers.values())
             yield flow.unanswered == missing, "unanswered is counted"
@@ -336,8 +339,16 @@ class Transaction(msgspec.Struct, eq=False):
         return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
 
     def lock_wait_of(self, progress: StepProgress) -> LockWait | None:
+        """Return the lock that a step waits for, or else a transaction that its vote rests on."""
         waiter = self.execution.waiters.get(progress.step.name) if self.execution else None
+        if waiter is None and progress.after:
+            return LockWait(None, max(progress.after))
         return waiter.lock if waiter else None
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether no decision is stored or on its way to the log."""
+        return self.deciding is None and self.decided is None
 
     @property
     def is_finished(self) -> bool:
@@ -389,7 +400,8 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def waits_for_lock(self) -> bool:
-        return self.execution is not None and bool(self.execution.waiters)
+        execution = self.execution
+        return execution is not None and bool(execution.waiters or execution.unsettled)
 
     @property
     def is_parked(self) -> bool:
@@ -487,6 +499,21 @@ class StepProgress(msgspec.Struct, eq=False):
     waits: bool = False
     # Attempts that were answered with `NotYet`; they do not count towards `attempts_max`.
     polls: int = 0
+    # The remaining fields describe a locking step. `position` is the step's place in its entry.
+    position: int = 0
+    # Whether the service could not run the step, because an earlier step has not run yet.
+    is_out_of_turn: bool = False
+    # The ticket of the step's latest vote, and whether the entry had no writes then.
+    ticket: int = 0
+    is_read_only: bool = False
+    # The conditions of that vote that are not met yet: a ticket by transaction.
+    after: dict[str, int] = {}
+    # The code and message of a refusal that does not count yet.
+    refusal: tuple[str, str] | None = None
+
+    @property
+    def has_voted(self) -> bool:
+        return self.result is not None or self.refusal is not None
 
     @property
     def tries(self) -> int:
@@ -502,17 +529,44 @@ class AwaitedLock(NamedTuple):
 
 
 class Execution(msgspec.Struct, eq=False):
-    """The current run of a transaction's locking steps; `Executions` maintains it."""
+    """The current run of a transaction's locking steps; `Executions` and `Chains` maintain it."""
 
+    transaction: str
     number: int
-    # Whether reads take exclusive locks, which they do after a lock conflict.
-    exclusive: bool = False
-    # Whether an older transaction is waiting for one of this execution's locks.
+    caution: Caution = Caution.NONE
+    # How often the transaction has restarted, not counting stalls.
+    restarts: int = 0
+    # While this step is set, the execution is suspended and has sent nothing.
+    stalled: StepProgress | None = None
+    # The steps that were failing in an earlier execution, so that their attempts keep counting.
+    failed: dict[str, StepProgress] = {}
+    # The steps in the order in which they were sent, and the same steps by service.
+    sent: list[StepProgress] = []
+    entries: dict[str, list[StepProgress]] = {}
+    unvoted: int = 0
+    # The newest ticket of each entry, and the tickets that the proposed decision has passed.
+    tickets: dict[str, int] = {}
+    passed: dict[str, int] = {}
+    # The steps whose vote is void or has unmet conditions.
+    unsettled: dict[StepProgress, None] = {}
+    # The executions whose proposed decisions have met conditions of this one.
+    relies_on: dict[Execution, None] = {}
+    # The steps of other transactions whose conditions name this transaction.
+    watchers: list[tuple[Transaction, Execution, StepProgress]] = []
+    # Whether the log has stored the decision that this execution proposed.
+    is_durable: bool = False
+    # Whether a new vote has changed a result that the builders or the flow's function have seen.
+    has_changed: bool = False
+    # Ends the transaction once the votes are conclusive. `is_concluding` is true while it runs.
+    conclusion: Callable[[], None] | None = None
+    is_concluding: bool = False
+    is_frozen: bool = False
+    has_stalled: bool = False
+    # Whether any transaction needs one of this execution's locks, and whether an older one does.
+    is_contested: bool = False
     is_wounded: bool = False
     # The lock that each waiting step needs, by step name.
     waiters: dict[str, AwaitedLock] = {}
-    # Steps of the previous execution whose rollback has not been acknowledged.
-    releasing: int = 0
     # When the execution exceeds the time limit for holding locks, on the shard's clock.
     expires_ms: int = NEVER_MS
     # A (step, key) pair that this execution has locked, if an inquiry has reported one.

@@ -1,7 +1,8 @@
 """The protocol of one transaction: prepare its steps in order, decide once, then finish every step.
 
 This module dispatches each reply and timer to `prepares`, `decisions` or `finishing`. Read them in
-that order, which follows a transaction's life. They serve both sagas and flows.
+that order, which follows a transaction's life. They serve both sagas and flows. The replies to
+locking prepares go through `locking_votes` first.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.locking_votes import LockingVotes
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState
 from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, pending_kind
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import TransactionState
 
 # The first timer is short, because a timer uses memory until it is due and most flows end or sleep
@@ -29,7 +31,7 @@ FIRST_TIMER_MS = 1_000
 # are therefore bound to globals, here and in other modules of the core.
 _SENT, _FINISHING = Phase.SENT, Phase.FINISHING
 _NEW = RunState.NEW
-_FENCED = Status.FENCED
+_FENCED, _PREPARE = Status.FENCED, Kind.PREPARE
 
 
 class TwoPhaseCommit:
@@ -46,8 +48,8 @@ class TwoPhaseCommit:
     ) -> None:
         self._call, self._delivery = call, delivery
         self.service_limits = delivery.service_limits
-        self.executions = executions = Executions(call, delivery, serializable)
         shared = call, delivery, open_transactions
+        self.executions = executions = Executions(*shared, serializable)
         self.attempts = attempts = Attempts(*shared)
         self.finishing = Finishing(
             *shared, attempts, serializable=executions.serializable, apply_wait_ms=apply_wait_ms
@@ -57,6 +59,9 @@ class TwoPhaseCommit:
         )
         self.prepares = Prepares(
             call, delivery, attempts=attempts, executions=executions, decisions=self.decisions
+        )
+        self.locking_votes = LockingVotes(
+            call, delivery, executions=executions, decisions=self.decisions, prepares=self.prepares
         )
 
     def start(self, txn: Transaction) -> None:
@@ -87,14 +92,14 @@ class TwoPhaseCommit:
         elif reply.kind is not progress.kind or reply.execution != progress.execution:
             # The reply belongs to an earlier message of the step.
             return
+        elif progress.execution and progress.kind is _PREPARE:
+            self.locking_votes.on_reply(txn, progress, reply)
         elif progress.phase is _SENT:
             self.prepares.on_vote(txn, progress, reply)
         elif progress.phase is _FINISHING:
             self.finishing.on_reply(txn, progress, reply)
             if txn.decided is None:
                 self.prepares.flows.on_rollback_reply(txn, progress)
-        elif progress.phase is Phase.RELEASING:
-            self.prepares.on_release_reply(txn, progress, reply)
         if txn.waits:
             self.attempts.review_waits(txn)
 
@@ -116,6 +121,8 @@ class TwoPhaseCommit:
                 self.prepares.time_out(txn, progress)
             elif progress.due_ms <= now_ms:
                 self.retry_step(txn, progress)
+        if txn.execution is not None:
+            self.executions.give_way_if_stalled(txn)
         if txn.waits:
             self.attempts.review_waits(txn)
         self._rearm(txn)
@@ -135,7 +142,7 @@ class TwoPhaseCommit:
         unanswered = progress.attempt > progress.answered_attempt and not by_operator
         if unanswered:
             self.service_limits.on_timeout(txn.id, progress, self._call.now_ms)
-        if progress.phase is Phase.SENT:
+        if progress.phase in (Phase.SENT, Phase.YES):
             self.prepares.resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.WAITING:
             # The step is a prepare that was held back, or a perform whose request could not be

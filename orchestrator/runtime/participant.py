@@ -81,7 +81,7 @@ class LockedStep(msgspec.Struct, frozen=True):
     execution: int
     # The position of this step among the steps that the transaction ran at this service.
     position: int
-    # Maps each key to "shared", "exclusive" or "insert". None stands for the set of all keys.
+    # Maps each key to "shared", "exclusive" or, in old rows, "insert". None stands for ranges.
     locks: dict[str | None, str]
     # The keys that the step's commit will write or delete.
     writes: list[str]

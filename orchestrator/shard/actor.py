@@ -680,9 +680,10 @@ class ServiceChannel(Channel[Command, Reply]):
 
         A vote or acknowledgement settles every attempt of its execution, while a transient reply
         settles only its own attempt. A command that the service is working on stays outstanding, so
-        that the command is resent on the next connection if the service dies.
+        that the command is resent on the next connection if the service dies. So does a prepare
+        whose vote has conditions, because the service may send a new vote.
         """
-        if result.kind is not operation.kind or result.status is _WORKING:
+        if result.kind is not operation.kind or result.status is _WORKING or result.after:
             return False
         return result.execution == operation.execution and (
             result.attempt >= operation.attempt or result.status in _FINAL

@@ -146,6 +146,8 @@ def _services(
 def _locks(figures: MetricsSnapshot, core: Coordinator) -> None:
     for service in sorted(core.executions.serializable):
         figures.value("lock_waits", core.executions.waits[service], service=service)
+    if core.executions.serializable:
+        figures.value("chained", core.executions.chains.chained)
     for saga, count in core.executions.restarts.items():
         figures.value("lock_restarts", count, saga=saga)
 

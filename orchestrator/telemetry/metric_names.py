@@ -68,7 +68,8 @@ _SHARD = (
     _gauge("breaker", "Circuit breaker of a service: 0 closed, 1 half open, 2 open", "service"),
     _gauge("waiting", "Steps waiting for a service's reply", "service"),
     _counter("lock_waits", "Steps that had to wait for a lock", "service"),
-    _counter("lock_restarts", "Restarts after a lock conflict", "saga"),
+    _counter("lock_restarts", "Times that a transaction ran its locking steps again", "saga"),
+    _counter("chained", "Decisions that were logged with or right after one that they rest on"),
     _counter("wakes", "Flows that woke from a wait"),
     _gauge("outstanding", "Queued or unanswered messages to a service", "service"),
     _gauge("append_queue", "Records waiting for a shard's next append"),
@@ -107,6 +108,7 @@ _SERVICE = (
     _gauge("lock_waiters", "Steps waiting for a lock", "service"),
     _gauge("locked_keys", "Keys that are locked", "service"),
     _histogram("lock_wait_ms", "Time that a step waited for locks", "service"),
+    _counter("lock_reruns", "Reruns of a transaction's steps after a change ahead", "service"),
     _counter("wounds", "Requests for a younger holder to release its locks", "service"),
 )
 _STORED = (

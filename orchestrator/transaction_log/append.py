@@ -5,6 +5,7 @@ The rules are applied in memory, without accessing the store:
 - A record under a stale epoch is not stored (fenced).
 - A key is bound once.
 - The first decision wins.
+- A decision is stored only if the decisions that it relies on are stored.
 - A flow's stages are stored once, in order, and before its decision.
 - Only a Woken record ends a wait. When the log stores that record, it chooses between the event and
   the timeout.
@@ -16,7 +17,7 @@ The rules are applied in memory, without accessing the store:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -280,10 +281,21 @@ class AppendBatch:
             stored = self._ended_decision(record.transaction)
             return UNKNOWN if stored is None else AppendResult(AppendStatus.STORED, decided=stored)
         if transaction.decided is None:
+            if record.relies_on:
+                if not self._are_decided(record.relies_on):
+                    return REFUSED
+                record = replace(record, relies_on=())
             self._store_decided(transaction, record)
             if record.transaction in self._flows:
                 self._make_due(record.transaction, WAKE_CANCELLED)
         return AppendResult(AppendStatus.STORED, decided=transaction.decided)
+
+    def _are_decided(self, executions: Iterable[tuple[str, int]]) -> bool:
+        for txn, execution in executions:
+            decided = self._open[txn].decided if txn in self._open else self._ended_decision(txn)
+            if decided is None or decided.execution != execution:
+                return False
+        return True
 
     def _end(self, record: Ended) -> AppendResult:
         transaction = self._open.get(record.transaction)

@@ -71,6 +71,11 @@ def began_ms_of(transaction: str) -> int:
     return int(transaction[:12], 16)
 
 
+def begin_order(transaction: str) -> str:
+    """Return a text that sorts one shard's transactions in the order in which they began."""
+    return transaction[:12] + transaction[22:] + transaction[12:22]
+
+
 def partition_of(transaction: str) -> int:
     return int(transaction[12:14], 16)
 

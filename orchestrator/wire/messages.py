@@ -6,6 +6,7 @@ and a newer reader fills in the defaults for an old message.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import TypeVar
 
@@ -23,6 +24,10 @@ _EXECUTION_COUNTER_BITS = 24
 
 def first_execution(epoch: int) -> int:
     return epoch << _EXECUTION_COUNTER_BITS | 1
+
+
+def epoch_of_execution(execution: int) -> int:
+    return execution >> _EXECUTION_COUNTER_BITS
 
 
 class Wire(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -58,6 +63,19 @@ class Status(IntEnum):
     # The process is running, but its database is not open or was refused. The command should be
     # resent.
     NOT_SERVING = 8
+    # A locking step failed on values that may be inconsistent, and its entry was dropped. This is
+    # not an error: the transaction should run again as STRICT.
+    DOUBTED = 9
+
+
+class Caution(IntEnum):
+    """How far a transaction's locking steps keep away from the pending writes of others."""
+
+    NONE = 0
+    # The steps join no chain, and no chain forms behind them.
+    ALONE = 1
+    # In addition, a handler never sees a pending write, and its reads take exclusive locks.
+    STRICT = 2
 
 
 class Command(Wire, frozen=True):
@@ -82,19 +100,21 @@ class Command(Wire, frozen=True):
     # Set only for locking steps. A commit applies this execution, and a rollback drops all
     # executions up to and including it.
     execution: int = 0
-    # True for a locking prepare after a restart, whose reads take exclusive locks.
-    exclusive: bool = False
+    caution: Caution = Caution.NONE
     # True if the shard will park the flow should the app's code be unable to handle this prepare.
     # The service then does not store its refusal, so that the step can succeed once the code is
     # fixed.
     may_park: bool = False
+    # For a locking prepare, the number of earlier steps of this execution at the same service.
+    position: int = 0
+    # Whether the request may rest on the pending writes of another transaction.
+    is_speculative: bool = False
 
 
 class LockWait(Wire, frozen=True):
     """The lock that a step waits for."""
 
-    # The locked key. None stands for the set of all keys, which is locked by iterating over the
-    # state.
+    # The locked key. It is None if the step has voted, but its vote rests on `holder`.
     key: str | None
     # The transaction that holds the lock, or an older transaction that is waiting for the same
     # lock.
@@ -120,6 +140,13 @@ class Reply(Wire, frozen=True):
     execution: int = 0
     # With WORKING, the lock that the step is waiting for, if any.
     lock: LockWait | None = None
+    # For a locking prepare, the ticket of its entry. A vote holds only under the entry's newest
+    # ticket.
+    ticket: int = 0
+    # The conditions of a vote: the transactions that are ahead of the entry, with their tickets.
+    after: Sequence[tuple[str, int]] = ()
+    # With a vote, whether the entry has no writes.
+    is_read_only: bool = False
 
 
 class CommandBatch(Wire, frozen=True):
@@ -165,6 +192,8 @@ class Inquiry(Wire, frozen=True):
     # One of the row's keys, for use in error messages. A key that a step is waiting for is
     # preferred.
     key: str | None = None
+    # Whether any other transaction needs one of the row's locks.
+    is_contested: bool = False
 
 
 class Parent(Wire, frozen=True, tag="parent"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 
 import msgspec
@@ -205,11 +205,14 @@ class Decided(Wire, frozen=True, tag="decided"):
     # For a commit, the saga's `Saga.outline`. The outline locates the results even if a different
     # definition is deployed later. The field is empty in data formats 1 to 3 as first released.
     outline: str = ""
-    # The execution whose lock rows commit; 0 without locking steps.
+    # The execution whose lock rows commit, or whose votes led to the abort; otherwise 0.
     execution: int = 0
     # For a flow, the steps that commit, including locking steps. All other steps are rolled back.
     commits: list[str] | None = None
     flow: FlowEnd | None = None
+    # This field is never stored. The log stores the decision only if each of these transactions has
+    # a stored decision of the given execution.
+    relies_on: Sequence[tuple[str, int]] = ()
 
 
 class Ended(Wire, frozen=True, tag="ended"):

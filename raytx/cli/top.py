@@ -18,7 +18,7 @@ from raytx.cli.output import styled_state
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import breakers_of, describe_pause
 from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
-from raytx.orchestrator.admin.waits import describe_lock, lock_waiters
+from raytx.orchestrator.admin.waits import describe_awaited, lock_waiters
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
@@ -314,7 +314,7 @@ def _lock_rows(found: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [
         one
         | {name: one[name][: output.ID_CHARS] for name in ("transaction", "holder")}
-        | {"lock": describe_lock(one["key"])}
+        | {"lock": describe_awaited(one["key"])}
         | {"waited": format_duration(max((found["at_ms"] or 0) - one["since_ms"], 0))}
         for one in found["lock_waits"][:_LOCK_ROWS_MAX]
     ]

@@ -10,9 +10,9 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import RefusedRequest
-from raytx.actors.runtime.locks import LockRow, LockTable
+from raytx.actors.runtime.keys_used import KeysUsed, check_size, modes_of
+from raytx.actors.runtime.locks import Entry, LockRow, LockTable
 from raytx.actors.runtime.query import find_query
-from raytx.actors.runtime.serializable import KeysUsed, check_size
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.actors.runtime.state_migrations import migrated_copy
 from raytx.actors.service import NotYet, Operation, Refused, Service
@@ -28,9 +28,10 @@ from raytx.orchestrator.runtime.participant import (
 )
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
+from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
-from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind
+from raytx.orchestrator.wire.messages import Caution, Command, Kind
 
 # The kind of message that runs an operation, by the ledger state that it leads to.
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
@@ -66,7 +67,7 @@ class ServiceBench:
         self.state = PlainState()
         self.rows: dict[tuple[str, str], LedgerRow] = {}
         self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
-        self._locks = LockTable()
+        self._locks = LockTable(self.state.layer().value)
         # The writes of the latest handler.
         self._scratch = OperationState(self.state.layer())
 
@@ -192,36 +193,49 @@ class ServiceBench:
                 "`done`"
             )
         transaction, locks, committed = command.transaction, self._locks, self.state.layer()
-        own = locks.buffered(transaction, 0) if locks.rows_of(transaction) else {}
-        used = KeysUsed(committed.layered(own, []), operation.name)
+        locks.committed = committed.value
+        entry = locks.entries.get(transaction) or Entry(
+            transaction, 0, transaction, (0, "", transaction), "", Caution.ALONE, 0
+        )
+        used = KeysUsed(committed, locks, entry, entry.held.writes, TimeLimit(0))
         state = OperationState(used)
         try:
-            result = operation.start(command, state, request, None)
+            try:
+                result = operation.start(command, state, request, None)
+            except Exception:
+                # A handler may fail on another transaction's pending writes, and then waits.
+                if not used.is_speculative:
+                    raise
+                result = Refused("DOUBTED", "")
             if not isinstance(result, Refused):
                 state.merge()
-            modes = used.modes(command, committed)
-            if blocker := locks.blocker(transaction, modes):
-                key = "the set of keys" if blocker.key is None else repr(blocker.key)
-                return NotYet(f"waits for a lock on {key}, which {blocker.holder} holds")
+            needs = used.needs()
+            if blocker := locks.blocker(entry, locks.conflicts(entry, needs)):
+                holder = blocker.entry.transaction
+                return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
             if isinstance(result, Refused):
                 return result
             row = ledger.prepared(command, _encode_result(operation, result), 1)
-            lock = LockRow(row, 0, locks.next_position(transaction), modes, used.writes)
+            lock = LockRow(row, 0, entry.placed, modes_of(needs), needs.writes, 0, needs.ranges)
             check_size(lock)
         except RefusedRequest as error:
             raise DefiniteError(*error.args) from None
-        locks.hold(lock)
+        locks.entries[transaction] = entry
+        locks.hold(entry, lock, needs, ())
         self._add_row(command, "PREPARED", result, row.result)
         return result
 
     def _finish_locking(self, transaction: str, name: str, state: str) -> None:
         if (was := self.rows[transaction, name].state) not in ("PREPARED", state):
             raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
-        for lock in self._locks.release(transaction, ALL_EXECUTIONS):
-            if state == "COMMITTED":
-                self.state.layer().writes.update(lock.writes)
-            key = (transaction, lock.row.step)
+        if (entry := self._locks.entries.get(transaction)) is None:
+            return
+        if state == "COMMITTED":
+            self.state.layer().writes.update(entry.held.writes)
+        for step in entry.rows:
+            key = (transaction, step)
             self.rows[key] = msgspec.structs.replace(self.rows[key], state=state, finished_ms=1)
+        self._locks.remove(entry)
         self._locks.settle()
 
     def _add_row(self, command: Command, state: str, result: Any, encoded: bytes) -> None:

@@ -71,8 +71,8 @@ ANY_APP: Final = (
         "an order is refused because of a value that a decided transaction has replaced",
         "locking order",
         _TRANSACT,
-        "if reply := self._wait(work, modes, batch):",
-        "if not isinstance(result, Refused) and (reply := self._wait(work, modes, batch)):",
+        "needs = used.needs()",
+        "needs = NOTHING if isinstance(result, Refused) else used.needs()",
     ),
     _bug(
         "the answer to an inquiry does not raise the stamp",

@@ -39,11 +39,11 @@ BEFORE_THE_DECISION: Final = (
         "commits leave while COMMIT is on its way to the log",
         (
             Edit(
-                f"{_PREPARES}._on_yes",
+                f"{_PREPARES}._commit_saga",
                 _DECIDE_COMMIT,
-                f"{_DECIDE_COMMIT}\n        for each in txn.steps.values():\n"
-                "            if not each.step.is_performed:\n"
-                "                self._decisions._finishing._send_finish("
+                f"{_DECIDE_COMMIT}\n    for each in txn.steps.values():\n"
+                "        if not each.step.is_performed:\n"
+                "            self._decisions._finishing._send_finish("
                 "txn, each, type(each.kind).COMMIT)",
             ),
         ),
@@ -53,12 +53,12 @@ BEFORE_THE_DECISION: Final = (
         "the caller gets COMMITTED while COMMIT is on its way to the log",
         (
             Edit(
-                f"{_PREPARES}._on_yes",
+                f"{_PREPARES}._commit_saga",
                 _DECIDE_COMMIT,
                 "from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus\n"
-                "        "
-                f"{_DECIDE_COMMIT}\n        for caller in txn.callers:\n"
-                "            self._call.effects.outcomes.append(("
+                "    "
+                f"{_DECIDE_COMMIT}\n    for caller in txn.callers:\n"
+                "        self._call.effects.outcomes.append(("
                 "caller, OutcomeMessage(caller.number, txn.id, OutcomeStatus.COMMITTED)))",
             ),
         ),
@@ -68,17 +68,23 @@ BEFORE_THE_DECISION: Final = (
         "a step that is never undone is performed when all have voted, before COMMIT is durable",
         (
             Edit(
-                f"{_PREPARES}._on_yes",
+                f"{_PREPARES}._commit_saga",
                 _DECIDE_COMMIT,
-                f"{_DECIDE_COMMIT}\n        for each in txn.saga.performs:\n"
-                "            self._decisions._finishing.perform(txn, txn.steps[each.name])",
+                f"{_DECIDE_COMMIT}\n    for each in txn.saga.performs:\n"
+                "        self._decisions._finishing.perform(txn, txn.steps[each.name])",
             ),
         ),
     ),
     Bug(
         "decided with a vote missing",
         "COMMIT is decided one vote too early",
-        (Edit(f"{_PREPARES}._on_yes", "if not txn.votes_missing:", "if txn.votes_missing <= 1:"),),
+        (
+            Edit(
+                f"{_PREPARES}.on_yes",
+                "None and not txn.votes_missing:",
+                "None and txn.votes_missing <= 1:",
+            ),
+        ),
     ),
     Bug(
         "a duplicate vote counts twice",

@@ -7,7 +7,7 @@ from typing import Final
 from seeded.patching import Bug, Edit
 
 _RUNNER = "raytx.actors.runtime.serializable:SerializableRunner"
-_KEYS = "raytx.actors.runtime.serializable:KeysUsed"
+_KEYS = "raytx.actors.runtime.keys_used:KeysUsed"
 _LOCKS = "raytx.actors.runtime.locks:LockTable"
 _VIEWS = "raytx.actors.runtime.views"
 _CORE = "raytx.orchestrator.core"
@@ -24,25 +24,25 @@ LOCKS: Final = (
         "reads take no lock",
         "read_locks",
         "swap",
-        f"{_KEYS}.modes",
-        "else dict(self.reads)",
-        "else {}",
+        f"{_KEYS}.needs",
+        "if key not in writes}",
+        "if False}",
     ),
     _bug(
         "a scan does not lock the set of keys",
         "key_set",
         "settle",
-        f"{_KEYS}.scan",
-        "self.reads[KEY_SET] = SHARED",
-        "",
+        f"{_KEYS}.needs",
+        "tuple(self._ranges)",
+        "()",
     ),
     _bug(
         "a refusal does not wait for locks",
         "refusal_waits",
         "swap",
         f"{_RUNNER}._transact",
-        "if reply := self._wait(work, modes, batch):",
-        "if not isinstance(result, Refused) and (reply := self._wait(work, modes, batch)):",
+        "needs = used.needs()",
+        "needs = NOTHING if isinstance(result, Refused) else used.needs()",
     ),
     _bug(
         "locks are not rebuilt",
@@ -56,33 +56,33 @@ LOCKS: Final = (
         "a step sees the writes of another execution",
         "own_round",
         "swap",
-        f"{_LOCKS}.buffered",
-        "if lock.execution == execution:",
-        "if True:",
+        f"{_LOCKS}.supersede",
+        "entry.held = msgspec.structs.replace(entry.held, writes={})",
+        "",
     ),
     _bug(
         "a commit applies every execution",
         "commit_round",
         "trade",
         f"{_RUNNER}._commit",
-        "if lock.execution == command.execution:",
-        "if True:",
+        "entry.execution != command.execution or not entry.rows:",
+        "not entry.rows:",
     ),
     _bug(
         "a late rollback drops a later execution",
         "rollback_round",
         "swap",
         f"{_RUNNER}._rollback",
-        "release(command.transaction, command.execution)",
-        "release(command.transaction, ALL_EXECUTIONS)",
+        "and entry.execution <= command.execution",
+        "",
     ),
     _bug(
         "a wounded transaction never gives way",
         "give_way",
         "swap",
-        f"{_CORE}.executions:Executions._give_way_if_due",
-        "execution.is_wounded and",
-        "False and",
+        f"{_CORE}.executions:Executions.break_deadlocks",
+        "self.restart(txn)",
+        "pass",
     ),
     _bug(
         "wounds are not repeated",

@@ -26,9 +26,9 @@ BY_SCHEDULE: Final = (
         "together",
         "settle",
         Edit(
-            f"{_RUNNER}._commit",
-            "if lock.execution == command.execution:",
-            "if lock.execution == command.execution and lock.row.step == command.step:",
+            f"{_RUNNER}._apply",
+            "batch.state.writes.update(entry.held.writes)",
+            "batch.state.writes.update(entry.rows.get(commits[0].command.step, entry.held).writes)",
         ),
     ),
     _bug(
@@ -36,9 +36,9 @@ BY_SCHEDULE: Final = (
         "together",
         "settle",
         Edit(
-            f"{_RUNNER}._commit",
-            "in self.locks.release(command.transaction, ALL_EXECUTIONS):",
-            "in self.locks.release(command.transaction, ALL_EXECUTIONS)[::-1]:",
+            f"{_RUNNER}._apply",
+            "batch.state.writes.update(entry.held.writes)",
+            "[batch.state.writes.update(one.writes) for one in reversed(entry.rows.values())]",
         ),
     ),
     _bug(
@@ -55,7 +55,7 @@ BY_SCHEDULE: Final = (
         "a prepare of an earlier execution runs",
         "prepare_round",
         "swap",
-        Edit(f"{_RUNNER}._answer_known", "one and one.execution > command.execution", "False"),
+        Edit(f"{_RUNNER}._accept", "entry.execution > command.execution", "False"),
     ),
     _bug(
         "executions do not contain the epoch",
@@ -70,7 +70,7 @@ BY_SCHEDULE: Final = (
         "log_first",
         "trade",
         Edit(
-            f"{_STAGES}._follow",
+            f"{_STAGES}._obey",
             "flow.staging = following.steps",
             "flow.records.stages.append(following.record)\n"
             "        self._send(txn, following.steps) if following.steps else None",
@@ -103,9 +103,9 @@ BY_SCHEDULE: Final = (
         "trade",
         Edit(
             f"{_CORE}.finishing:Finishing.finish",
-            "progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None",
+            "progress.phase is not Phase.WAITING or txn.recovered or _may_hold(txn, progress)",
             "not (commit and progress.phase is Phase.REFUSED) and ("
-            "progress.phase is not Phase.WAITING or txn.recovered or txn.flow is not None)",
+            "progress.phase is not Phase.WAITING or txn.recovered or _may_hold(txn, progress))",
         ),
     ),
     _bug(
@@ -157,6 +157,11 @@ BY_TEST: Final = (
         "vote_round",
         "test_votes_waits_and_wounds_of_an_earlier_execution_are_ignored",
         Edit(f"{_PROTOCOL}.on_reply", "or reply.execution != progress.execution", ""),
+        Edit(
+            f"{_CORE}.locking_votes:LockingVotes.on_reply",
+            "or execution.number != reply.execution",
+            "",
+        ),
     ),
     _bug(
         "a lock row gets the fate of its step",
@@ -168,7 +173,7 @@ BY_TEST: Final = (
         "a parked transaction keeps its locks",
         "idle_releases",
         "test_a_parked_transaction_gives_up_its_locks",
-        Edit(f"{_CORE}.inquiries:_is_orphan", "or txn.is_parked", ""),
+        Edit(f"{_CORE}.inquiries:_is_orphan", "txn.is_parked or", ""),
         Edit(f"{_CORE}.decisions:Decisions._hold", "self._executions.release_idle(txn)", ""),
     ),
     _bug(

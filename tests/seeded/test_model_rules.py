@@ -14,9 +14,11 @@ from conformance import test_flows
 from conformance.engines import MemoryEngine
 from conformance.flow_log import FlowLog
 from seeded.bugs import BUGS
+from seeded.bugs_of_chains import CHAINS
 from seeded.bugs_of_models import BY_TEST
 from seeded.patching import Bug
-from unit.orchestrator.core import test_executions
+from unit.actors import test_chains
+from unit.orchestrator.core import test_chained_transactions, test_executions
 from unit.orchestrator.core.flows import (
     test_abandoned_steps,
     test_flow_run,
@@ -27,7 +29,7 @@ from unit.orchestrator.transaction_log import test_exempt_list
 
 ISOLATION_RULES = {
     "read_locks": "a step locks the keys that it reads",
-    "key_set": "a scan locks the set of keys",
+    "key_set": "a scan locks its range",
     "refusal_waits": "a refusal counts only if its reads were not locked",
     "rebuild": "a service restores its locks from their rows",
     "own_round": "a step sees the buffered writes of its own execution only",
@@ -51,6 +53,36 @@ ISOLATION_RULES = {
     "cut_rollbacks": "a snapshot rolls back every other hold",
     "cut_journal": "a snapshot undoes the changes after its position",
     "cut_floor": "a service refuses a position that its undo log does not reach",
+}
+CHAIN_RULES = {
+    "after_readers": "a write follows the readers since the last writer",
+    "ranges": "an insert conflicts with the scans whose range contains it",
+    "older_only": "an entry follows only older ones",
+    "same_shard": "a chain belongs to one shard",
+    "slices": "shards take turns at a key with whole chains",
+    "alone": "a transaction that runs alone is in no chain",
+    "consent": "a wound alone voids nothing",
+    "rerun": "dropping an entry voids the entries behind it",
+    "new_ticket": "a voided entry gets a new ticket",
+    "keep_behind_reader": "the rollback of an entry without writes voids nothing",
+    "back_off": "an entry that keeps running again joins shorter chains",
+    "rebuild_chains": "a service restores its chains from their rows",
+    "apply_in_order": "a commit is applied after the entries ahead of it",
+    "snapshot_order": "a snapshot applies decided rows in the order of their chain",
+    "refusal_row": "a refusal keeps its read locks",
+    "doubt": "a failure on pending writes is not an error",
+    "vote_ticket": "a vote under an older ticket is ignored",
+    "conditions": "a transaction concludes only when its conditions are met",
+    "abort_passes": "an abort passes only the entries without writes",
+    "log_guard": "the log stores a decision only after those that it relies on",
+    "clean_refusal": "a refusal counts only when its conditions are met",
+    "replay": "a changed result replays the builders or the function",
+    "clean_call": "a compensating step rests only on durable decisions",
+    "clean_abort": "a timeout or cancel stores no result that is not final",
+    "give_way_behind": "a wounded transaction gives way if its conditions lead to a waiter",
+    "give_way_stalled": "a stalled transaction gives way whatever its age",
+    "frozen_call": "a transaction never gives way after a step that rests on its locks",
+    "remind": "a prepare is repeated while its vote has unmet conditions",
 }
 FLOW_RULES = {
     "log_first": "a stage is durable before its prepares are sent",
@@ -83,7 +115,10 @@ FLOW_RULES = {
 }
 # Sagas need these rules too, so their bugs are listed with the commit protocol's bugs.
 SHARED_RULES = {"log_fence": "no epoch check at the log"}
+DIRECTED = (*BY_TEST, *CHAINS)
 MODULES = (
+    test_chained_transactions,
+    test_chains,
     test_abandoned_steps,
     test_executions,
     test_flow_run,
@@ -116,7 +151,7 @@ def run_directed(name: str, directory: Path) -> None:
             test(**{name: given[name] for name in signature(test).parameters})
 
 
-@pytest.mark.parametrize("bug", BY_TEST, ids=lambda bug: bug.name)
+@pytest.mark.parametrize("bug", DIRECTED, ids=lambda bug: bug.name)
 def test_a_directed_test_catches_the_bug(bug: Bug, tmp_path: Path) -> None:
     run_directed(bug.workload, tmp_path / "unchanged")
     # A result of the wrong type lacks the attribute that the test compares
@@ -128,7 +163,7 @@ def test_a_directed_test_catches_the_bug(bug: Bug, tmp_path: Path) -> None:
 
 def test_every_rule_has_a_seeded_bug() -> None:
     assert (len(ISOLATION_RULES), len(FLOW_RULES)) == (25, 27)
-    seeded = {bug.breaks.removeprefix("breaks the rule ") for bug in (*BUGS, *BY_TEST)}
+    seeded = {bug.breaks.removeprefix("breaks the rule ") for bug in (*BUGS, *DIRECTED)}
     names = {bug.name for bug in BUGS}
     seeded |= {rule for rule, name in SHARED_RULES.items() if name in names}
-    assert {*ISOLATION_RULES, *FLOW_RULES} - seeded == set()
+    assert {*ISOLATION_RULES, *CHAIN_RULES, *FLOW_RULES} - seeded == set()

@@ -83,10 +83,10 @@ def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> Non
 @pytest.mark.parametrize("silenced", ["anomalies", "differences_from_serial_run"])
 def test_each_checker_independently_detects_reads_without_locks(silenced: str, monkeypatch) -> None:
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
-    monkeypatch.setattr(StepChecks, "_check_reads", lambda *_: None)
+    monkeypatch.setattr(StepChecks, "handle_all", lambda _, handle, *batch: handle(*batch))
     simulator = Simulator(Workload(app, "swap"))
-    where = "raytx.actors.runtime.serializable:KeysUsed.modes"
-    with Edit(where, "else dict(self.reads)", "else {}").applied():
+    where = "raytx.actors.runtime.keys_used:KeysUsed.needs"
+    with Edit(where, "if key not in writes}", "if False}").applied():
         runs = (simulator.run(0, Options(transactions=4, first_example=n)) for n in range(20))
         letter, text = next(run.violation for run in runs if run.violation)
     assert letter == Guarantee.SERIALIZABLE

@@ -181,6 +181,10 @@ class FlowRun:
         self._input = None
         return self.start(wall_ms)
 
+    def forget_unlogged(self, logged: int) -> None:
+        """Discard a stage that the function has asked for, but that was never proposed."""
+        del self.stages[logged:]
+
     def answer(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
         """Resume the function with the answers to the last `Send`, in the order of its steps."""
         sent, held_back, self._held_back = self._sent, self._held_back, []

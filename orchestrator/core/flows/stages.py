@@ -9,20 +9,25 @@ step leaves a lock row behind, the service's inquiries remove the row.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
+from raytx.orchestrator.core.chains import rests_on_others
 from raytx.orchestrator.core.decisions import STEP_TIMEOUTS
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
 from raytx.orchestrator.core.flows.progress import UNLOGGED, FlowProgress, StagedStep, logged_step
-from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Sleep
+from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
-from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
+from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.coroutines import call_speculatively
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.wire.messages import Caution
 from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
 
 # How long to wait for a failed step's siblings before the function sees the failure.
@@ -54,6 +59,8 @@ class FlowStages:
         records = flow.ordered_records()
         if flow.run is not None:
             run = flow.run
+            if not run.is_asleep:
+                run.forget_unlogged(len(records.stages))
             following = run.wake(records, wall_ms) if run.is_asleep else run.restart(wall_ms)
             self._follow(txn, following)
             return
@@ -71,6 +78,31 @@ class FlowStages:
         # The function may modify the input, so steps after an abort must read the stored copy.
         txn.input = None
         self._follow(txn, flow.run.start(wall_ms))
+
+    def replay(self, txn: Transaction) -> None:
+        """Run the function again on the latest votes; restart if it asks for different steps."""
+        flow, execution, wall_ms = _flow_of(txn), execution_of(txn), self._call.wall_ms
+        run, sent = flow.run, execution.sent
+        assert run is not None
+        run.forget_unlogged(len(flow.records.stages))
+        following = run.restart(wall_ms)
+        while sent:
+            steps = following.steps if isinstance(following, Send) else []
+            stage, sent = sent[: len(steps)], sent[len(steps) :]
+            if not steps or [*map(_request_of, steps)] != [_request_of(one.step) for one in stage]:
+                self._protocol.executions.restart(txn)
+                return
+            flow.answers = {one.step.name: _answer_of(one) for one in stage}
+            answers = [answer for answer in flow.answers.values() if answer is not None]
+            flow.unanswered = len(stage) - len(answers)
+            if refused := next((one for one in stage if one.refusal), None):
+                self._protocol.prepares.conclude_refusal(txn, refused)
+            elif flow.unanswered and sent:
+                self._protocol.executions.restart(txn)
+            if flow.unanswered:
+                return
+            following = self._resume(txn, run, answers)
+        self._follow(txn, following)
 
     def on_staged(self, txn: Transaction, record: Staged) -> None:
         """Continue once a stage without a wait is durable, unless the flow has been stopped."""
@@ -112,7 +144,7 @@ class FlowStages:
             self._protocol.attempts.review_waits(txn)
         assert flow.run is not None
         answers = [one for one in flow.answers.values() if one is not None]
-        self._follow(txn, flow.run.answer(answers, self._call.wall_ms))
+        self._follow(txn, self._resume(txn, flow.run, answers))
 
     def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
         """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
@@ -146,6 +178,11 @@ class FlowStages:
         else:
             self._answer_early(txn)
 
+    def _resume(self, txn: Transaction, run: FlowRun, answers: list[StepAnswer]) -> Next:
+        if txn.execution is not None and _may_be_misled(txn.execution):
+            return call_speculatively(run.answer, answers, self._call.wall_ms)
+        return run.answer(answers, self._call.wall_ms)
+
     def _answer_early(self, txn: Transaction) -> bool:
         """Abandon the unanswered steps if a failure ends their `gather`; return True if so."""
         flow = _flow_of(txn)
@@ -168,6 +205,29 @@ class FlowStages:
         return True
 
     def _follow(self, txn: Transaction, following: Next) -> None:
+        """Do what the function asks for, unless that would reveal results that are not final."""
+        execution, executions = txn.execution, self._protocol.executions
+        if (
+            execution is None
+            or not execution.sent
+            or execution.is_frozen
+            or (isinstance(following, Send) and following.steps[0].locking)
+        ):
+            self._obey(txn, following)
+        elif isinstance(following, Send):
+            executions.note_end_of_locks(txn, freezes=True)
+            if rests_on_others(execution):
+                executions.restart(txn, Caution.ALONE)
+            else:
+                execution.is_frozen = True
+                self._obey(txn, following)
+        elif isinstance(following, Fail) and following.is_fault and _may_be_misled(execution):
+            executions.restart(txn, Caution.STRICT)
+        else:
+            executions.note_end_of_locks(txn, freezes=False)
+            self._protocol.prepares.conclude(txn, partial(self._obey, txn, following))
+
+    def _obey(self, txn: Transaction, following: Next) -> None:
         flow = _flow_of(txn)
         if isinstance(following, Commit):
             self._commit(txn, following)
@@ -258,6 +318,19 @@ class FlowStages:
             traceback=fail.traceback,
         )
         self._protocol.decisions.on_fault(txn, fail.code, fail.message)
+
+
+def _may_be_misled(execution: Execution) -> bool:
+    """Whether the function may have seen only a part of another transaction."""
+    return execution.caution is not Caution.STRICT and bool(execution.unsettled)
+
+
+def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:
+    return step.name, step.service, step.operation, step.request
+
+
+def _answer_of(progress: StepProgress) -> StepAnswer | None:
+    return None if progress.result is None else StepAnswer(progress.step.name, progress.result)
 
 
 def _flow_of(txn: Transaction) -> FlowProgress:

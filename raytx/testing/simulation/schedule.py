@@ -12,7 +12,7 @@ from itertools import islice
 from math import inf
 from types import ModuleType
 
-from raytx.actors.runtime import inquirer, locks, query_server, store, views
+from raytx.actors.runtime import claims, inquirer, locks, query_server, store, views
 from raytx.orchestrator.core import recovery
 from raytx.orchestrator.core.flows import resident_flows, wake_quota
 from raytx.orchestrator.definitions.saga import Saga
@@ -84,7 +84,8 @@ _SMALL_LIMITS = (
     (watermark, "ENDED_EXEMPT_MAX", 0),
     (inquirer, "INQUIRIES_MAX", 2),
     (inquirer, "RECOVERED_MAX", 1),
-    (locks, "SETBACKS_MIN", 0),
+    (claims, "SETBACKS_MIN", 0),
+    (locks, "CHAIN_MAX", 4),
     (store, "STATE_ENTRIES_MAX", 2),
     (store, "PREPARED_ROWS_MAX", 1),
     (store, "NEW_IDS_MAX", 2),

@@ -136,6 +136,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         runner = self.actor._runner  # noqa: SLF001
         self.step_checks = StepChecks(self.cluster, runner, self._not_isolated)
         runner._handle = partial(self.step_checks.handle, runner._handle)  # noqa: SLF001
+        runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.fire("service_rebuilt")
 

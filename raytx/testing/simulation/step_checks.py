@@ -8,17 +8,21 @@ work with the examples of any app.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice, permutations
+from operator import attrgetter
 from typing import Any
 
 from raytx.actors.runtime.batch import BatchRunner, Runs, ServiceBatch, Work
 from raytx.actors.runtime.ledger import Key
-from raytx.actors.runtime.locks import Writes
+from raytx.actors.runtime.locks import ALL_KEYS, Entry, KeyRange, Writes, covers
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.storage.tables import key_range
+from raytx.orchestrator.wire.messages import Command, Kind, Reply
 from raytx.testing.simulation.world import World
 
 Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
+Items = Iterator[tuple[str, Any]]
+HandleAll = Callable[[list[Work], ServiceBatch, Runs], None]
 
 
 class StepChecks:
@@ -27,8 +31,8 @@ class StepChecks:
     def __init__(self, world: World, runner: BatchRunner, report: Callable[[str], None]) -> None:
         self._world, self._runner, self._report = world, runner, report
         self._watched: _WatchedState | None = None
-        # The reads of each step, as of its last yes vote in this process.
-        self._holders: dict[Key, _WatchedState] = {}
+        # The reads of each step, as of its last run in this process.
+        self._ran: dict[Key, _WatchedState] = {}
 
     def watched(self, state: State) -> State:
         """Return a state that records the reads of a locking step's handler."""
@@ -38,33 +42,37 @@ class StepChecks:
     def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         command, self._watched = work.command, None
         reply = handle(work, batch, runs)
-        if reply is not None and reply.lock is None and reply.code != ErrorCode.TOO_LARGE:
-            self._check_reads(command, reply, batch)
+        if self._watched is not None:
+            self._ran[command.transaction, command.step] = self._watched
         is_applied = (command.transaction, command.step) in batch.changed
         if is_applied and command.kind in (Kind.COMMIT, Kind.PERFORM):
             self._check_stamp(command)
         return reply
 
-    def _check_reads(self, command: Command, reply: Reply, batch: ServiceBatch) -> None:
-        """Check that no step reads or changes a key that another transaction holds."""
-        state, locks = self._watched, self._runner.locks
-        if state is None or locks is None:
+    def handle_all(
+        self, handle: HandleAll, works: list[Work], batch: ServiceBatch, runs: Runs
+    ) -> None:
+        """Check that two steps that hold conflicting locks are in one chain, and in its order."""
+        handle(works, batch, runs)
+        locks = self._runner.locks
+        if locks is None or not locks.changed:
             return
-        own = locks.rows_of(command.transaction).get(command.step)
-        if reply.status is Status.YES and own is not None:
-            self._holders[command.transaction, command.step] = state
-        else:
-            own = None
-        answered = f"answered {reply.status.name} to {command.transaction} {command.step}"
-        for lock in locks.rows():
-            other = lock.row.transaction
-            if other == command.transaction:
+        held = {
+            (entry, lock.row.step): lock
+            for entry in locks.entries.values()
+            for lock in entry.rows.values()
+            if lock.execution == entry.execution
+        }
+        for (reader, step), (writer, other) in permutations(held, 2):
+            state = self._ran.get((reader.transaction, step))
+            if state is None or reader is writer:
                 continue
-            for key in state.affected_by(lock.writes, batch):
-                self._report(f"{answered} after reading {key!r}, which {other} is changing")
-            if own and (theirs := self._holders.get((other, lock.row.step))) is not None:
-                for key in theirs.affected_by(own.writes, batch):
-                    self._report(f"{answered} after writing {key!r}, which {other} has read")
+            for key in state.affected_by(held[writer, other].writes, batch):
+                if not _is_behind(*sorted((reader, writer), key=attrgetter("order"), reverse=True)):
+                    self._report(
+                        f"lets {reader.transaction} {step} read {key!r}, which "
+                        f"{writer.transaction} is changing, without a condition between them"
+                    )
 
     def _check_stamp(self, command: Command) -> None:
         """Check that a snapshot positioned before a decision can undo that decision's batch."""
@@ -76,6 +84,15 @@ class StepChecks:
             )
 
 
+def _is_behind(entry: Entry, other: Entry) -> bool:
+    seen, stack = {entry}, [entry]
+    while stack:
+        ahead = stack.pop().ahead.keys() - seen
+        seen |= ahead
+        stack += ahead
+    return other in seen
+
+
 class _WatchedState(State):
     """Records the ranges that a handler lists, and the keys that it reads before writing them."""
 
@@ -83,12 +100,12 @@ class _WatchedState(State):
         self.reads: set[str] = set()
         self._state = state
         self._written: set[str] = set()
-        self._prefixes: list[str] = []
+        self._ranges: list[KeyRange] = []
 
     def affected_by(self, writes: Writes, batch: ServiceBatch) -> Iterator[str]:
         """Yield the written keys that the handler read, or that change a range that it listed."""
         for key, value in writes.items():
-            is_listed = key.startswith(tuple(self._prefixes))
+            is_listed = covers(self._ranges, key)
             if key in self.reads or (
                 is_listed and (value is None) != (batch.state.value(key) is None)
             ):
@@ -116,21 +133,25 @@ class _WatchedState(State):
         self._written.add(key)
 
     def __iter__(self) -> Iterator[str]:
-        self._prefixes.append("")
-        return iter(self._state)
+        return (key for key, _ in self._listed(ALL_KEYS, ((key, None) for key in self._state)))
 
     def clear(self) -> None:
-        self._prefixes.append("")
+        self._ranges.append(ALL_KEYS)
         self._state.clear()
 
     def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
-        return self._noted(prefix, self._state.scan(prefix, after, limit))
+        return self._noted(key_range(prefix, after), self._state.scan(prefix, after, limit), limit)
 
-    def _noted(self, prefix: str, items: Iterator[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
-        self._prefixes.append(prefix)
-        for key, value in items:
+    def _noted(self, whole: KeyRange, items: Items, limit: int) -> Items:
+        for key, value in islice(self._listed(whole, items), limit):
             self._read(key)
             yield key, value
+
+    def _listed(self, whole: KeyRange, items: Items) -> Items:
+        for key, value in items:
+            self._ranges.append((whole[0], key + "\0"))
+            yield key, value
+        self._ranges.append(whole)
 
     def _read(self, key: object) -> None:
         if isinstance(key, str) and key not in self._written:

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from raytx.actors.service import Refused, SerializableService, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
 
 NOW_MS = 1_700_000_000_000
 
@@ -25,7 +25,7 @@ class Seen(BaseModel):
     values: list[Any]
 
 
-def run_script(state: State, script: Script) -> Seen | Refused:
+def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901 - one case for each verb
     seen: list[Any] = []
     for line in script.lines:
         match line.split():
@@ -45,6 +45,11 @@ def run_script(state: State, script: Script) -> Seen | Refused:
                 seen.append(dict(state.scan(*prefix)))
             case ["len"]:
                 seen.append(len(state))
+            case ["first", prefix]:
+                seen.append(dict(state.scan(prefix, limit=1)))
+            case ["until", key, value]:
+                while state.get(key) != int(value):
+                    pass
     return Seen(values=seen)
 
 
@@ -88,7 +93,9 @@ def txn(number: int) -> str:
 
 
 def prepare(number: int, *lines: str, step: str = "s", execution: int = 1, **more: Any) -> Command:
-    fields = {"attempt": 1, "epoch": 1, "operation": "run", "execution": execution} | more
+    """Make a prepare that joins no chain, unless `caution` says otherwise."""
+    fields = {"attempt": 1, "epoch": 1, "operation": "run", "execution": execution}
+    fields |= {"caution": Caution.ALONE} | more
     return Command(
         txn(number), step, Kind.PREPARE, request=encode_plain({"lines": lines}), **fields
     )

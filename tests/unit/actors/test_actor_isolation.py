@@ -160,7 +160,8 @@ def hold(number: int, name: str, step: str = "s"):
 
 async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, events) -> None:
     rig = await start(Vault())
-    assert (await rig.send(prepare(2, "put a 2"), prepare(1, "get a")))[1] == (1, "waits", "a", 2)
+    await rig.send(prepare(2, "put a 2"))
+    assert await rig.send(prepare(1, "get a")) == [(1, "waits", "a", 2)]
     await until(lambda: len(rig.routine) >= 2)
     assert {(one.transaction, one.execution, one.wound) for one in rig.routine} == {
         (txn(2), 1, True)
@@ -240,7 +241,7 @@ async def test_a_view_applies_only_the_lock_rows_of_the_decided_execution(start)
     rig = await start(Vault())
     await rig.send(prepare(1, "put old 1", step="old"), prepare(2, "put undecided 1"))
     await rig.send(prepare(1, "put a 1", step="z", execution=2))
-    await rig.send(prepare(1, "add a 1", execution=2))
+    await rig.send(prepare(1, "add a 1", execution=2, position=1))
     decided = [Committing(txn(1), 2)]
     assert await rig.read(0, "scan", committing=decided) == [{"a": 2}]
     await rig.send(commit(1, execution=2), commit(2), stamp=1)

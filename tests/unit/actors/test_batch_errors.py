@@ -301,7 +301,7 @@ def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:
 def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: Rig) -> None:
     with pytest.raises(StoreError):
         rig.run(work(P, "disk", epoch=3))
-    rig.runner.reload_epochs()
+    rig.runner.reload()
     assert rig.store.epochs() == {}
     rig.one(P, epoch=3)
     assert rig.store.epochs() == {7: 3}

@@ -18,7 +18,7 @@ from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
-from raytx.orchestrator.wire.messages import Inquiry
+from raytx.orchestrator.wire.messages import Caution, Inquiry, first_execution
 from raytx.testing.benches import ServiceBench
 from unit.actors.scripted_services import (
     NOW_MS,
@@ -92,7 +92,7 @@ def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
     rig = any_rig
     rig.seed("put a 1", "put b/1 2", "put gone 3")
     assert rig.send(prepare(1, "add a 1", "del gone", step="z")) == [(1, "yes")]
-    assert rig.send(prepare(1, "add a 5", "put b/2 4", "scan b/", "get a")) == [
+    assert rig.send(prepare(1, "add a 5", "put b/2 4", "scan b/", "get a", position=1)) == [
         (1, "yes", {"b/1": 2, "b/2": 4}, 7)
     ]
     assert (rig.state, rig.ledger(1)) == ({"a": 1, "b/1": 2, "gone": 3}, {})
@@ -100,7 +100,7 @@ def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
         second, first = reader.locks(txn(1))
         assert (list(reader.locks()), list(reader.locks(txn(2)))) == ([second, first], [])
     assert (first.row.step, first.position, first.writes) == ("z", 0, ["a", "gone"])
-    assert first.locks == {"a": "exclusive", "gone": "exclusive", None: "insert"}
+    assert first.locks == {"a": "exclusive", "gone": "exclusive"}
     assert (second.row.state, second.execution, second.locks["b/1"]) == ("PREPARED", 1, "shared")
     rig.restart()
     assert rig.send(prepare(2, "get a")) == [(2, "waits", "a", 1)]
@@ -127,10 +127,17 @@ def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
         ("get absent", "put absent 1", "absent"),
         ("put new 1", "put other 1", ""),
         ("put new 1", "del a", ""),
-        ("put new 1", "len", None),
-        ("del a", "scan z", None),
-        ("len", "put new 1", None),
-        ("scan z", "del a", None),
+        ("put new 1", "len", "new"),
+        ("del a", "len", "a"),
+        ("len", "put new 1", "new"),
+        ("del a", "scan z", ""),
+        ("scan z", "del a", ""),
+        ("scan z", "put z1 1", "z1"),
+        ("put z1 1", "scan z", "z1"),
+        ("first a", "put a1 1", ""),
+        ("put a1 1", "first a", ""),
+        ("first z", "put z1 1", "z1"),
+        ("del a", "first a", "a"),
         ("len", "len", ""),
         ("len", "put a 2", ""),
         ("scan a", "put a 2", "a"),
@@ -145,50 +152,58 @@ def test_steps_conflict_according_to_their_locks(rig, held, wanted, key) -> None
 
 
 def test_a_step_that_scans_and_inserts_excludes_other_inserts(rig) -> None:
-    assert rig.send(prepare(1, "len", "put a 1"), prepare(2, "put b 1"))[1] == (2, "waits", None, 1)
+    assert rig.send(prepare(1, "len", "put a 1"), prepare(2, "put b 1"))[1] == (2, "waits", "b", 1)
 
 
-def test_reads_take_exclusive_locks_after_a_transaction_restarts(rig) -> None:
-    replies = rig.send(prepare(1, "get a", exclusive=True), prepare(2, "get a"))
+def test_the_reads_of_a_strict_step_take_exclusive_locks(rig) -> None:
+    replies = rig.send(prepare(1, "get a", caution=Caution.STRICT), prepare(2, "get a"))
     assert replies == [(1, "yes", None), (2, "waits", "a", 1)]
 
 
 @pytest.mark.parametrize(("line", "code"), [("need a", "MISSING"), ("del a", "E_SERVICE_ERROR")])
-def test_a_refusal_or_an_exception_waits_for_the_locks_on_its_reads(rig, line, code) -> None:
-    assert rig.send(prepare(1, "put a 1"), prepare(2, line))[1] == (2, "waits", "a", 1)
+def test_a_strict_step_waits_instead_of_failing_on_pending_writes(rig, line, code) -> None:
+    strict = {"caution": Caution.STRICT}
+    assert rig.send(prepare(1, "put a 1"), prepare(2, line, **strict))[1] == (2, "waits", "a", 1)
     assert rig.send(commit(1)) == [(1, "ack"), (2, "yes")]
-    rig.send(rollback(2), prepare(3, "del a"), prepare(4, "put b 1", line))
+    rig.send(rollback(2), prepare(3, "del a"), prepare(4, "put b 1", line, **strict))
     assert rig.send(commit(3)) == [(3, "ack"), (4, code)]
-    assert (rig.state, rig.ledger(4)) == ({}, {})
+    rig.send(rollback(4))
+    assert (rig.state, rig.ledger(4)) == ({}, {"s": "ROLLED_BACK"})
     rig.assert_nothing_held()
 
 
 def test_waiting_steps_run_oldest_first_and_each_handler_runs_twice(rig) -> None:
     rig.seed("put a 0")
-    rig.send(*(prepare(number, "get a", "add a 1") for number in (3, 5, 1, 4, 2)))
+    for number in (3, 5, 1, 4, 2):
+        rig.send(prepare(number, "get a", "add a 1"))
     for holder, then, seen in [(3, 1, 1), (1, 2, 2), (2, 4, 3), (4, 5, 4)]:
         assert rig.send(commit(holder)) == [(holder, "ack"), (then, "yes", seen)]
     assert rig.service.calls == 1 + 1 + 2 * 4
 
 
-def test_only_a_reader_that_holds_no_lock_queues_behind_an_older_writer(rig) -> None:
+def test_a_reader_queues_behind_an_older_writer(rig) -> None:
     rig.seed("put a 1")
     replies = rig.send(prepare(2, "get a"), prepare(3, "put a 3"), prepare(4, "get a"))
     assert replies[1:] == [(3, "waits", "a", 2), (4, "waits", "a", 3)]
     assert rig.send(prepare(1, "get a")) == [(1, "yes", 1)]
-    assert rig.send(prepare(2, "put a 2", step="t")) == [(2, "waits", "a", 1)]
-    assert rig.send(rollback(1)) == [(1, "ack"), (2, "yes")]
-    assert rig.send(rollback(3), commit(2)) == [(3, "ack"), (2, "ack"), (4, "yes", 2)]
+    assert rig.send(rollback(1), rollback(2)) == [(1, "ack"), (2, "ack"), (3, "yes")]
+    assert rig.send(commit(3)) == [(3, "ack"), (4, "yes", 3)]
 
 
-def test_waiting_steps_run_after_a_batchs_commits_and_before_its_new_steps(rig) -> None:
+def test_a_holder_upgrades_its_lock_ahead_of_a_waiter(rig) -> None:
+    rig.send(prepare(2, "get a"))
+    assert rig.send(prepare(1, "put a 1")) == [(1, "waits", "a", 2)]
+    assert rig.send(prepare(2, "put a 2", step="t", position=1)) == [(2, "yes")]
+
+
+def test_waiting_and_new_steps_run_by_age_after_the_commits_of_their_batch(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"))
-    rig.send(prepare(3, "add a 1", "add b 1"), prepare(4, "add a 1"))
-    assert rig.send(prepare(0, "add b 1"), commit(1), commit(2)) == [
+    rig.send(prepare(3, "add a 1", "add b 1"))
+    assert rig.send(prepare(4, "add b 1"), commit(1), commit(2)) == [
         (1, "ack"),
         (2, "ack"),
+        (4, "waits", "b", 3),
         (3, "yes"),
-        (0, "waits", "b", 3),
     ]
 
 
@@ -205,42 +220,73 @@ def test_a_retry_gets_the_stored_vote_without_running_the_handler(rig) -> None:
 def test_only_younger_holders_are_wounded_but_all_holders_get_an_inquiry(rig) -> None:
     rig.send(prepare(1, "get a"), prepare(3, "get a", execution=7), prepare(4, "get b"))
     rig.send(prepare(2, "put a 1"), prepare(5, "put a 1"))
-    wound = Inquiry(txn(3), "s", 1, 7, wound=True, key="a")
-    assert (rig.runner.new_wounds(), rig.runner.new_wounds()) == ([wound], [])
-    assert rig.runner.repeated_wounds() == [Inquiry(txn(1), "s", 1, 1, wound=False, key="a"), wound]
-    assert rig.runner.waits(1) == [
+    contests, epochs = rig.runner.contests, rig.runner.fence.epochs
+    wound = Inquiry(txn(3), "s", 1, 7, wound=True, key="a", is_contested=True)
+    assert (contests.new_wounds(epochs), contests.new_wounds(epochs)) == ([wound], [])
+    assert contests.repeated(epochs) == [
+        Inquiry(txn(1), "s", 1, 1, key="a", is_contested=True),
+        wound,
+    ]
+    assert contests.waits(1) == [
         {"transaction": txn(2), "step": "s", "key": "a", "holder": txn(1), "since_ms": NOW_MS}
     ]
 
 
 def test_a_key_is_reported_shortened_and_without_secrets(rig) -> None:
     key = "tok_4242abcd/" + "x" * 1_000
-    _, (_, _, shown, _) = rig.send(prepare(2, f"put {key} 1"), prepare(1, f"get {key}"))
+    rig.send(prepare(2, f"put {key} 1"))
+    ((_, _, shown, _),) = rig.send(prepare(1, f"get {key}"))
     assert "4242" not in shown
     assert len(shown) == 256
-    assert rig.runner.new_wounds()[0].key == rig.runner.waits(1)[0]["key"] == shown
+    assert (
+        rig.runner.contests.new_wounds({})[0].key == rig.runner.contests.waits(1)[0]["key"] == shown
+    )
 
 
-def test_a_new_execution_does_not_see_the_writes_of_an_earlier_one(rig) -> None:
-    rig.send(prepare(1, "put a 1"), prepare(1, "put b 1", step="old"))
-    assert rig.send(prepare(1, "get a", "get b", "put c 1", execution=2)) == [
-        (1, "yes", None, None)
-    ]
+def test_a_new_execution_replaces_the_whole_entry(rig) -> None:
+    rig.send(prepare(1, "put a 1"), prepare(1, "put b 1", step="old", position=1))
+    assert rig.send(prepare(1, "get a", "put c 1", execution=2)) == [(1, "yes", None)]
     assert rig.send(prepare(1, "put a 1")) == [(1, "E_LATE_PREPARE")]
-    assert rig.send(prepare(2, "get a"), prepare(3, "get b"))[0] == (2, "yes", None)
-    assert rig.send(commit(1, execution=2)) == [(1, "ack"), (3, "yes", None)]
+    assert rig.send(prepare(3, "get b")) == [(3, "yes", None)]
+    assert rig.send(commit(1, execution=2)) == [(1, "ack")]
+    assert (rig.state, rig.ledger(1)) == ({"c": 1}, {"s": "COMMITTED"})
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_after_a_shards_crash_the_new_execution_keeps_the_locks_but_not_the_writes(
+    rig, restarts
+) -> None:
+    old, new = {"execution": first_execution(1)}, {"execution": first_execution(2)}
+    rig.send(prepare(1, "put a 1", **old), prepare(1, "put b 1", step="t", position=1, **old))
+    assert rig.send(prepare(1, "get a", "get b", "put c 1", **new)) == [(1, "yes", None, None)]
+    if restarts:
+        rig.restart()
+    assert rig.send(prepare(0, "get b")) == [(0, "waits", "b", 1)]
+    assert rig.send(commit(1, **new)) == [(1, "ack"), (0, "yes", None)]
     assert (rig.state, rig.ledger(1)) == ({"c": 1}, {"s": "COMMITTED"})
 
 
 def test_a_restart_affects_no_later_execution_and_leaves_no_tombstone(rig) -> None:
-    rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"), prepare(2, "get a", step="t"))
+    rig.send(prepare(1, "put a 1"), prepare(2, "get a"))
     assert rig.send(rollback(2, execution=1)) == [(2, "ack")]
     assert (rig.runner.locks.holding, rig.runner.locks.waiting, rig.ledger(2)) == (1, 0, {})
-    rig.send(prepare(2, "put b 2", execution=2), prepare(2, "get a", step="t", execution=2))
-    assert rig.send(prepare(2, "get a", step="t")) == [(2, "E_LATE_PREPARE")]
+    rig.send(prepare(2, "get a", "put b 2", execution=2))
+    assert rig.send(prepare(2, "get a")) == [(2, "E_LATE_PREPARE")]
     assert rig.send(rollback(2, execution=1), commit(1))[2] == (2, "yes", 1)
     assert rig.send(commit(2, execution=2), rollback(2, execution=1)) == [(2, "ack")] * 2
     assert rig.state == {"a": 1, "b": 2}
+
+
+def test_a_step_runs_only_after_the_earlier_steps_of_its_entry(rig) -> None:
+    first, second = prepare(1, "put a 1"), prepare(1, "get a", step="t", position=1)
+    assert rig.send(second) == [(1, "working")]
+    rig.assert_nothing_held()
+    assert rig.send(first, second) == [(1, "yes"), (1, "yes", 1)]
+
+
+def test_no_step_runs_after_a_refused_one(rig) -> None:
+    steps = prepare(1, "need a"), prepare(1, "put b 1", step="t", position=1)
+    assert (rig.send(*steps), rig.service.calls) == ([(1, "MISSING"), (1, "working")], 1)
 
 
 @pytest.mark.parametrize("final", [rollback(1), rollback(1, execution=0)])
@@ -272,8 +318,9 @@ def test_a_message_that_contradicts_the_ledger_changes_nothing(rig) -> None:
 
 
 def test_an_inquiry_answer_drops_orphaned_lock_rows_and_commits_decided_rows(rig) -> None:
-    rig.send(prepare(1, "put a 2", execution=2), prepare(1, "put b 1", step="orphan"))
-    assert rig.send(commit(1, "orphan", execution=2, attempt=0)) == [(1, "ack")]
+    rig.send(prepare(1, "put b 1", step="orphan"))
+    rig.send(prepare(1, "put a 2", execution=first_execution(1)))
+    assert rig.send(commit(1, "orphan", execution=first_execution(1), attempt=0)) == [(1, "ack")]
     assert (rig.state, rig.ledger(1)) == ({"a": 2}, {"s": "COMMITTED"})
     rig.assert_nothing_held()
 
@@ -305,8 +352,9 @@ def test_a_batch_that_runs_again_on_a_full_disk_counts_once(rig, monkeypatch) ->
     monkeypatch.setattr(tables, "commit", full)
     monkeypatch.setattr(tables, "make_room", lambda _: True)
     replies = rig.send(commit(1), prepare(5, "put c 1"))
-    assert replies == [(1, "ack"), (2, "E_DISK_FULL"), (5, "E_DISK_FULL")]
-    assert rig.send(commit(3)) == [(3, "ack"), (4, "yes", 1)]
+    assert replies == [(1, "ack"), (5, "E_DISK_FULL")]
+    # The waiters are lost, so their shards resend them.
+    assert rig.send(commit(3), prepare(4, "get b")) == [(3, "ack"), (4, "yes", 1)]
     assert rig.send(commit(4)) == [(4, "ack")]
     assert rig.state == {"a": 1, "b": 1}
     rig.assert_nothing_held()
@@ -383,7 +431,7 @@ def test_the_bench_buffers_writes_and_names_the_holder_of_a_lock() -> None:
     bench.commit("t1", "run")
     assert bench.done("t2", "run", {"lines": ["put c 1", "need b"]}) == Refused("MISSING")
     bench.prepare("t3", "run", {"lines": ["del a"]})
-    assert "the set of keys" in bench.prepare("t4", "run", {"lines": ["len"]}).reason
+    assert "'a', which t3 holds" in bench.prepare("t4", "run", {"lines": ["len"]}).reason
     bench.rollback("t3", "run")
     assert dict(bench.state) == {"a": 2}
     states = {transaction: row.state for (transaction, _), row in bench.rows.items()}
@@ -394,8 +442,8 @@ def test_the_bench_buffers_writes_and_names_the_holder_of_a_lock() -> None:
         bench.prepare("t5", "run", {"lines": [f"fill big {LOCK_ROW_BYTES_MAX}"]})
 
 
-@pytest.mark.parametrize(("read", "key"), [("get absent", "absent"), ("scan a", None)])
-def test_the_locks_of_a_step_that_only_reads_survive_a_restart(rig, read, key) -> None:
+@pytest.mark.parametrize("read", ["get absent", "scan a"])
+def test_the_locks_of_a_step_that_only_reads_survive_a_restart(rig, read) -> None:
     assert rig.send(prepare(1, read))[0][1] == "yes"
     rig.restart()
-    assert rig.send(prepare(2, "put absent 1")) == [(2, "waits", key, 1)]
+    assert rig.send(prepare(2, "put absent 1")) == [(2, "waits", "absent", 1)]

@@ -180,7 +180,7 @@ def test_show_lists_held_keys_and_who_waits_for_whom(data: Path) -> None:
     assert re.search(f'blocked: {AWAKE} step charge .* key "a" at wallet, held by {PARKED}', text)
     assert re.search(f"blocking: {other} .* {re.escape(SHOWN_KEY)}", text)
     assert TIMER not in text
-    assert f"{SHOWN_KEY} (exclusive), the set of all keys (insert)" in text
+    assert f"{SHOWN_KEY} (exclusive), a range of keys (insert)" in text
     assert "and 12 more" in " ".join(text.split())
     assert "canary" not in json.dumps(found.to_json())
 

@@ -104,7 +104,7 @@ def test_the_waiting_page_lists_sleepers_and_lock_waits(site):
     assert "order-1 a timer" in text
     assert "order-5 approval cancelled" in text
     assert re.findall(r"/transactions/(\w+)/events/", page) == [WITH_ITEM, SLEEPING]
-    assert f"{SAGA} step charge the set of all keys at wallet {AWAKE}" in text
+    assert f"{SAGA} step charge pending writes at wallet {AWAKE}" in text
 
 
 def test_sleepers_are_counted_separately_and_raise_no_alert(site):

@@ -134,6 +134,7 @@ class CoreBench:
             retry_after_ms=more.get("retry_after_ms", 0),
             execution=command.execution,
             lock=more.get("lock"),
+            ticket=more.get("ticket", 0),
         )
         return self.core.receive([reply], self.now_ms)
 

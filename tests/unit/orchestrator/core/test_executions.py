@@ -8,12 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import Effects
+from raytx.orchestrator.core.executions import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, decode_plain, encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
+    Caution,
     Command,
     Inquiry,
     Kind,
@@ -26,7 +28,6 @@ from raytx.orchestrator.wire.records import Decision
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     CoreBench,
-    answers,
     codes,
     commands,
     saga,
@@ -47,7 +48,7 @@ def bench_of(definition: Saga = TRANSFER, adopted: Any = None, **options: Any) -
 
 
 def wait(bench: CoreBench, prepare: Command) -> Effects:
-    return bench.reply(prepare, Status.WORKING, lock=LOCK)
+    return bench.reply(prepare, Status.WORKING, lock=LOCK, ticket=1)
 
 
 def inquiry(row: Command, **more: Any) -> Inquiry:
@@ -66,8 +67,12 @@ def executions(effects: Effects) -> list[tuple[str, str, int]]:
     return [(c.step, c.kind.name, c.execution) for c in commands(effects)]
 
 
+def prepares(effects: Effects) -> list[Command]:
+    return [one for one in commands(effects) if one.kind is Kind.PREPARE]
+
+
 def deadlocked(bench: CoreBench) -> tuple[Command, Command, Effects]:
-    """Wound `a`, which holds locks, while `b` waits; return both commands and the rollbacks."""
+    """Wound `a`, which holds locks, while `b` waits; return both commands and the restart."""
     a, b = commands(bench.begun())
     bench.reply(a, Status.YES)
     wait(bench, b)
@@ -129,19 +134,28 @@ def test_waiting_steps_are_reported_and_count_towards_their_operations_limit() -
     assert bench.core.lock_waits == []
 
 
-def test_a_wounded_waiter_restarts_once_its_rollbacks_are_acknowledged() -> None:
+def test_a_wounded_waiter_restarts_without_waiting_for_its_rollbacks() -> None:
     bench = bench_of()
-    _, _, released = deadlocked(bench)
-    assert executions(released) == [("a", "ROLLBACK", FIRST), ("b", "ROLLBACK", FIRST)]
-    assert (released.records, released.urgent) == ([], {"A", "B"})
-    first, second = commands(released)
-    assert sent(bench.reply(first, Status.ACK)) == sent(bench.reply(first, Status.ACK)) == []
-    again = bench.reply(second, Status.ACK)
-    assert executions(again) == [("a", "PREPARE", FIRST + 1), ("b", "PREPARE", FIRST + 1)]
-    assert all(command.exclusive for command in commands(again))
-    assert codes(bench.reply(commands(again)[1], Status.YES)) == []
-    assert bench.reply(commands(again)[0], Status.YES).records[0].execution == FIRST + 1
+    _, _, restarted = deadlocked(bench)
+    assert executions(restarted) == [
+        *(("a", "ROLLBACK", FIRST), ("a", "PREPARE", FIRST + 1)),
+        *(("b", "ROLLBACK", FIRST), ("b", "PREPARE", FIRST + 1)),
+    ]
+    assert (restarted.records, restarted.urgent) == ([], {"A", "B"})
+    a, b = prepares(restarted)
+    assert codes(bench.reply(b, Status.YES)) == []
+    assert bench.reply(a, Status.YES).records[0].execution == FIRST + 1
     assert bench.core.executions.restarts == {"sample": 1}
+
+
+def test_a_transaction_that_keeps_restarting_becomes_strict() -> None:
+    bench = bench_of(saga(step("a")))
+    (a,), cautions = commands(bench.begun()), []
+    for _ in range(RESTARTS_BEFORE_STRICT):
+        cautions.append(a.caution)
+        wait(bench, a)
+        (a,) = prepares(wound(bench, a))
+    assert (set(cautions), a.caution) == ({Caution.NONE}, Caution.STRICT)
 
 
 def test_a_wound_takes_effect_only_when_the_transaction_waits() -> None:
@@ -149,7 +163,7 @@ def test_a_wound_takes_effect_only_when_the_transaction_waits() -> None:
     a, b = commands(bench.begun())
     bench.reply(a, Status.YES)
     assert sent(wound(bench, a)) == []
-    assert [kind for _, kind, _ in sent(wait(bench, b))] == ["ROLLBACK"] * 2
+    assert [one.execution for one in prepares(wait(bench, b))] == [FIRST + 1] * 2
 
 
 def test_a_wound_changes_nothing_once_the_decision_is_sent() -> None:
@@ -164,7 +178,7 @@ def test_a_wound_changes_nothing_once_the_decision_is_sent() -> None:
 def test_votes_waits_and_wounds_of_an_earlier_execution_are_ignored() -> None:
     bench = bench_of()
     a, b, released = deadlocked(bench)
-    new_a, new_b = commands(bench.acknowledged(released))
+    new_a, new_b = prepares(released)
     assert codes(bench.reply(a, Status.YES)) == codes(bench.reply(b, Status.NO, "STALE")) == []
     assert codes(bench.reply(new_b, Status.YES)) == []
     wait(bench, new_a)
@@ -178,15 +192,10 @@ def test_a_reply_of_an_earlier_execution_does_not_settle_a_command() -> None:
     assert ServiceChannel.settles(replace(vote, execution=FIRST + 1), prepare)
 
 
-def test_a_lost_rollback_is_resent_until_a_cancel_replaces_it() -> None:
+def test_a_lock_row_that_a_restart_has_left_behind_is_released_on_inquiry() -> None:
     bench = bench_of()
-    _, _, released = deadlocked(bench)
-    bench.reply(commands(released)[0], Status.ACK)
-    assert executions(bench.tick(1_000)) == [("b", "ROLLBACK", FIRST)]
-    aborted = bench.stored(bench.core.cancel(CALLER, "k", "", bench.now_ms))
-    assert executions(aborted) == [("b", "ROLLBACK", ALL_EXECUTIONS)]
-    assert answers(bench.reply(commands(released)[1], Status.ACK)) == []
-    assert answers(bench.acknowledged(aborted)) == [(1, "ABORTED", "E_CANCELLED")]
+    a, _, _ = deadlocked(bench)
+    assert told(bench, a) == [("ROLLBACK", FIRST)]
 
 
 def test_a_restart_keeps_compensating_steps_and_builds_requests_from_new_results() -> None:
@@ -196,7 +205,7 @@ def test_a_restart_keeps_compensating_steps_and_builds_requests_from_new_results
     (a,) = commands(bench.reply(c, Status.YES, result=encode_plain(1)))
     (b,) = commands(bench.reply(a, Status.YES, result=encode_plain("old")))
     wait(bench, b)
-    (a,) = commands(bench.acknowledged(wound(bench, a)))
+    (a,) = prepares(wound(bench, a))
     (b,) = commands(bench.reply(a, Status.YES, result=encode_plain("new")))
     assert decode_plain(b.request) == {"a": "new", "c": 1}
     assert codes(bench.reply(b, Status.YES)) == [("Decided", "")]
@@ -207,15 +216,6 @@ def test_a_compensating_step_after_a_lock_waits_for_all_locking_steps() -> None:
     a, b = commands(bench.begun())
     assert sent(bench.reply(a, Status.YES)) == []
     assert sent(bench.reply(b, Status.YES)) == [("c", "PREPARE", 1)]
-
-
-def test_no_locking_step_is_sent_while_the_previous_execution_is_rolled_back() -> None:
-    bench = bench_of(saga(step("a"), step("c"), step("b", "c")))
-    a, c = commands(bench.begun())
-    wait(bench, a)
-    released = wound(bench, a)
-    assert sent(bench.reply(c, Status.YES)) == []
-    assert [name for name, _, _ in sent(bench.acknowledged(released))] == ["a", "b"]
 
 
 def test_reversed_rollbacks_keep_their_order_but_locks_are_released_at_once() -> None:
@@ -251,7 +251,7 @@ def test_a_parked_transaction_gives_up_its_locks(stored: dict[str, Any]) -> None
 def test_an_inquiry_about_a_decided_transaction_names_the_execution_that_commits() -> None:
     bench = bench_of()
     a, _, released = deadlocked(bench)
-    for prepare in commands(bench.acknowledged(released)):
+    for prepare in prepares(released):
         deciding = bench.reply(prepare, Status.YES)
     bench.stored(deciding)
     assert told(bench, a) == told(bench, replace(a, step="gone")) == [("COMMIT", FIRST + 1)]

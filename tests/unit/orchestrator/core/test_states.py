@@ -21,6 +21,7 @@ from unit.orchestrator.core.coordinator_bench import saga, step, stored_transact
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, take
 
 COUNTERS = ["votes_missing", "performs_waiting", "unfinished", "unapplied"]
+RETURNS = {StepEvent.CHANGE_VOTE, StepEvent.SUSPEND}
 
 
 def transaction() -> Transaction:
@@ -49,13 +50,17 @@ def test_every_path_through_the_phases_keeps_the_counters_right(name: str) -> No
         for event in path:
             reached.add((progress.phase, event))
             txn.move_step(progress, event)
-        txn.check()
-        paths += [[*path, one] for one in StepEvent if (progress.phase, one) in STEP_TRANSITIONS]
+        # Only a locking step returns to an earlier phase, and it is never a perform.
+        if name == "a" or RETURNS.isdisjoint(path):
+            txn.check()
+        events = [one for one in StepEvent if (progress.phase, one) in STEP_TRANSITIONS]
+        paths += [[*path, one] for one in events if one not in RETURNS or one not in path]
     assert reached == set(STEP_TRANSITIONS)
 
 
-def test_a_step_never_returns_to_an_earlier_phase() -> None:
-    assert all(after > before for (before, _), after in STEP_TRANSITIONS.items())
+def test_only_a_new_vote_or_a_stall_returns_a_step_to_an_earlier_phase() -> None:
+    returns = {event for (before, event), after in STEP_TRANSITIONS.items() if after <= before}
+    assert returns == RETURNS
 
 
 def test_a_transition_missing_from_the_table_is_refused_and_changes_nothing() -> None:
@@ -96,7 +101,8 @@ DECIDED = Decided("t", Decision.ABORT, 0)
         (lambda txn: txn, {"waits": {"other": Wait(0)}}, "its own steps"),
         (lambda txn: txn.steps["silent"], {"parked": True}, "every parked step"),
         (lambda txn: txn.steps["answered"], {"phase": Phase.FINISHING}, "only abandoned steps"),
-        (lambda txn: txn.execution, {"releasing": 1}, "releasing is counted"),
+        (lambda txn: txn.execution, {"unvoted": 5}, "unvoted is counted"),
+        (lambda txn: txn.execution, {"is_frozen": True, "unsettled": {0: None}}, "votes are final"),
         (lambda txn: txn.flow, {"unanswered": 2}, "unanswered is counted"),
         (lambda txn: txn.steps["silent"].load, {"waiting": 0}, "the bulkheads count"),
         (lambda txn: txn.steps["silent"], {"awaits_outside": True}, "the bulkheads count"),

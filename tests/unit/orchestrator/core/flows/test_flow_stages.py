@@ -224,11 +224,10 @@ def test_a_restart_runs_only_the_locking_steps_again_and_logs_nothing() -> None:
     bench.silent = {"write1"}
     number = bench.submit()
     _, read, write = bench.sent
-    bench.reply(write, Status.WORKING, lock=LockWait("k", "0" * 32))
+    bench.reply(write, Status.WORKING, lock=LockWait("k", "0" * 32), ticket=1)
     bench.silent = {"read"}
     wound = Inquiry(read.transaction, "read", 1, read.execution, wound=True)
     bench.run(bench.core.wound([wound], bench.now_ms))
-    bench.reply(next(c for c in bench.sent if c.kind is ROLLBACK), Status.ACK)
     bench.silent = set()
     bench.reply(write, Status.YES)
     bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))

@@ -1,0 +1,84 @@
+"""The claims of waiters, which keep younger transactions away from the keys that waiters need.
+
+Without claims, a stream of small transactions could starve a large one. A waiter normally claims
+all its keys. If the wait may be long, the waiter is *patient* and claims only the key that blocks
+it, because one large order would otherwise hold up every order that shares an item with it. When
+that key becomes free, another key may block the waiter, which is called a *setback*. After a
+bounded number of setbacks, the waiter claims all its keys.
+"""
+
+from typing import Final
+
+from raytx.actors.runtime.locks import Blocker, Entry, LockSet, LockTable
+
+# A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
+# were fixed, all waiters in a long queue would reach the limit, and would then run strictly one at
+# a time.
+SETBACKS_MIN: Final = 8
+# A wait that has lasted this long is expected to last longer.
+LONG_WAIT_MS: Final = 250
+
+
+class Claims:
+    """The claims of the waiters that one pass, oldest first, has visited so far."""
+
+    def __init__(self, locks: LockTable, now_ms: int) -> None:
+        self._locks, self._now_ms = locks, now_ms
+        self._shared: dict[str, Entry] = {}
+        self._exclusive: dict[str, Entry] = {}
+        self._scanners: list[tuple[Entry, LockSet]] = []
+        self.is_empty = True
+
+    def blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
+        """Return a claim that conflicts with these locks, if there is one.
+
+        A claim on a key that the entry already holds does not count, because the claiming waiter is
+        waiting for this entry.
+        """
+        shared, exclusive, held = self._shared, self._exclusive, entry.held
+        for key in needs.exclusive:
+            other = exclusive.get(key) or shared.get(key)
+            if other is not None and key not in held.exclusive and key not in held.shared:
+                return Blocker(key, other)
+        for key in needs.shared:
+            if key in exclusive and key not in held.exclusive and key not in held.shared:
+                return Blocker(key, exclusive[key])
+        return self._range_blocker(needs) if needs.ranges or self._scanners else None
+
+    def add(self, entry: Entry, needs: LockSet, blocker: Blocker) -> None:
+        """Add the claims of a waiter."""
+        other, key = blocker.entry, blocker.key
+        may_take_long = (
+            entry.caution
+            or other.caution
+            or other.is_patient
+            or self._now_ms - entry.since_ms >= LONG_WAIT_MS
+        )
+        # An entry with several steps has given up the locks of its earlier steps. It claims their
+        # keys, because the results of those steps would otherwise keep changing.
+        entry.is_patient = bool(
+            may_take_long
+            and len(entry.works) == 1
+            and entry.setbacks < max(SETBACKS_MIN, self._locks.waiting)
+        )
+        self.is_empty = False
+        if entry.is_patient and key in needs.exclusive:
+            self._exclusive[key] = entry
+        elif entry.is_patient and key in needs.shared:
+            self._shared[key] = entry
+        else:
+            self._exclusive.update(dict.fromkeys(needs.exclusive, entry))
+            self._shared.update(dict.fromkeys(needs.shared, entry))
+            if needs.ranges:
+                self._scanners.append((entry, needs))
+
+    def _range_blocker(self, needs: LockSet) -> Blocker | None:
+        changed_in = self._locks.changed_in
+        for other, theirs in self._scanners:
+            if (key := changed_in(theirs.ranges, needs.writes)) is not None:
+                return Blocker(key, other)
+        for key, other in self._exclusive.items() if needs.ranges else ():
+            writes = other.needs.writes if other.needs else {}
+            if key in writes and changed_in(needs.ranges, {key: writes[key]}) is not None:
+                return Blocker(key, other)
+        return None

@@ -1,0 +1,113 @@
+"""Finds the lock holders that other transactions are waiting for, and builds inquiries about them.
+
+An inquiry *wounds* a holder if an older transaction is waiting for that holder. Only `repeated` and
+`waits` iterate over all entries.
+"""
+
+from collections.abc import Iterator, Mapping
+from heapq import nsmallest
+from operator import attrgetter
+from typing import Any
+
+from raytx.actors.runtime.keys_used import shown
+from raytx.actors.runtime.locks import Blocker, Entry, LockTable
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import Inquiry
+
+
+class Contests:
+    """The wounds that the waiters of one lock table have dealt."""
+
+    def __init__(self, locks: LockTable) -> None:
+        self._locks = locks
+        self._unsent: dict[Entry, str] = {}
+
+    def wound_for(self, waiter: Entry, blocker: Blocker) -> None:
+        """Wound the younger holders of the key that blocks a waiter."""
+        for holder in self._younger_holders(waiter, blocker):
+            if not holder.is_wounded:
+                holder.is_wounded, self._unsent[holder] = True, blocker.key
+
+    def new_wounds(self, epochs: Mapping[int, int]) -> list[Inquiry]:
+        """Return the wounds that were dealt since the last call."""
+        wounds, self._unsent = self._unsent, {}
+        return [
+            self.inquiry(holder, epochs, key=key, wounds=True)
+            for holder, key in wounds.items()
+            if holder.rows
+        ]
+
+    def repeated(self, epochs: Mapping[int, int]) -> list[Inquiry]:
+        """Return an inquiry about each holder that blocks a waiter or is the first of a chain."""
+        found: dict[Entry, tuple[str, bool]] = {
+            entry: (_key_between(entry, next(iter(entry.behind))), False)
+            for entry in self._locks.entries.values()
+            if entry.behind and not entry.ahead
+        }
+        for waiter in self._locks.waiters.values():
+            if (blocker := waiter.blocker) is not None and blocker.entry.rows:
+                found.setdefault(blocker.entry, (blocker.key, False))
+                found.update(
+                    dict.fromkeys(self._younger_holders(waiter, blocker), (blocker.key, True))
+                )
+        return [
+            self.inquiry(holder, epochs, key=key, wounds=wounds)
+            for holder, (key, wounds) in found.items()
+        ]
+
+    def waits(self, limit: int) -> list[dict[str, Any]]:
+        """List the oldest waiters, for the service's status."""
+        waiters = nsmallest(limit, self._locks.waiters.values(), key=attrgetter("age"))
+        return [
+            {
+                "transaction": waiter.transaction,
+                "step": waiter.works[-1].command.step,
+                "since_ms": waiter.since_ms,
+                "key": shown(waiter.blocker.key),
+                "holder": waiter.blocker.entry.transaction,
+            }
+            for waiter in waiters
+            if waiter.blocker is not None
+        ]
+
+    def inquiry(
+        self,
+        holder: Entry,
+        epochs: Mapping[int, int],
+        step: str = "",
+        *,
+        key: str | None = None,
+        wounds: bool = False,
+    ) -> Inquiry:
+        """Return an inquiry about an entry. `key` is a key that another transaction needs."""
+        named = key
+        if named is None:
+            named = next(iter(holder.held.exclusive or holder.held.shared), None)
+        return Inquiry(
+            holder.transaction,
+            step or next(iter(holder.rows)),
+            epochs.get(partition_of(holder.transaction), 0),
+            holder.execution,
+            wounds,
+            None if named is None else shown(named),
+            key is not None,
+        )
+
+    def _younger_holders(self, waiter: Entry, blocker: Blocker) -> Iterator[Entry]:
+        if not blocker.entry.rows:
+            # The blocker is an older waiter, which deals its own wounds.
+            return
+        is_write = waiter.needs is not None and blocker.key in waiter.needs.exclusive
+        for holder in (blocker.entry, *self._locks.holders(blocker.key)):
+            conflicts = is_write or holder is blocker.entry or blocker.key in holder.held.exclusive
+            if conflicts and holder.age > waiter.age:
+                yield holder
+
+
+def _key_between(first: Entry, second: Entry) -> str:
+    """Return a key on which two entries of a chain conflict, or "" if they conflict on a range."""
+    mine, theirs = first.held, second.held
+    for key in (*theirs.exclusive, *theirs.shared):
+        if key in mine.exclusive or (key in mine.shared and key in theirs.exclusive):
+            return key
+    return ""

@@ -1,0 +1,192 @@
+"""Tracks the conditions of votes, so that a transaction is decided only after those it rests on.
+
+A service may run a locking step on the pending writes of older transactions of the same shard. The
+step's vote then names the *tickets* of those transactions' entries as its *conditions*. Proposing
+COMMIT *passes* a transaction's tickets, which meets the conditions of the next votes in the chain.
+A whole chain can thus be proposed at once, and is logged in one append.
+
+If a transaction in the chain aborts or restarts, its tickets are never passed. The service then
+runs the later steps again, and sends new votes under new tickets.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
+from raytx.orchestrator.wire.messages import Reply
+from raytx.orchestrator.wire.records import Decided, Decision
+
+# How soon to look at a vote again if the shard does not expect to pass one of its conditions soon.
+RECHECK_MS = 50
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_COMMIT = Decision.COMMIT
+
+
+class Chains:
+    """Maintains the tickets and conditions of each `Execution`.
+
+    Attributes:
+        chained: how many decisions were proposed while a decision ahead was not durable yet.
+    """
+
+    def __init__(self, delivery: Delivery, open_transactions: OpenTransactions) -> None:
+        self.chained = 0
+        self._delivery, self._by_id = delivery, open_transactions.by_id
+        # `LockingVotes` sets this callback. It is called when a transaction's conditions are met.
+        self.advance: Callable[[Transaction], None]
+        self._due: deque[Transaction] = deque()
+        self._is_advancing = False
+
+    def note_ticket(self, txn: Transaction, progress: StepProgress, ticket: int) -> bool:
+        """Record the ticket of a step's entry, and return False if the ticket is outdated.
+
+        A new ticket voids the votes that the entry's steps have given under an older one.
+        """
+        execution, service = txn.execution, progress.step.service
+        assert execution is not None
+        known = execution.tickets.get(service, 0)
+        if ticket > known:
+            execution.tickets[service] = ticket
+            for other in execution.entries[service] if known else ():
+                if other.has_voted:
+                    other.after, execution.unsettled[other] = {}, None
+                    timeout_ms = other.step.prepare_retry.attempt_timeout_ms
+                    self._delivery.retry_at(txn, other, timeout_ms)
+        return ticket >= known
+
+    def note_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Record a vote's ticket, and watch the transactions that its conditions name."""
+        execution, service = txn.execution, progress.step.service
+        assert execution is not None
+        progress.ticket, progress.is_read_only = reply.ticket, reply.is_read_only
+        unmet, wait_ms = {}, progress.step.prepare_retry.attempt_timeout_ms
+        for identity, ticket in reply.after:
+            other = self._by_id.get(identity)
+            theirs = None if other is None else other.execution
+            if theirs is not None and theirs.passed.get(service) == ticket:
+                if not theirs.is_durable:
+                    execution.relies_on[theirs] = None
+                continue
+            unmet[identity] = ticket
+            if theirs is None or theirs.is_frozen:
+                wait_ms = min(wait_ms, RECHECK_MS)
+            if theirs is not None:
+                theirs.watchers.append((txn, execution, progress))
+        if unmet:
+            progress.after, execution.unsettled[progress] = unmet, None
+            self._delivery.retry_at(txn, progress, wait_ms)
+            return
+        progress.due_ms = NEVER_MS
+        if progress in execution.unsettled:
+            progress.after = {}
+            del execution.unsettled[progress]
+
+    def guarded(self, execution: Execution, decided: Decided) -> Decided:
+        """Return a decision that the log stores only after the decisions that it relies on."""
+        if decided.decision is not _COMMIT:
+            decided = replace(decided, execution=execution.number)
+        ahead = [(one.transaction, one.number) for one in execution.relies_on if not one.is_durable]
+        if not ahead:
+            return decided
+        self.chained += 1
+        return replace(decided, relies_on=ahead)
+
+    def pass_tickets(self, execution: Execution, decided: Decided) -> None:
+        """Pass the tickets of a decision that was just proposed, and advance those behind it.
+
+        An abort passes only the entries without writes, because their rollback voids nothing.
+        """
+        execution.passed = execution.tickets
+        if decided.decision is not _COMMIT:
+            execution.passed = {
+                service: ticket
+                for service, ticket in execution.tickets.items()
+                if all(one.is_read_only for one in execution.entries[service])
+            }
+        if not execution.watchers:
+            return
+        watchers, execution.watchers = execution.watchers, []
+        for txn, theirs, progress in watchers:
+            ticket = progress.after.get(execution.transaction)
+            if ticket is None or ticket != execution.passed.get(progress.step.service):
+                continue
+            del progress.after[execution.transaction]
+            theirs.relies_on[execution] = None
+            if not progress.after and txn.execution is theirs and txn.is_undecided:
+                progress.due_ms = NEVER_MS
+                del theirs.unsettled[progress]
+                self._due.append(txn)
+        self._advance_due()
+
+    def on_decided(self, execution: Execution, decided: Decided) -> None:
+        execution.is_durable = decided.execution == execution.number
+        execution.relies_on, execution.watchers = {}, []
+
+    def ahead_of(self, progress: StepProgress) -> list[Transaction]:
+        """Return the open transactions that a step's vote is still waiting for."""
+        return [txn for txn in map(self._by_id.get, progress.after) if txn is not None]
+
+    def leads_to_waiter(self, txn: Transaction, known: dict[str, bool]) -> bool:
+        """Whether the transaction waits for a lock, or its conditions lead to one that does.
+
+        One condition is followed from each transaction. If that path ends at a transaction that is
+        making progress, the condition will be met, and the next call follows another one. `known`
+        caches the answers.
+        """
+        path: list[str] = []
+        found, current = False, txn
+        while current.id not in known:
+            path.append(current.id)
+            known[current.id] = False
+            if (execution := current.execution) is None or not current.is_undecided:
+                break
+            ahead = (other for one in execution.unsettled for other in self.ahead_of(one))
+            if (found := bool(execution.waiters)) or (following := next(ahead, None)) is None:
+                break
+            current = following
+        else:
+            found = known[current.id]
+        known.update(dict.fromkeys(path, found))
+        return found
+
+    def _advance_due(self) -> None:
+        """Advance the transactions in a loop, because a chain may be too long for recursion."""
+        if self._is_advancing:
+            return
+        self._is_advancing = True
+        try:
+            while self._due:
+                txn = self._due.popleft()
+                if self._by_id.get(txn.id) is txn and txn.is_undecided:
+                    self.advance(txn)
+        finally:
+            self._is_advancing = False
+
+
+def is_conclusive(execution: Execution) -> bool:
+    """Whether the votes so far are valid together, so that the transaction may end on them.
+
+    A service voids an entry if its latest step must wait. The earlier votes of an entry therefore
+    count only once the latest step has been answered. No step runs after a refused one.
+    """
+    if execution.unsettled or execution.has_changed:
+        return False
+    for steps in execution.entries.values() if execution.unvoted else ():
+        for progress in steps if steps[0].has_voted else ():
+            if progress.refusal is not None or progress.error_code:
+                break
+            if progress.phase is Phase.SENT:
+                return False
+    return True
+
+
+def rests_on_others(execution: Execution) -> bool:
+    """Whether a vote rests on a transaction whose decision is not durable yet."""
+    return bool(execution.unsettled) or not all(one.is_durable for one in execution.relies_on)

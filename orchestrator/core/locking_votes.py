@@ -1,0 +1,143 @@
+"""Handles the replies to locking prepares, whose votes may have conditions and may be replaced.
+
+A step's first vote lets the transaction continue at once. If a new vote changes a result, the
+request builders or the flow's function are replayed on the latest votes, without any message. Only
+if a request then differs from the one that was sent does a new execution begin.
+"""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.decisions import Decisions
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import Executions, execution_of
+from raytx.orchestrator.core.prepares import REFUSALS, Prepares
+from raytx.orchestrator.core.states import Phase, StepEvent
+from raytx.orchestrator.core.transaction import Execution, StepProgress, Transaction, build_request
+from raytx.orchestrator.definitions.saga import BuilderError, Step
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import Caution, Reply, Status
+from raytx.orchestrator.wire.records import Decided
+
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_YES, _ERROR = Status.YES, Status.ERROR
+_VOTED, _VOTE_YES = Phase.YES, StepEvent.VOTE_YES
+
+
+class LockingVotes:
+    """Keeps the results of locking steps up to date until their transaction concludes."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        *,
+        executions: Executions,
+        decisions: Decisions,
+        prepares: Prepares,
+    ) -> None:
+        self._call, self._delivery, self._service_limits = call, delivery, delivery.service_limits
+        self._executions, self._decisions, self._prepares = executions, decisions, prepares
+        self._chains = executions.chains
+        self._chains.advance = self._advance
+
+    def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Handle a reply to the prepare of a locking step, which may have voted before."""
+        execution, status = txn.execution, reply.status
+        if execution is None or execution.number != reply.execution or not txn.is_undecided:
+            return
+        if execution.is_frozen:
+            return
+        if reply.ticket and not self._chains.note_ticket(txn, progress, reply.ticket):
+            return
+        if status is _YES or status in REFUSALS:
+            self._on_vote(txn, execution, progress, reply)
+        elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
+            self._executions.restart(txn, Caution.STRICT)
+        elif status is Status.WORKING and reply.ticket:
+            if reply.ticket > progress.ticket:
+                self._executions.on_wait(txn, progress, reply.lock)
+        elif not progress.has_voted:
+            self._prepares.on_transient(txn, progress, reply)
+            if txn.execution is execution and txn.is_undecided:
+                self._advance(txn)
+
+    def on_refused_decision(self, txn: Transaction, refused: Decided) -> None:
+        """Run a transaction again, because a decision that it relied on was not stored."""
+        if txn.deciding is None or txn.execution_number != refused.execution:
+            return
+        txn.deciding = None
+        if txn.cancelled:
+            execution_of(txn).is_concluding = False
+            self._decisions.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+            return
+        for progress in txn.steps.values():
+            if progress.phase is Phase.SENT or (progress.error_code and not progress.phase):
+                self._delivery.retry_at(txn, progress, 0)
+        self._delivery.arm(txn, txn.deadline_ms)
+        self._executions.restart(txn, Caution.ALONE)
+
+    def _on_vote(
+        self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
+    ) -> None:
+        result, refusal = reply.result, None
+        if reply.status is not _YES:
+            refusal = reply.code or ErrorCode.VIOLATION, reply.message
+        is_first = progress.result is None and progress.refusal is None
+        if is_first:
+            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            execution.unvoted -= 1
+        else:
+            self._service_limits.stop_waiting(progress)
+            execution.has_changed |= refusal != progress.refusal or result != (
+                progress.result or b""
+            )
+        progress.refusal, progress.answered_attempt = refusal, progress.attempt
+        progress.error_code = ""
+        if refusal is None and progress.phase is not _VOTED:
+            txn.move_step(progress, _VOTE_YES)
+        elif refusal is not None and progress.phase is _VOTED:
+            txn.move_step(progress, StepEvent.CHANGE_VOTE)
+        txn.set_result(progress, None if refusal else result)
+        self._chains.note_vote(txn, progress, reply)
+        self._executions.on_vote(txn, execution, progress)
+        if not is_first or execution.has_changed:
+            self._advance(txn)
+        elif refusal is not None:
+            self._prepares.conclude_refusal(txn, progress)
+        elif execution.conclusion is None:
+            self._prepares.on_yes(txn, progress)
+        else:
+            self._advance(txn)
+
+    def _advance(self, txn: Transaction) -> None:
+        """Continue a transaction after a new vote, or after its conditions were met."""
+        execution = execution_of(txn)
+        if execution.has_changed:
+            # Wait until every void vote has been replaced.
+            if all(progress.after for progress in execution.unsettled):
+                execution.has_changed, execution.conclusion = False, None
+                (self._replay_saga if txn.flow is None else self._prepares.flows.replay)(txn)
+        elif execution.conclusion is not None:
+            self._prepares.conclude(txn, execution.conclusion)
+        elif txn.flow is None and not execution.unsettled:
+            self._prepares.proceed(txn)
+
+    def _replay_saga(self, txn: Transaction) -> None:
+        """Build the requests that were sent again, and restart if any of them has changed."""
+        txn.results = {}
+        for progress in execution_of(txn).sent:
+            step = progress.step
+            assert isinstance(step, Step)
+            try:
+                if step.after and build_request(txn, step) != progress.request:
+                    break
+            except BuilderError:
+                break
+            if progress.refusal is not None:
+                self._prepares.conclude_refusal(txn, progress)
+                return
+        else:
+            self._prepares.proceed(txn)
+            return
+        self._executions.restart(txn)

@@ -1,0 +1,205 @@
+"""A shard's core with the real log and real services, whose messages a test can hold back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pydantic import BaseModel
+
+from conformance.engines import MemoryEngine
+from raytx import Abort, Flow, NotYet, Saga, Step, Tx
+from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.state import QueryState, State
+from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.service import Service
+from raytx.orchestrator.core.coordinator import Coordinator
+from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
+from raytx.orchestrator.wire.messages import Command, OutcomeStatus, Reply, SubmitRequest
+from raytx.orchestrator.wire.records import AppendRequest, Decided, EpochRecord, TakeRequest
+from unit.actors.scripted_services import NOW_MS, Script, Seen, Vault
+
+
+class Left(Vault):
+    name = "left"
+
+
+class Right(Vault):
+    name = "right"
+
+
+class Provider(Service):
+    name = "provider"
+
+    def prepare_run(self, state: State, request: Script) -> Seen | NotYet:
+        return NotYet("busy") if request.lines == ["busy"] else Seen(values=[])
+
+    def commit_run(self, state: State, request: Script, result: Seen) -> None: ...
+
+    def rollback_run(self, state: State, request: Script, result: Seen) -> None: ...
+
+
+class Program(BaseModel):
+    """Steps such as "left: get a; add b {0}", where {0} is the first value that was read."""
+
+    steps: list[str]
+
+
+def script_of(step: str, seen: list) -> Script:
+    return Script(lines=step.partition(": ")[2].format(*seen).split("; "))
+
+
+async def interpret(tx: Tx, program: Program) -> list:
+    seen: list = []
+    for number, step in enumerate(program.steps):
+        if step == "abort if 1" and seen[0] == 1:
+            raise Abort("ONE")
+        if step == "raise unless equal" and len(set(seen)) > 1:
+            raise ValueError("the values differ")
+        if ":" in step:
+            handler = f"{step.partition(':')[0]}.run"
+            seen += (await tx.step(handler, script_of(step, seen), name=f"s{number}")).values
+    return seen
+
+
+def saga_of(name: str, *services: str, is_parallel: bool = False) -> Saga:
+    """Make a saga for programs whose steps run at the given services."""
+
+    def step(number: int, service: str) -> Step:
+        def request(context) -> Script:
+            seen = [value for _, one in sorted(context.results.items()) for value in one["values"]]
+            return script_of(context.input.steps[number], seen)
+
+        after = [] if is_parallel or not number else [f"s{number - 1}"]
+        more = {"compensation": "undo"} if service == "provider" else {}
+        return Step(
+            name=f"s{number}",
+            service=service,
+            operation="run",
+            request=request,
+            after=after,
+            **more,
+        )
+
+    return Saga(name=name, input=Program, steps=[step(*one) for one in enumerate(services)])
+
+
+class ChainBench:
+    """Delivers messages in batches until nothing is left to do.
+
+    Attributes:
+        holds: returns whether a command is delayed until `release`.
+        loses: returns whether a reply is lost.
+        stale: the keys of the transactions whose partition another shard has taken.
+        appends: the decisions of each append that had any.
+    """
+
+    def __init__(self, *sagas: Saga) -> None:
+        self.services = {one.name: one for one in (Left(), Right(), Provider())}
+        flow = Flow(name="flow", input=Program, run=interpret, services=[*self.services.values()])
+        self.core = Coordinator(
+            {(one.name, one.version): one for one in (flow, *sagas)},
+            open_max=4_096,
+            serializable={"left", "right"},
+        )
+        self.stores = {name: Store(MemoryEngine().open_service()) for name in self.services}
+        self.runners = {
+            name: (SerializableRunner if one.is_serializable else BatchRunner)(
+                name, one.bound, self.stores[name]
+            )
+            for name, one in self.services.items()
+        }
+        self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 10**9)
+        self.now_ms, self._sequence = NOW_MS, 0
+        partitions = list(range(PARTITIONS))
+        taken = self.log.take(TakeRequest(1, 0, "first", partitions, 1, "run"), self.now_ms)
+        self.core.take_partitions(dict(zip(partitions, taken.epochs, strict=True)), [], NOW_MS)
+        self.holds: Callable[[Command], bool] = lambda _: False
+        self.loses: Callable[[Reply], bool] = lambda _: False
+        self.stale: set[str] = set()
+        self.ids: dict[str, str] = {}
+        self.sent: list[tuple[str, Command]] = []
+        self.appends: list[list[Decided]] = []
+        self.outcomes, self.events = {}, []
+        self._held: list[tuple[str, Command]] = []
+
+    def submit(self, saga: str = "flow", **programs: list[str]) -> None:
+        """Submit programs by key, in one batch."""
+        requests = [
+            (ReplyTo(key, 0), SubmitRequest(0, key, saga, encode_plain({"steps": steps}), 0))
+            for key, steps in programs.items()
+        ]
+        effects = self.core.submit(requests, self.now_ms)
+        self.ids |= {record.key: record.transaction for record in effects.records}
+        self.run(effects)
+
+    def hold(self, key: str, step: str) -> None:
+        self.holds = lambda command: (command.transaction, command.step) == (self.ids[key], step)
+
+    def release(self) -> None:
+        effects, self.holds = Effects(), lambda _: False
+        for service, command in self._held:
+            effects.commands[service].append(command)
+        self._held = []
+        self.run(effects)
+
+    def cancel(self, key: str) -> None:
+        self.holds, self._held = lambda _: False, []
+        self.run(self.core.cancel(ReplyTo(key, 0), key, "", self.now_ms))
+
+    def wait(self, ms: int) -> None:
+        """Let time pass, while the services repeat their inquiries."""
+        for _ in range(ms // 50):
+            self.now_ms += 50
+            self.run(self.core.tick(self.now_ms))
+            for runner in (self.runners["left"], self.runners["right"]):
+                self.run(self.core.wound(runner.contests.repeated({}), self.now_ms))
+
+    def said(self, key: str):
+        """Return the values that a transaction has read, its abort's code, or None."""
+        if (outcome := self.outcomes.get(key)) is None or outcome.code:
+            return outcome and outcome.code
+        assert outcome.status is OutcomeStatus.COMMITTED
+        results = [decode_plain(one.result)["values"] for one in outcome.results]
+        return [value for values in results for value in values]
+
+    def state(self, service: str) -> dict:
+        return dict(QueryState(self.stores[service].value, self.stores[service].sorted_keys))
+
+    def run(self, effects: Effects) -> None:
+        while effects.commands or effects.records or effects.outcomes or effects.log_events:
+            self.core.check()
+            self.outcomes |= {caller.peer: outcome for caller, outcome in effects.outcomes}
+            self.events += [one.event for one in effects.log_events if one.level != "DEBUG"]
+            following = self._append(effects.records) if effects.records else Effects()
+            for service, commands in effects.commands.items():
+                following.include(self._serve(service, commands))
+            effects = following
+
+    def _serve(self, service: str, commands: list[Command]) -> Effects:
+        self.sent += [(service, one) for one in commands]
+        self._held += [(service, one) for one in commands if self.holds(one)]
+        works = [Work(one, "shard") for one in commands if not self.holds(one)]
+        runner, found = self.runners[service], Effects()
+        replies = [one.reply for one in runner.run(works, Retention(), self.now_ms)]
+        found.include(self.core.receive([r for r in replies if not self.loses(r)], self.now_ms))
+        if isinstance(runner, SerializableRunner):
+            found.include(self.core.wound(runner.contests.new_wounds({}), self.now_ms))
+        return found
+
+    def _append(self, records: list) -> Effects:
+        if decisions := [one for one in records if isinstance(one, Decided)]:
+            self.appends.append(decisions)
+        stale, self._sequence = {self.ids[key] for key in self.stale}, self._sequence + 1
+        batch = [
+            EpochRecord(self.core.epochs[partition_of(r.transaction)] - (r.transaction in stale), r)
+            for r in records
+        ]
+        request = AppendRequest(1, 0, "first", self._sequence, batch)
+        (reply,) = self.log.append([request], self.now_ms)
+        return self.core.appended(zip(records, reply.results, strict=True), self.now_ms)
