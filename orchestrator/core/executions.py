@@ -20,8 +20,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from copy import copy
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from raytx.orchestrator.core.chains import Chains
 from raytx.orchestrator.core.delivery import Delivery
@@ -317,7 +318,7 @@ class Executions:
     def _reset_step(self, txn: Transaction, progress: StepProgress) -> None:
         step = progress.step
         if progress.error_code and not progress.has_voted:
-            execution_of(txn).failed[step.name] = copy(progress)
+            execution_of(txn).failed[step.name] = replace(progress)
         progress.due_ms = progress.timeout_ms = NEVER_MS
         if txn.flow is None:
             # The old number records that a final rollback is needed.
