@@ -10,7 +10,7 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -28,7 +28,7 @@ from raytx.orchestrator.admin.audit_rules import (
     plan_of,
     rows_of,
 )
-from raytx.orchestrator.admin.audit_sends import broken_links
+from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_links
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.definitions.flow import Flow
@@ -270,7 +270,7 @@ class _Audit:
     def check_transactions(self, progress: Progress) -> None:
         total = sum(self._later.counts().values())
         last = ""
-        for summary, stored in self._transactions():
+        for summary, stored, linked in self._transactions():
             if summary.transaction <= last:
                 text = (
                     "the index of the transaction log is damaged: "
@@ -282,7 +282,7 @@ class _Audit:
             self._judge_unknown(below=last)
             self._judge(summary, stored)
             if stored is not None:
-                for text in broken_links(stored, self._later.stored, self._purged_below):
+                for text in broken_links(stored, linked.find, self._purged_below):
                     self.report.add(Violation(Check.STARTS, last, text))
             self.judged += 1
             if self.judged % PROGRESS_EVERY == 0:
@@ -345,7 +345,9 @@ class _Audit:
             rows = f"{self._purged_rows} rows older than the retention period"
             yield f"{rows}, whose transactions the log has purged"
 
-    def _transactions(self) -> Iterator[tuple[TransactionSummary, StoredTransaction | None]]:
+    def _transactions(
+        self,
+    ) -> Iterator[tuple[TransactionSummary, StoredTransaction | None, LinkedTransactions]]:
         """Yield every transaction.
 
         A transaction's records are loaded too, unless the app has a fixed plan for the transaction
@@ -362,7 +364,9 @@ class _Audit:
             loaded = (
                 {one.begun.transaction: one for one in self._later.load([], ids)} if ids else {}
             )
-            yield from ((one, loaded.get(one.transaction)) for one in chunk)
+            in_order = [loaded[one] for one in ids if one in loaded]
+            linked = LinkedTransactions(partial(self._later.load, []), in_order)
+            yield from ((one, loaded.get(one.transaction), linked) for one in chunk)
 
     def _judge(self, summary: TransactionSummary, stored: StoredTransaction | None) -> None:
         state = _STATES[summary.state]

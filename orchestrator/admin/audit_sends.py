@@ -4,7 +4,8 @@ A committed flow has exactly one child for each start, and any other flow has no
 a link are purged separately, so either may be missing once it is older than the watermark.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import Parent
@@ -18,6 +19,26 @@ from raytx.orchestrator.wire.records import (
 from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
 FindTransaction = Callable[[str], StoredTransaction | None]
+_LINKS_AT_ONCE = 128
+
+
+class LinkedTransactions:
+    """Loads the other ends of some transactions' links, in batches of limited size."""
+
+    def __init__(
+        self,
+        load: Callable[[list[str]], list[StoredTransaction]],
+        transactions: Iterable[StoredTransaction],
+    ) -> None:
+        self._load = load
+        self._upcoming = chain.from_iterable(map(_linked_ids, transactions))
+        self._loaded: dict[str, StoredTransaction | None] = {}
+
+    def find(self, transaction: str) -> StoredTransaction | None:
+        if transaction not in self._loaded:
+            self._loaded = dict.fromkeys([transaction, *islice(self._upcoming, _LINKS_AT_ONCE)])
+            self._loaded |= {one.begun.transaction: one for one in self._load([*self._loaded])}
+        return self._loaded[transaction]
 
 
 def sends_of(stored: StoredTransaction) -> dict[str, LoggedStep]:
@@ -40,15 +61,20 @@ def broken_links(stored: StoredTransaction, find: FindTransaction, oldest: str) 
             yield f"its step {name!r} took effect, but no commit includes that step"
         elif problem := _wrong_target(one, sends[name], find(one.target), oldest):
             yield f"its step {name!r} reached {one.target}, which {problem}"
-    origins = [
-        stored.begun.origin,
-        *(event.origin for event in (records.events if records else ())),
-    ]
-    for origin in origins:
-        if isinstance(origin, Parent) and (
-            problem := _wrong_parent(origin, stored.begun.transaction, find, oldest)
-        ):
+    for origin in _parents(stored):
+        if problem := _wrong_parent(origin, stored.begun.transaction, find, oldest):
             yield f"it was reached by step {origin.step!r} of {origin.transaction}, which {problem}"
+
+
+def _parents(stored: StoredTransaction) -> list[Parent]:
+    events = stored.flow.events if stored.flow else ()
+    origins = [stored.begun.origin, *(event.origin for event in events)]
+    return [origin for origin in origins if isinstance(origin, Parent)]
+
+
+def _linked_ids(stored: StoredTransaction) -> Iterator[str]:
+    yield from (one.target for one in (stored.flow.sent if stored.flow else ()))
+    yield from (origin.transaction for origin in _parents(stored))
 
 
 def _wrong_target(

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import App, Flow, Tx
-from raytx.orchestrator.admin.audit_sends import broken_links
+from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_links
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import Begun, Decision, FlowRecords, Signalled, Staged, Woken
@@ -298,6 +298,18 @@ def test_the_audit_finds_each_kind_of_broken_link() -> None:
     assert "which has not committed" in problems(aborted, child)
     assert "as its target" in problems(parent, child, twin)
     assert "has another key" in problems(parent, replace(child, begun=replace(child.begun, key="")))
+
+
+def test_the_audit_loads_linked_transactions_in_batches() -> None:
+    with driven(booker) as cluster:
+        cluster.submit("parent", ADA, "parent")
+        cluster.check()
+        parent, child = cluster.stored("parent"), cluster.stored("child")
+    batches = []
+    linked = LinkedTransactions(lambda ids: batches.append(ids) or [child], [parent, child])
+    assert linked.find(child.begun.transaction) is child
+    assert linked.find(parent.begun.transaction) is None
+    assert len(batches) == 1
 
 
 def test_the_simulator_finds_repeated_and_early_starts() -> None:

@@ -230,7 +230,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
         since_ms = now_ms if before is None else before.since_ms
-        if not self.serving:
+        if not self.serving or self.actor._state != "serving":  # noqa: SLF001
             # Do not expect a reply, because the actor rejects the command unless it starts serving
             # soon.
             since_ms = _REPORTED
