@@ -210,10 +210,7 @@ class SerializableRunner(BatchRunner):
     def _accept_again(self, entry: Entry, work: Work) -> None:
         """Answer a repeated prepare, and address later votes to its latest attempt."""
         command, before = work.command, entry.works[work.command.position]
-        if (command.operation, command.request) != (
-            before.command.operation,
-            before.command.request,
-        ):
+        if _identity(command) != _identity(before.command):
             self._outcomes.append(Handled(work, reply_for(Action.OTHER_REQUEST, None, command)))
             return
         if command.attempt >= before.command.attempt:
@@ -488,6 +485,10 @@ class SerializableRunner(BatchRunner):
         return is_old and transaction not in retention.exempt
 
     _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
+
+
+def _identity(command: Command) -> tuple[str, str, bytes]:
+    return command.step, command.operation, command.request
 
 
 def _lock_row(

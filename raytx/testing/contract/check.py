@@ -52,6 +52,7 @@ from raytx.testing.contract.rules import (
     sample_queries,
     takes_snapshots,
 )
+from raytx.testing.contract.slow_patterns import PreparedStep, slow_patterns
 
 if TYPE_CHECKING:
     from raytx.testing.scratch_database import ScratchDatabase
@@ -209,6 +210,8 @@ class _Recorded:
     accepted: set[str] = field(default_factory=set)
     # Operations that an example calls before any refusal or event has occurred.
     unconditional: set[str] = field(default_factory=set)
+    # Notes on the ways in which the examples use this service's locks that are slow.
+    slow: dict[str, None] = field(default_factory=dict)
 
 
 def _check(
@@ -245,7 +248,11 @@ def _check(
             verdicts.found.setdefault(key, finding)
     else:
         recorded = _Recorded(harness)
-    notes = (*_check_coverage(verdicts, replies, recorded), *_notes_on_order(verdicts))
+    notes = (
+        *_check_coverage(verdicts, replies, recorded),
+        *_notes_on_order(verdicts),
+        *recorded.slow,
+    )
     answers = {name: dict(Counter(map(_answer_name, found))) for name, found in replies.items()}
     return verdicts.report(service.name, len(cases), answers=answers, notes=notes)
 
@@ -315,6 +322,9 @@ class _CleanRun:
         }
         self._number = OPENING
         self._held: list[_Held] = []
+        # The saga whose examples are running, and the steps of the current transaction.
+        self._example: Saga | None = None
+        self._prepared: dict[str, PreparedStep] = {}
 
     def run_opening(self) -> dict[str, list[Any]]:
         """Run the app's opening transactions, and return each service's journal."""
@@ -340,6 +350,7 @@ class _CleanRun:
         """Run the first few examples of every saga and flow that has examples."""
         checks = {}
         for saga in (saga for saga in self._app.sagas if saga.example):
+            self._example = saga
             inputs = (_sent(saga, saga.sample(number)) for number in range(count))
             if isinstance(saga, Flow):
                 checks[saga] = FlowCheck(self._app, saga, self, self._seed)
@@ -352,7 +363,7 @@ class _CleanRun:
 
     def begin(self) -> str:
         self._number += 1
-        self._held, self._has_abandoned = [], False
+        self._held, self._prepared, self._has_abandoned = [], {}, False
         for harness in self._harnesses.values():
             harness.sent.clear()
         return transaction_id(self._number)
@@ -436,7 +447,21 @@ class _CleanRun:
     def _prepare(self, step: Step | FlowStep, sample: Sample) -> Reply:
         self.recorded[step.service].samples.setdefault(sample)
         self._held.append(_Held(step, sample, self._harnesses[step.service].state()))
-        return self._send(Kind.PREPARE, step, sample)
+        reply = self._send(Kind.PREPARE, step, sample)
+        if self._example is not None and self._app.serializable:
+            self._note_slow_patterns(self._example, step)
+        return reply
+
+    def _note_slow_patterns(self, saga: Saga, step: Step | FlowStep) -> None:
+        harness = self._harnesses[step.service]
+        lock = harness.lock_rows(self._number).get(step.name) if harness.locks else None
+        if harness.locks and lock is None:
+            return
+        names = self._prepared if isinstance(saga, Flow) else saga.ancestors[step.name]
+        earlier = [one for name, one in self._prepared.items() if name in names]
+        prepared = self._prepared[step.name] = PreparedStep(step.service, step.operation, lock)
+        for service, note in slow_patterns(saga.name, prepared, earlier):
+            self.recorded[service].slow[note] = None
 
     def _finish(self, commits: Collection[str]) -> None:
         for step, sample, _ in self._held:

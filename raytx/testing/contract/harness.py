@@ -10,6 +10,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.local import LocalService
+from raytx.actors.runtime.locks import LockRow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
@@ -195,6 +196,11 @@ class ContractHarness:
         self.check_end(sample, reply)
         return reply
 
+    def lock_rows(self, number: int) -> dict[str, LockRow]:
+        """Return the lock rows of a transaction, by step."""
+        rows = self._participant.store.lock_rows()
+        return {one.row.step: one for one in rows if one.row.transaction == transaction_id(number)}
+
     def send_all(self, messages: Sequence[StepMessage]) -> list[Reply]:
         """Send several messages as one batch, and return all replies."""
         replies = self.post(messages)
@@ -301,7 +307,14 @@ class ContractHarness:
             message.sample.operation,
             request,
             execution=execution if self.locks else 0,
+            position=self._position_of(message) if self.locks else 0,
         )
+
+    def _position_of(self, message: StepMessage) -> int:
+        """Return a locking step's position, which follows the steps that already hold locks."""
+        held = self.lock_rows(message.number)
+        own = held.get(message.step or message.sample.operation)
+        return len(held) if own is None else own.position
 
     def _turn(self) -> list[Reply]:
         mails = self._participant.turn(BEGAN_MS, 0)

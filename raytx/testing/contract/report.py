@@ -82,7 +82,7 @@ class ContractReport:
         checks: how often each rule was checked.
         answers: how often each operation answered sample requests with yes, no, not_yet or error.
         findings: the broken rules, at most one for each rule and operation.
-        notes: the parts that could not be checked, each with a remedy.
+        notes: the parts that could not be checked or would be slow, each with a remedy.
         is_flow: whether `service` names a flow.
     """
 
