@@ -224,15 +224,15 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
         if answer.outcome.status is OutcomeStatus.REJECTED and not answer.cancel
     )
     # A copy that the network made is a further submit, whose answer nobody sees.
-    copies = [
-        submit
+    copies = Counter(
+        submit.key
         for message in cluster.doubled
         if message.method == "exchange"
         for submit in REQUESTS.decode(message.body).submits
-    ]
+    )
     for key, times in rejected.items():
         stored = log.by_key(key)
-        submits = sum(one.key == key for one in (*cluster.submits, *copies))
+        submits = sum(one.key == key for one in cluster.submits) + copies[key]
         if times == submits and stored and stored.state is TransactionState.COMMITTED:
             yield (
                 Guarantee.KEPT,
