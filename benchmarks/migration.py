@@ -34,6 +34,7 @@ from raytx import (
 )
 from raytx.actors.runtime.state import encode_value
 from raytx.actors.runtime.store import value_crc
+from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client, connect_in_process
 from raytx.orchestrator.deploy.record import poll
@@ -76,7 +77,8 @@ class Customers(SerializableService):
     ) -> ServiceAudit:
         totals = dict.fromkeys(("person", "last", "migrated", "visits"), 0)
         for key, value in state.items():
-            totals[kind] = totals.get(kind := key.partition("/")[0], 0) + 1
+            kind = key.partition("/")[0]
+            totals[kind] = totals.get(kind, 0) + 1
             if kind == "person":
                 totals["migrated"] += value["migrated"]
                 totals["visits"] += value["visits"]
@@ -175,7 +177,7 @@ def check(data: str, keys: int) -> None:
     report = audit(place_at(data).path, new)
     expected = {"person": keys, "last": keys, "migrated": keys, "visits": OPEN}
     assert (report.ok, report.totals, report.sleeping) == (True, expected, OPEN), report
-    with closing(new.by_service["gate"].reader(place_at(data).read_service("gate"))) as gate:
+    with closing(StoreReader(place_at(data).read_service("gate"))) as gate:
         assert gate.state()["held"] == -2 * OPEN
 
 

@@ -124,11 +124,12 @@ class KeysUsed:
         keys = self._committed.layered({**changes, **self._own}, []).keys()
         return map(itemgetter(0), self._ranged(((key, b"") for key in keys), ALL_KEYS, changes))
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
-        whole = key_range(prefix, after)
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
+        whole = key_range(prefix, after, reverse=reverse)
         pending = self._pending_in(whole)
-        items = self._committed.layered({**pending, **self._own}, []).scan(prefix, after, limit)
-        for key, value in self._ranged(items, whole, pending):
+        layer = self._committed.layered({**pending, **self._own}, [])
+        items = layer.scan(prefix, after, limit, reverse=reverse)
+        for key, value in self._ranged(items, whole, pending, reverse=reverse):
             self.reads[key] = SHARED
             self._check_count(self.reads)
             yield key, value
@@ -159,13 +160,19 @@ class KeysUsed:
             raise KeyIsChanging
         self.speculate()
 
-    def _ranged(self, items: Items, whole: KeyRange, pending: Writes) -> Items:
+    def _ranged(
+        self, items: Items, whole: KeyRange, pending: Writes, *, reverse: bool = False
+    ) -> Items:
         """Yield the items of a range, and lock only the part of it that the handler has reached."""
-        (start, end), index, first_pending = whole, len(self._ranges), min(pending, default=None)
+        (start, end), index = whole, len(self._ranges)
+        first_pending = (max if reverse else min)(pending, default=None)
         self._ranges.append((start, start))
         while not self._has_ended:
             item = next(items, None)
-            self._ranges[index] = reached = start, end if item is None else item[0] + "\0"
+            reached = whole
+            if item is not None:
+                reached = (item[0], end) if reverse else (start, item[0] + "\0")
+            self._ranges[index] = reached
             if first_pending is not None and covers([reached], first_pending):
                 self.reads[first_pending] = SHARED
                 self._see_pending()

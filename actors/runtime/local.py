@@ -188,8 +188,10 @@ class JournalReader:
     def close(self) -> None:
         """Do nothing: there is no file to close."""
 
-    def _read_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
-        return [row[:2] for row in self._contents.scan(prefix, after, limit)]
+    def _read_page(
+        self, prefix: str, after: str | None, limit: int, *, reverse: bool
+    ) -> list[tuple[str, bytes]]:
+        return [row[:2] for row in self._contents.scan(prefix, after, limit, reverse=reverse)]
 
 
 def row_history(journal: Journal) -> Iterator[StepState]:

@@ -90,7 +90,7 @@ class Migrator:
                 tables.write(ServiceChanges(meta=[meta]))
                 tables.commit()
                 return
-            items = store.scan_for_query("", None, ALL_ROWS)
+            items = store.scan_for_query("", None, ALL_ROWS, reverse=False)
             with migrated_copy(name, pending, items, tables.key_length_max, self._note) as scratch:
                 tables.replace_state(partial(self._rows, scratch), meta)
         except StoreFullError as error:
@@ -117,8 +117,9 @@ class Migrator:
 
 
 def _decisions(inquiries: Sequence[Inquiry], position: Position) -> Iterator[Command]:
+    """Yield the commits first, so that no rollback voids a decided entry that is behind it."""
     committed = {one.transaction: one.execution for one in position.committing}
-    for one in inquiries:
+    for one in sorted(inquiries, key=lambda one: one.transaction not in committed):
         decided = committed.get(one.transaction, 0)
         kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, one.execution)
         yield Command(one.transaction, one.step, kind, 0, one.epoch, "", execution=execution)

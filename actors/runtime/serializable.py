@@ -442,7 +442,12 @@ class SerializableRunner(BatchRunner):
         entry = self.locks.entries.get(command.transaction)
         if 0 < command.execution < ALL_EXECUTIONS:
             if entry is not None and entry.execution <= command.execution:
-                self.locks.drop(entry)
+                # A state migration uses this rollback for aborted transactions too. A commit that
+                # waits behind such a transaction must not be voided.
+                if any(other.commits for other in entry.behind):
+                    self._drop_aborted(entry, batch)
+                else:
+                    self.locks.drop(entry)
             return ledger.ack(command, None)
         row, action = self._ledger_action(command, batch)
         if action is Action.VIOLATION:

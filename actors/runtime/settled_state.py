@@ -68,7 +68,7 @@ def _layer(copy: ScratchStore) -> BatchState:
         lambda key: copy.value("SELECT value FROM state WHERE key = ?", (key,)),
         lambda: (key for (key,) in copy.stream("SELECT key FROM state ORDER BY key")),
         ANY_LENGTH,
-        paged(lambda *page: [row[:2] for row in scan_state(copy, *page)]),
+        paged(lambda *page, **order: [row[:2] for row in scan_state(copy, *page, **order)]),
     )
 
 

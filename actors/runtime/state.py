@@ -28,11 +28,19 @@ _INSERTS_MAX = 64
 # A scan without a limit begins with a short page, because the caller may stop early.
 _PAGE_MIN, _PAGE_MAX = 16, 1_024
 
-# Keys with their encoded values, in key order.
+# Keys with their encoded values, in key order or its reverse.
 Items = Iterator[tuple[str, bytes]]
-# A function with the arguments of `State.scan`. The limit is only a hint, so the iterator continues
-# past the limit if the caller wants more items.
-Scan = Callable[[str, str | None, int], Items]
+# The same with decoded values.
+Pairs = Iterator[tuple[str, Any]]
+
+
+class Scan(Protocol):
+    """A function with the arguments of `State.scan`.
+
+    The limit is only a hint, so the iterator continues past it if the caller wants more items.
+    """
+
+    def __call__(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items: ...
 
 
 class State(MutableMapping[str, Any]):
@@ -45,7 +53,12 @@ class State(MutableMapping[str, Any]):
     __slots__ = ()
 
     def scan(
-        self, prefix: str = "", after: str | None = None, limit: int | None = None
+        self,
+        prefix: str = "",
+        after: str | None = None,
+        limit: int | None = None,
+        *,
+        reverse: bool = False,
     ) -> Iterator[tuple[str, Any]]:
         """Iterate over the keys that start with a prefix, with their values, in key order.
 
@@ -55,8 +68,10 @@ class State(MutableMapping[str, Any]):
 
         Args:
             prefix: the text that the keys start with; by default, all keys are returned.
-            after: return only keys above this one. Pass a page's last key to get the next page.
+            after: return only the keys that follow this one in the order of the scan. Pass a
+                page's last key to get the next page.
             limit: the maximum number of items; by default, there is no limit.
+            reverse: begin with the highest key, and run backwards.
 
         Raises:
             TypeError, ValueError: an argument is invalid. The message names the argument.
@@ -68,8 +83,10 @@ class State(MutableMapping[str, Any]):
             raise ValueError(
                 f"state.scan: `limit` must be a whole number, at least 0; got {limit!r}"
             )
+        if type(reverse) is not bool:
+            raise TypeError(f"state.scan: `reverse` must be True or False; got {reverse!r}")
         most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
-        return islice(self._scan(prefix, after, most), most)
+        return islice(self._scan(prefix, after, most, reverse=reverse), most)
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -77,8 +94,10 @@ class State(MutableMapping[str, Any]):
     def __bool__(self) -> bool:
         return any(True for _ in self)
 
-    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:  # noqa: ARG002 - a hint for subclasses
-        return iter([(key, self[key]) for key in _in_range(sorted(self), prefix, after)])
+    def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Pairs:  # noqa: ARG002 - a hint for subclasses
+        return iter(
+            [(key, self[key]) for key in _in_range(sorted(self), prefix, after, reverse=reverse)]
+        )
 
 
 def _checked_bound(name: str, text: object) -> str:
@@ -91,13 +110,13 @@ def _checked_bound(name: str, text: object) -> str:
     return str.__str__(text)
 
 
-def paged(read: Callable[[str, str | None, int], list[tuple[str, bytes]]]) -> Scan:
-    """Build a scan from a function that reads one page. Each page is larger than the last."""
+def paged(read: Callable[..., list[tuple[str, bytes]]]) -> Scan:
+    """Build a scan from a function with the same arguments that reads one page. The pages grow."""
 
-    def scan(prefix: str, after: str | None, limit: int) -> Items:
+    def scan(prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
         size = _PAGE_MIN if limit == ALL_ROWS else max(min(limit, _PAGE_MAX), 1)
         while True:
-            page = read(prefix, after, size)
+            page = read(prefix, after, size, reverse=reverse)
             yield from page
             if len(page) < size:
                 return
@@ -147,7 +166,7 @@ class Layer(Protocol):
     def keys(self) -> Iterator[str]:
         """All keys, in order."""
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
         """See `Scan`."""
 
 
@@ -179,16 +198,16 @@ class BatchState:
 
     def keys(self) -> Iterator[str]:
         stored = self._stored_keys() if self._stored_scan else sorted(self._stored_keys())
-        return _overlaid_keys(stored, self._written("", None))
+        return _overlaid_keys(stored, self._written("", None, reverse=False))
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
         stored: Iterable[tuple[str, bytes | None]]
         if self._stored_scan is None:
-            keys = _in_range(sorted(self._stored_keys()), prefix, after)
+            keys = _in_range(sorted(self._stored_keys()), prefix, after, reverse=reverse)
             stored = ((key, self.stored(key)) for key in keys)
         else:
-            stored = self._stored_scan(prefix, after, limit)
-        return _overlaid(stored, self._written(prefix, after))
+            stored = self._stored_scan(prefix, after, limit, reverse=reverse)
+        return _overlaid(stored, self._written(prefix, after, reverse=reverse), reverse=reverse)
 
     def layered(self, writes: dict[str, bytes | None], index: list[str]) -> BatchState:
         """Return a state that overlays this one with more writes.
@@ -199,14 +218,21 @@ class BatchState:
         above.writes, above._index = writes, index
         return above
 
-    def _written(self, prefix: str, after: str | None) -> Iterator[tuple[str, bytes | None]]:
-        return _writes_in_range(self.writes, self._index, prefix, after)
+    def _written(
+        self, prefix: str, after: str | None, *, reverse: bool
+    ) -> Iterator[tuple[str, bytes | None]]:
+        return _writes_in_range(self.writes, self._index, prefix, after, reverse=reverse)
 
 
 def _writes_in_range(
-    writes: dict[str, bytes | None], index: list[str], prefix: str, after: str | None
+    writes: dict[str, bytes | None],
+    index: list[str],
+    prefix: str,
+    after: str | None,
+    *,
+    reverse: bool,
 ) -> Iterator[tuple[str, bytes | None]]:
-    """Yield the writes in a key range, in key order.
+    """Yield the writes in a key range, in the order of the scan.
 
     `index` caches the sorted keys of the writes between calls.
     """
@@ -217,21 +243,25 @@ def _writes_in_range(
     else:
         for key in new:
             insort(index, key)
-    return ((key, writes[key]) for key in _in_range(index, prefix, after))
+    return ((key, writes[key]) for key in _in_range(index, prefix, after, reverse=reverse))
 
 
-def _in_range(keys: list[str], prefix: str, after: str | None) -> Iterator[str]:
-    start, end = key_range(prefix, after)
+def _in_range(keys: list[str], prefix: str, after: str | None, *, reverse: bool) -> Iterator[str]:
+    start, end = key_range(prefix, after, reverse=reverse)
     stop = len(keys) if end is None else bisect_left(keys, end)
-    return map(keys.__getitem__, range(bisect_left(keys, start), stop))
+    indexes = range(bisect_left(keys, start), stop)
+    return map(keys.__getitem__, indexes[::-1] if reverse else indexes)
 
 
 def _overlaid(
-    below: Iterable[tuple[str, bytes | None]], writes: Iterable[tuple[str, bytes | None]]
+    below: Iterable[tuple[str, bytes | None]],
+    writes: Iterable[tuple[str, bytes | None]],
+    *,
+    reverse: bool,
 ) -> Items:
     """Merge sorted items and writes. A write replaces or deletes the item with the same key."""
     last = None
-    for key, value in heapq.merge(writes, below, key=itemgetter(0)):
+    for key, value in heapq.merge(writes, below, key=itemgetter(0), reverse=reverse):
         if key != last and value is not None:
             yield key, value
         last = key
@@ -240,10 +270,10 @@ def _overlaid(
 def _overlaid_keys(
     below: Iterable[str], writes: Iterable[tuple[str, bytes | None]]
 ) -> Iterator[str]:
-    return map(itemgetter(0), _overlaid(((key, b"") for key in below), writes))
+    return map(itemgetter(0), _overlaid(((key, b"") for key in below), writes, reverse=False))
 
 
-def decoded(items: Items) -> Iterator[tuple[str, Any]]:
+def decoded(items: Items) -> Pairs:
     return ((key, decode_value(value)) for key, value in items)
 
 
@@ -280,8 +310,8 @@ class QueryState(State):
     def __delitem__(self, key: str) -> None:
         _refuse_write(key)
 
-    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
-        return decoded(self._stored.scan(prefix, after, limit))
+    def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Pairs:
+        return decoded(self._stored.scan(prefix, after, limit, reverse=reverse))
 
 
 def _refuse_write(key: object) -> NoReturn:
@@ -364,7 +394,9 @@ class OperationState(State):
         self._writes[str.__str__(key)] = None
 
     def __iter__(self) -> Iterator[str]:
-        return _overlaid_keys(self._batch.keys(), self._own_writes("", None, ALL_ROWS))
+        return _overlaid_keys(
+            self._batch.keys(), self._own_writes("", None, ALL_ROWS, reverse=False)
+        )
 
     def clear(self) -> None:
         # The inherited `clear` is slow, because it would rescan all deleted keys every time it
@@ -372,18 +404,22 @@ class OperationState(State):
         for key in self:
             del self[key]
 
-    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
-        below = self._batch.scan(prefix, after, limit)
-        return decoded(_overlaid(below, self._own_writes(prefix, after, limit)))
+    def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Pairs:
+        below = self._batch.scan(prefix, after, limit, reverse=reverse)
+        return decoded(
+            _overlaid(
+                below, self._own_writes(prefix, after, limit, reverse=reverse), reverse=reverse
+            )
+        )
 
     def _own_writes(
-        self, prefix: str, after: str | None, limit: int
+        self, prefix: str, after: str | None, limit: int, *, reverse: bool
     ) -> list[tuple[str, bytes | None]]:
         """Copy the writes that a scan may reach, since the handler may write during the scan."""
         if self._index is None:
             self._index = []
         found = []
-        for item in _writes_in_range(self._writes, self._index, prefix, after):
+        for item in _writes_in_range(self._writes, self._index, prefix, after, reverse=reverse):
             if not limit:
                 break
             found.append(item)
@@ -401,7 +437,7 @@ class OperationState(State):
         return value
 
 
-def refuse_late_use(*_: object) -> NoReturn:
+def refuse_late_use(*_: object, **__: object) -> NoReturn:
     raise RuntimeError(
         "the handler that received this state has returned: do not keep a state or its "
         "iterators, and use the `state` argument of the running handler"

@@ -232,12 +232,12 @@ class Store:
             # This is the smallest string that sorts after the last key.
             start = page[-1] + "\0"
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> Items:
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
         """See `state.Scan`. Scanned values are cached, because handlers often update them."""
-        return paged(self._cache_page)(prefix, after, limit)
+        return paged(self._cache_page)(prefix, after, limit, reverse=reverse)
 
-    def scan_for_query(self, prefix: str, after: str | None, limit: int) -> Items:
-        return paged(self._read_page)(prefix, after, limit)
+    def scan_for_query(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
+        return paged(self._read_page)(prefix, after, limit, reverse=reverse)
 
     def write(
         self,
@@ -345,11 +345,18 @@ class Store:
             self._steps.clear()
         self._steps.update(steps)
 
-    def _read_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
-        return [(row[0], self._checked(*row)) for row in self.tables.scan(prefix, after, limit)]
+    def _read_page(
+        self, prefix: str, after: str | None, limit: int, *, reverse: bool
+    ) -> list[tuple[str, bytes]]:
+        return [
+            (row[0], self._checked(*row))
+            for row in self.tables.scan(prefix, after, limit, reverse=reverse)
+        ]
 
-    def _cache_page(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, bytes]]:
-        page = self._read_page(prefix, after, limit)
+    def _cache_page(
+        self, prefix: str, after: str | None, limit: int, *, reverse: bool
+    ) -> list[tuple[str, bytes]]:
+        page = self._read_page(prefix, after, limit, reverse=reverse)
         self._values.update(dict(page))
         return page
 

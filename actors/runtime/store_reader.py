@@ -175,7 +175,7 @@ class SnapshotState(QueryState):
         super().__init__(
             lambda key: sql.value(f"SELECT value FROM {table} WHERE key = ?", (key,)),
             lambda: (key for (key,) in sql.stream(f"SELECT key FROM {table} ORDER BY key")),
-            paged(lambda *page: [row[:2] for row in scan_state(sql, *page)]),
+            paged(lambda *page, **order: [row[:2] for row in scan_state(sql, *page, **order)]),
         )
         self._sql = sql
 

@@ -66,11 +66,14 @@ _DUE_SAGAS = """WITH RECURSIVE sagas (name) AS (
 ) SELECT name FROM sagas WHERE (SELECT min(wake_ms) FROM sleepers WHERE saga = name) <= ?"""
 
 
-def scan_state(sql: Sql, prefix: str, after: str | None, limit: int) -> list[Columns]:
-    start, end = key_range(prefix, after)
+def scan_state(
+    sql: Sql, prefix: str, after: str | None, limit: int, *, reverse: bool
+) -> list[Columns]:
+    start, end = key_range(prefix, after, reverse=reverse)
     below, bounds = ("", [start]) if end is None else ("AND key < ? ", [start, end])
     return sql.rows(
-        f"SELECT key, value, crc FROM {sql.prefix}state WHERE key >= ? {below}ORDER BY key LIMIT ?",
+        f"SELECT key, value, crc FROM {sql.prefix}state WHERE key >= ? {below}"
+        f"ORDER BY key {'DESC ' if reverse else ''}LIMIT ?",
         [*bounds, min(limit, ALL_ROWS)],
     )
 
@@ -99,8 +102,8 @@ class SqlServiceTables(ServiceTables):
         query = f"SELECT key FROM {self.sql.prefix}state WHERE key >= ? ORDER BY key LIMIT ?"
         return [key for (key,) in self.sql.rows(query, (start, limit))]
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
-        return scan_state(self.sql, prefix, after, limit)
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> list[Columns]:
+        return scan_state(self.sql, prefix, after, limit, reverse=reverse)
 
     def open_keys(
         self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS

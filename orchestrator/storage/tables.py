@@ -121,14 +121,17 @@ def is_whole_lock(row: Columns) -> bool:
     return type(row[4]) is bytes and lock_row(*row[:5]) == row
 
 
-def key_range(prefix: str, after: str | None) -> tuple[str, str | None]:
+def key_range(prefix: str, after: str | None, *, reverse: bool) -> tuple[str, str | None]:
     """Return a scan's inclusive start and exclusive end; the end is None if it is unbounded."""
-    start = prefix if after is None else max(prefix, after + "\0")
-    stem = prefix.rstrip(chr(sys.maxunicode))
-    if not stem:
-        return start, None
-    following = ord(stem[-1]) + 1
-    return start, stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
+    end = None
+    if stem := prefix.rstrip(chr(sys.maxunicode)):
+        following = ord(stem[-1]) + 1
+        end = stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
+    if after is None:
+        return prefix, end
+    if reverse:
+        return prefix, after if end is None else min(end, after)
+    return max(prefix, after + "\0"), end
 
 
 class Tables(ABC):
@@ -281,11 +284,11 @@ class ServiceTables(Tables):
         """Return the first keys of the state, in order, starting at `start`."""
 
     @abstractmethod
-    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
-        """(key, value, crc) of the first keys that have the prefix and are above `after`.
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> list[Columns]:
+        """(key, value, crc) of the first keys that have the prefix and follow `after`.
 
-        Keys are ordered by code point, like Python's strings. The cost is proportional to the
-        number of rows returned.
+        Keys are ordered by code point, like Python's strings, or in the reverse of that order. The
+        cost is proportional to the number of rows returned.
         """
 
     @abstractmethod

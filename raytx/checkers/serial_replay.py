@@ -520,9 +520,9 @@ class _Attempt:
             reads.add((service, None))
             return below.keys()
 
-        def scan(prefix: str, after: str | None, limit: int) -> Items:
+        def scan(prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
             reads.add((service, None))
-            return below.scan(prefix, after, limit)
+            return below.scan(prefix, after, limit, reverse=reverse)
 
         layer = BatchState(read, keys, stored_scan=scan)
         state, context = OperationState(layer), fresh_context()

@@ -190,6 +190,7 @@ def test_the_cost_of_a_page_depends_only_on_its_size(name, request) -> None:
             tables.database.connection.set_progress_handler(lambda: ticks.append(1), 5)
         before = 0 if name == "sqlite" else rows_read(tables)
         assert len(tables.open_keys((ids[1_000], "a"), 10)) == 10
-        assert len(tables.scan(ids[0][:8], ids[1_000], 10)) == 10
-        assert tables.scan("0!", None, 10) == []
+        assert len(tables.scan(ids[0][:8], ids[1_000], 10, reverse=False)) == 10
+        assert len(tables.scan(ids[0][:8], ids[1_000], 10, reverse=True)) == 10
+        assert tables.scan("0!", None, 10, reverse=False) == []
         assert 0 < (len(ticks) if name == "sqlite" else rows_read(tables) - before) < 150

@@ -53,7 +53,19 @@ def test_a_scan_returns_keys_in_python_sort_order(engine, name) -> None:
                 for key in sorted(KEYS)
                 if key.startswith(prefix) and (after is None or key > after)
             ]
-            assert tables.scan(prefix, after, limit) == expected[:limit], (prefix, after)
+            assert tables.scan(prefix, after, limit, reverse=False) == expected[:limit], (
+                prefix,
+                after,
+            )
+            expected = [
+                (key, key.encode(), 7)
+                for key in sorted(KEYS, reverse=True)
+                if key.startswith(prefix) and (after is None or key < after)
+            ]
+            assert tables.scan(prefix, after, limit, reverse=True) == expected[:limit], (
+                prefix,
+                after,
+            )
 
 
 def test_open_rows_are_read_in_pages(engine, name) -> None:

@@ -183,7 +183,7 @@ def test_the_manuals_orm_example_passes_raytx_test(postgres_url, tmp_path) -> No
     write_examples(tmp_path)
     (tmp_path / "stock.sql").write_text(FILES["stock.sql"])
     command = [sys.executable, "-m", "raytx.cli.main", "test", "orm_warehouse:sale"]
-    command += ["--postgres", postgres_url, "--schema", "stock.sql"]
+    command += ["--postgres", postgres_url, "--schema", "stock.sql", "--seeds", "30"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
 

@@ -53,7 +53,7 @@ class Lists(list_append.Lists):
     """The lists, and a few seats whose limit only a lock on the set of keys can protect."""
 
     def transact_seat(self, state: State, request: Guest) -> Count:
-        taken = [key for key, _ in state.scan("seat/")]
+        taken = [key for key, _ in state.scan("seat/", reverse=request.number % 3 == 0)]
         if len(taken) < SEATS:
             state[f"seat/{request.number}"] = [request.number]
         elif request.number % 2:

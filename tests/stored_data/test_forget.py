@@ -224,7 +224,7 @@ def test_the_command_exits_with_1_for_an_open_match_and_show_still_works(client,
 KEPT = {
     *("transaction", "key", "fingerprint", "saga", "traceparent", "outline", "commits", "code"),
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
-    *("any_of", "schedule", "target"),
+    *("any_of", "schedule", "target", "relies_on"),
 }
 
 

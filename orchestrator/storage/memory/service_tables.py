@@ -32,13 +32,17 @@ class ServiceContents(Contents):
         self.epochs: dict[int, int] = {}
         self._keys: list[str] = []
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
-        start, end = key_range(prefix, after)
-        return [self.state[key] for key in self.keys_between(start, end, limit)]
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> list[Columns]:
+        start, end = key_range(prefix, after, reverse=reverse)
+        return [self.state[key] for key in self.keys_between(start, end, limit, reverse=reverse)]
 
-    def keys_between(self, start: str, end: str | None, limit: int) -> list[str]:
+    def keys_between(
+        self, start: str, end: str | None, limit: int, *, reverse: bool = False
+    ) -> list[str]:
         first = bisect_left(self._keys, start)
         stop = len(self._keys) if end is None else bisect_left(self._keys, end)
+        if reverse:
+            return self._keys[max(first, stop - limit) : stop][::-1]
         return self._keys[first : min(stop, first + limit)]
 
     def lock_rows(self, transactions: Collection[str] | None = None) -> list[Columns]:
@@ -102,8 +106,8 @@ class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
     def keys_from(self, start: str, limit: int) -> list[str]:
         return self.contents.keys_between(start, None, limit)
 
-    def scan(self, prefix: str, after: str | None, limit: int) -> list[Columns]:
-        return self.contents.scan(prefix, after, limit)
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> list[Columns]:
+        return self.contents.scan(prefix, after, limit, reverse=reverse)
 
     def open_keys(
         self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS

@@ -139,17 +139,19 @@ class _WatchedState(State):
         self._ranges.append(ALL_KEYS)
         self._state.clear()
 
-    def _scan(self, prefix: str, after: str | None, limit: int) -> Iterator[tuple[str, Any]]:
-        return self._noted(key_range(prefix, after), self._state.scan(prefix, after, limit), limit)
+    def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
+        whole = key_range(prefix, after, reverse=reverse)
+        items = self._state.scan(prefix, after, limit, reverse=reverse)
+        return self._noted(islice(self._listed(whole, items, reverse=reverse), limit))
 
-    def _noted(self, whole: KeyRange, items: Items, limit: int) -> Items:
-        for key, value in islice(self._listed(whole, items), limit):
+    def _noted(self, items: Items) -> Items:
+        for key, value in items:
             self._read(key)
             yield key, value
 
-    def _listed(self, whole: KeyRange, items: Items) -> Items:
+    def _listed(self, whole: KeyRange, items: Items, *, reverse: bool = False) -> Items:
         for key, value in items:
-            self._ranges.append((whole[0], key + "\0"))
+            self._ranges.append((key, whole[1]) if reverse else (whole[0], key + "\0"))
             yield key, value
         self._ranges.append(whole)
 

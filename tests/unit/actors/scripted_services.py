@@ -25,7 +25,7 @@ class Seen(BaseModel):
     values: list[Any]
 
 
-def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901 - one case for each verb
+def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901, PLR0912 - one case for each verb
     seen: list[Any] = []
     for line in script.lines:
         match line.split():
@@ -47,6 +47,8 @@ def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901 - 
                 seen.append(len(state))
             case ["first", prefix]:
                 seen.append(dict(state.scan(prefix, limit=1)))
+            case ["last", prefix, *after]:
+                seen.append(dict(state.scan(prefix, *after, limit=1, reverse=True)))
             case ["until", key, value]:
                 while state.get(key) != int(value):
                     pass

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
+from raytx.actors.runtime.migrator import _decisions
 from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.state import QueryState
 from raytx.actors.runtime.store import Retention, Store
@@ -18,7 +19,7 @@ from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
-from raytx.orchestrator.wire.messages import Caution, Inquiry, first_execution
+from raytx.orchestrator.wire.messages import Caution, Committing, Inquiry, Position, first_execution
 from raytx.testing.benches import ServiceBench
 from unit.actors.scripted_services import (
     NOW_MS,
@@ -138,6 +139,13 @@ def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
         ("put a1 1", "first a", ""),
         ("first z", "put z1 1", "z1"),
         ("del a", "first a", "a"),
+        ("last a", "put a1 1", "a1"),
+        ("put a1 1", "last a", "a1"),
+        ("last a", "put b 1", ""),
+        ("del a", "last a", "a"),
+        ("last a a5", "put a5 1", ""),
+        ("last a a5", "put a4 1", "a4"),
+        ("last a a", "del a", ""),
         ("len", "len", ""),
         ("len", "put a 2", ""),
         ("scan a", "put a 2", "a"),
@@ -149,6 +157,26 @@ def test_steps_conflict_according_to_their_locks(rig, held, wanted, key) -> None
     first, second = rig.send(prepare(1, held), prepare(2, wanted))
     assert first[:2] == (1, "yes")
     assert second[:2] == (2, "yes") if key == "" else second == (2, "waits", key, 1)
+
+
+def test_a_reverse_scan_locks_only_the_keys_that_it_has_passed(rig) -> None:
+    rig.seed("put a5 1")
+    replies = rig.send(prepare(1, "last a"), prepare(2, "put a4 1"), prepare(3, "put a6 1"))
+    assert [reply[1] for reply in replies] == ["yes", "yes", "waits"]
+
+
+def test_a_migration_keeps_the_decided_part_of_a_chain(rig) -> None:
+    """The first transaction has aborted, the next two have committed, and the rest are open."""
+    lines = ["get a", "add a 1", "add a 10", "add a 100", "add a 1000"]
+    for number, line in enumerate(lines, 1):
+        assert rig.send(prepare(number, line, caution=Caution.NONE))[0][1] == "yes"
+    rig.restart()
+    inquiries = list(rig.runner.still_open(rig.runner.open_keys(10)).values())
+    position = Position(1, "", [Committing(txn(3), 1), Committing(txn(2), 1)])
+    rig.replies(*_decisions(inquiries, position))
+    assert rig.state == {"a": 11}
+    assert [rig.ledger(n) for n in (1, 2, 4)] == [{}, {"s": "COMMITTED"}, {}]
+    rig.assert_nothing_held()
 
 
 def test_a_step_that_scans_and_inserts_excludes_other_inserts(rig) -> None:

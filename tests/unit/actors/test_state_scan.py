@@ -86,6 +86,15 @@ def test_every_state_scans_like_a_sorted_dictionary(states) -> None:
             assert list(state.scan(prefix, after=after, limit=limit)) == expected, name
 
 
+def test_every_state_scans_backwards_like_a_sorted_dictionary(states) -> None:
+    prefixes, afters = ["", "a", "a/", "a/0", "c"], [None, "", "a", "a/044", "a/044-", "z"]
+    for prefix, after, limit in product(prefixes, afters, [None, 0, 1, 3, 1 << 70]):
+        keys = [k for k in sorted(KEYS) if k.startswith(prefix) and (after is None or k < after)]
+        expected = [(key, DATA[key]) for key in keys[::-1][:limit]]
+        for name, state in states.items():
+            assert list(state.scan(prefix, after, limit, reverse=True)) == expected, name
+
+
 def test_every_state_iterates_in_key_order(states) -> None:
     for name, state in states.items():
         assert (list(state), len(state)) == (sorted(KEYS), len(KEYS)), name
@@ -98,6 +107,7 @@ def test_every_state_iterates_in_key_order(states) -> None:
         ({"prefix": 4}, r"`prefix` must be text; got 4: write str\(prefix\)"),
         ({"after": b"a"}, "`after` must be text"),
         ({"after": "\ud800"}, "`after` contains an unpaired surrogate"),
+        ({"reverse": "yes"}, "`reverse` must be True or False"),
         ({"limit": -1}, "`limit` must be a whole number"),
         ({"limit": 2.0}, "`limit` must be a whole number"),
     ],
@@ -137,10 +147,14 @@ def test_only_the_first_page_is_read(monkeypatch) -> None:
     state["k02501"], read = "new", []
     for name in ("scan", "keys_from"):
         inner = getattr(tables, name)
-        monkeypatch.setattr(tables, name, lambda *a, f=inner: read.extend(f(*a)) or f(*a))
+        monkeypatch.setattr(
+            tables, name, lambda *a, f=inner, **k: read.extend(f(*a, **k)) or f(*a, **k)
+        )
     assert list(state.scan("k", after="k02500", limit=2)) == [("k02501", "new"), ("k02502", 2502)]
     assert len(read) == 2
     assert len(list(islice(state.scan("k"), 3))) == 3
     assert len(read) == 2 + 16
     assert next(iter(state)) == "k00000"
     assert len(read) == 2 + 16 + 1_000
+    assert list(state.scan("k", limit=1, reverse=True)) == [("k04999", 4999)]
+    assert len(read) == 2 + 16 + 1_000 + 1
