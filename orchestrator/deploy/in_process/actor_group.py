@@ -153,6 +153,11 @@ class ActorGroup:
         CALLS.leave(self)
         return True
 
+    def join(self) -> None:
+        """Wait until the code that kept `stop` from succeeding has returned."""
+        for thread in self._own_threads():
+            thread.join()
+
     def _wait_for_threads(self, wait_s: float) -> bool:
         until_s = time.monotonic() + wait_s
         for thread in self._own_threads():

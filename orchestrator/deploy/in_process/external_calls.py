@@ -13,6 +13,7 @@ from raytx.actors.runtime.async_calls import CLOSE_S_MAX, CallThread
 from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.runtime.app_loop import lend_app_loop, return_app_loop
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
+from raytx.orchestrator.time_limit import interrupt_thread
 
 
 class AppLoopThread(CallThread):
@@ -36,6 +37,8 @@ class AppLoopThread(CallThread):
             self._loop.call_soon_threadsafe(self._loop.call_soon, self._loop.stop)
             # Limit the wait, because a library may block the thread forever.
             self._thread.join(CLOSE_S_MAX)
+            if self._thread.is_alive():
+                interrupt_thread(self.ident, SystemExit)
             self._loop = self._thread = self._probe = None
             return_app_loop()
 

@@ -123,14 +123,16 @@ class Host:
         if self.failure:
             listener(self.failure)
 
+    def remove_listener(self, listener: Callable[[str], None]) -> None:
+        self._listeners.remove(listener)
+
     def fail(self, reason: str) -> None:
         """Fail all requests of this process's clients, and stop the deployment."""
         self.announce_end(
             f"{reason}. Accepted transactions are durable, and continue when you connect again"
         )
         # Stop in another thread, because stopping waits for the thread that reports the failure.
-        with suppress(RuntimeError):
-            threading.Thread(target=self.stop, name="raytx-stop", daemon=True).start()
+        _in_background(self.stop)
 
     def announce_end(self, reason: str) -> None:
         self.failure = self.failure or f"the deployment on {self.place.data} has stopped: {reason}"
@@ -150,12 +152,13 @@ class Host:
         """Stop the deployment, and return whether the data location has been released.
 
         The location stays locked while a handler is still running, because that handler could
-        write to its database. This method can be called again.
+        write to its database. The location is released as soon as the handler returns.
         """
         with self._stopping:
             self._serving.close()
             if self._group is not None and not self._group.stop():
                 self._note_stop()
+                _in_background(partial(self._stop_after, self._group))
                 return False
             self._group = self._lock = None
             self._held.close()
@@ -168,6 +171,10 @@ class Host:
         # Keep this object forever. Freeing a SQLite connection in the child would roll back the
         # parent's transaction in the memory that both processes share.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+
+    def _stop_after(self, group: ActorGroup) -> None:
+        group.join()
+        self.stop()
 
     def _copy_code(self) -> DeployedCode | None:
         """Copy the app's modules, which the next deploy check compares with its own code."""
@@ -212,6 +219,12 @@ class Host:
         with suppress(RaytxError):
             if self.has_its_data:
                 self.place.write_record(stopped(self.record))
+
+
+def _in_background(work: Callable[[], object]) -> None:
+    # Python refuses to start a thread while the program exits, which releases everything anyway.
+    with suppress(RuntimeError):
+        threading.Thread(target=work, name="raytx-stop", daemon=True).start()
 
 
 def _refuse_surviving_actors(place: Place) -> None:

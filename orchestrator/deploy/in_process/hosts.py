@@ -23,9 +23,11 @@ class InProcessDeployment(Deployment):
     def __init__(self, host: Host, *, owned: bool) -> None:
         super().__init__(host.place, host.record, host.app, owned=owned, used=True)
         self._host = host
+        self._listeners: list[Callable[[str], None]] = []
         _HOSTS.shares.setdefault(host, set()).add(self)
 
     def on_failure(self, listener: Callable[[str], None]) -> None:
+        self._listeners.append(listener)
         self._host.on_failure(listener)
 
     def crash(self, actor: str) -> None:
@@ -45,6 +47,8 @@ class InProcessDeployment(Deployment):
                         self._host.finish()
                     finally:
                         _HOSTS.stop(self._host)
+            while self._listeners:
+                self._host.remove_listener(self._listeners.pop())
 
 
 def is_hosted(place: Place) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
+import weakref
 from pathlib import Path
 
 import pytest
@@ -69,6 +71,15 @@ def test_the_deployment_stops_with_the_last_client_of_the_process(tmp_path: Path
         first.close()
         assert book(second, "R1").value == "R1"
     assert not place_at(tmp_path).is_taken()
+
+
+def test_a_running_deployment_does_not_keep_closed_clients(tmp_path: Path) -> None:
+    with connect(tmp_path, app=app, in_process=True):
+        with connect(tmp_path) as brief:
+            connection = weakref.ref(brief._connection)
+        del brief
+        gc.collect()
+        assert connection() is None
 
 
 def test_closing_leaves_no_threads_or_files_open(tmp_path: Path) -> None:

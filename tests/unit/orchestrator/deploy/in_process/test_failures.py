@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import itertools
+import operator
 import os
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,8 @@ from raytx import Client, DefiniteError, IndefiniteError, Settings, connect
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.deploy.in_process import actor_group
+from raytx.orchestrator.deploy.record import poll
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.high_water_mark import HighWaterMark
 from raytx.orchestrator.transaction_log.store import LogStore
 from unit.orchestrator.deploy.in_process.inn import app, book, booked, hooks
@@ -140,6 +144,33 @@ def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     monkeypatch.undo()
     hooks.clear()
     blocker.release()
+    assert not poll(place_at(tmp_path).is_taken, operator.not_, 60)
     with connect(tmp_path, app=app, settings=Settings(), in_process=True) as client:
         assert booked(client) == (["R1"] if book(client, "R1").value else [])
     assert audit(tmp_path, app).ok
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["book", "draft"])
+def test_an_endless_loop_is_named_and_does_not_run_on_after_the_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
+) -> None:
+    monkeypatch.setattr(actor_group, "RELEASE_S_MAX", 0.5)
+    has_ended = threading.Event()
+
+    def spin() -> None:
+        try:
+            for _ in itertools.count():
+                time.sleep(0.01)
+        finally:
+            has_ended.set()
+
+    hooks[where] = spin
+    settings = Settings(stuck_after_ms=1_000)
+    with (
+        connect(tmp_path, app=app, settings=settings, in_process=True) as client,
+        pytest.raises(IndefiniteError, match=r"no progress.*in spin"),
+    ):
+        book(client, "R1")
+    assert has_ended.wait(60)
+    assert not poll(place_at(tmp_path).is_taken, operator.not_, 60)
