@@ -182,18 +182,22 @@ def copy_code(
     data_dir: Path,
     app: App,
     working_dir: str | None = None,
-    modules: Mapping[str, ModuleType] = sys.modules,
+    only: Mapping[Path, Path] | None = None,
 ) -> DeployedCode:
     """Copy the code of an app that this process has just imported.
 
-    The copy has the `modules` that are not installed, and the modules that their code mentions.
+    `only` limits the copy to these files, each given with its import path entry. Their neighbours
+    are linked.
+
     On a cluster, the whole folder `working_dir` is copied instead. If `working_dir` is "", nothing
     is copied.
 
     Raises E_DATA_DIR if the copy cannot be written, and E_CONFIG if the folder is too large.
     """
-    if working_dir is None:
-        projects = _projects(data_dir.resolve(), modules)
+    if only is not None:
+        projects = _projects_with(data_dir.resolve(), only)
+    elif working_dir is None:
+        projects = _projects(data_dir.resolve(), sys.modules)
     else:
         projects = [_whole_folder(Path(working_dir), data_dir.resolve())] if working_dir else []
     folder = data_dir / FOLDER
@@ -239,6 +243,11 @@ class _Project:
                 path for path in entry.glob(f"{name}.*") if path.suffix in _CODE
             )
         return [path for path in list(self.copied)[before:] if path.suffix == ".py"]
+
+    def add_file(self, entry: Path, file: Path) -> None:
+        self.entries[entry] = self.inside(entry)
+        self._open(file.parent)
+        self.copied[file] = None
 
     def finish(self) -> None:
         for folder in self.folders:
@@ -324,6 +333,17 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
             more = set(filter(None, named)) - found
             found |= more
             waiting += sorted(more)
+    for tree in projects.values():
+        tree.finish()
+    return list(projects.values())
+
+
+def _projects_with(data_dir: Path, files: Mapping[Path, Path]) -> list[_Project]:
+    projects: dict[Path, _Project] = {}
+    for file, entry in files.items():
+        top = _top_of_project(entry)
+        tree = projects.setdefault(top, _Project(top, f"{len(projects)}/{top.name}", data_dir))
+        tree.add_file(entry, file)
     for tree in projects.values():
         tree.finish()
     return list(projects.values())

@@ -7,7 +7,6 @@ gateway. Clients, including those of this process, then connect as they do to an
 from __future__ import annotations
 
 import ctypes
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -22,7 +21,7 @@ from raytx.orchestrator.deploy.check_process import check_loaded_app
 from raytx.orchestrator.deploy.code_copy import DeployedCode, copy_code, remove_other_code
 from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.in_process.actor_group import ActorGroup
-from raytx.orchestrator.deploy.in_process.loaded_code import digest_of_loaded
+from raytx.orchestrator.deploy.in_process.loaded_code import digest_of_loaded, imported_files
 from raytx.orchestrator.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.orchestrator.deploy.launch import (
     Supervision,
@@ -178,11 +177,9 @@ class Host:
 
     def _copy_code(self) -> DeployedCode | None:
         """Copy the app's modules, which the next deploy check compares with its own code."""
-        top = self.app_path.partition(":")[0].partition(".")[0]
-        if not top:
+        if not self.app_path:
             return None
-        module = sys.modules.get(top) or sys.modules["__main__"]
-        return copy_code(self.place.path, self.app, modules={top: module})
+        return copy_code(self.place.path, self.app, only=imported_files(self.app_path))
 
     def _definitions(self, code: DeployedCode | None) -> Definitions:
         found = definitions_of(self.app, self.app_path, code.digest if code else "")

@@ -4,17 +4,23 @@ Files cannot identify an app that was defined in a notebook, built by a function
 was imported.
 """
 
+import ast
 import hashlib
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from importlib.util import resolve_name
+from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, get_args
 
 from pydantic import BaseModel
 
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.import_path import is_installed
 from raytx.orchestrator.runtime.app import App
 
 _CONSTANTS = (str, bytes, int, float, Decimal, Enum, type(None))
@@ -36,6 +42,53 @@ def digest_of_loaded(app: App) -> str:
     modules = {getattr(getattr(part, "func", part), "__module__", "") for part in parts}
     words = _describe(parts, modules, set())
     return hashlib.sha256("\n".join(words).encode(errors="replace")).hexdigest()[:16]
+
+
+def imported_files(app_path: str) -> dict[Path, Path]:
+    """Return the files that an app's module has imported, each with its import path entry.
+
+    Installed packages are left out. Reading only these files keeps the start quick in a large
+    project.
+    """
+    first = app_path.partition(":")[0]
+    waiting, seen, files = [first], set[str](), dict[Path, Path]()
+    while waiting:
+        name = waiting.pop()
+        top = name.partition(".")[0]
+        if name in seen or top == "raytx" or top in sys.stdlib_module_names:
+            continue
+        seen.add(name)
+        module = sys.modules.get(name) or (sys.modules["__main__"] if name == first else None)
+        # The first release's import names, such as `actors.orders`, are raytx's own modules.
+        if getattr(module, "__name__", "").startswith("raytx."):
+            continue
+        if "." in name:
+            waiting.append(name.rpartition(".")[0])
+        if (location := _location(name, getattr(module, "__file__", None))) is not None:
+            file, entry = location
+            files[file] = entry
+            waiting += _imports(file, getattr(module, "__package__", None) or "")
+    return dict(sorted(files.items()))
+
+
+def _location(name: str, file: str | None) -> tuple[Path, Path] | None:
+    """Return a module's source file and import path entry, unless the module is installed."""
+    path = Path(file or "").absolute()
+    depth = name.count(".") + (path.name == "__init__.py")
+    if path.suffix != ".py" or depth >= len(path.parents) or not path.is_file():
+        return None
+    return None if is_installed(path.parents[depth]) else (path, path.parents[depth])
+
+
+def _imports(file: Path, package: str) -> Iterator[str]:
+    """Yield the names in a file's import statements that may be modules."""
+    with suppress(SyntaxError, ValueError, OSError, ImportError):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                source = resolve_name("." * node.level + (node.module or ""), package)
+                yield from (f"{source}.{alias.name}" for alias in node.names)
 
 
 def _describe(value: Any, modules: set[str], seen: set[int]) -> Iterator[str]:

@@ -176,12 +176,13 @@ def test_a_notebook_cell_that_runs_again_replaces_the_deployment(tmp_path: Path)
 
 SHOP = """
 from raytx import App, Saga, Step, connect
+from house.rules import ROOM
 from unit.orchestrator.deploy.in_process.inn import Stay, mail, rooms
 steps = [
     Step(name="draft", service="mail", operation="draft", compensation="drop",
          request=lambda context: context.input),
     Step(name="book", service="rooms", operation="book", after=["draft"],
-         request=lambda context: Stay(room={room})),
+         request=lambda context: Stay(room=ROOM)),
 ]
 app = App(services=[mail, rooms], sagas=[Saga(name="stay", input=Stay, steps=steps)])
 """
@@ -197,7 +198,13 @@ try:
 except DefiniteError as error:
     print(error.message)
 """
-    (tmp_path / "shop.py").write_text(SHOP.format(room="context.input.room"))
+    (tmp_path / "house").mkdir()
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "house/__init__.py").touch()
+    (tmp_path / "house/unused.py").touch()
+    (tmp_path / "house/rules.py").write_text("from .rooms import ROOM")
+    (tmp_path / "house/rooms.py").write_text("ROOM = 'R1'")
     assert run_script(tmp_path, program).stdout == ""
-    (tmp_path / "shop.py").write_text(SHOP.format(room="'attic'"))
+    assert [path.is_symlink() for path in (tmp_path / "data").rglob("unused.py")] == [True]
+    (tmp_path / "house/rooms.py").write_text("ROOM = 'attic'")
     assert "would change open transaction" in run_script(tmp_path, program).stdout
