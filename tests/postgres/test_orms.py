@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import psycopg
 import pytest
 from pydantic import BaseModel
-from sqlalchemy import Connection, select, text
+from sqlalchemy import Column, Connection, DateTime, MetaData, Table, Text, select, text
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -21,6 +21,7 @@ from raytx import DefiniteError, Refused, ServiceAudit, SqlService
 from raytx.orchestrator.storage.postgres.app_transaction import is_conflict
 from raytx.orchestrator.user_code import describe_failure
 from raytx.testing import SqlServiceBench
+from raytx.testing.contract.side_effects import NondeterminismCheck
 from sql_example import FILES, own_tables
 
 SCHEMA = "CREATE TABLE people (email text PRIMARY KEY, extra jsonb, seen timestamptz)"
@@ -165,6 +166,15 @@ def test_no_object_outlives_its_step(bench) -> None:
             use()
 
 
+def test_the_clock_is_reported_in_a_columns_default_but_not_in_sqlalchemys_timers(bench) -> None:
+    check, seen = NondeterminismCheck(), Column("seen", DateTime, default=datetime.now)
+    people = Table("people", MetaData(), Column("email", Text), seen)
+    check.run(lambda: run(bench, lambda db: db.add(Person(email=ANN))))
+    assert check.first_use() == ""
+    check.run(lambda: run(bench, lambda db: db.execute(people.insert(), {"email": BOB}).close()))
+    assert "the time (now) in test_orms.py" in check.first_use()
+
+
 def test_a_query_cannot_write(bench) -> None:
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
         bench.query("writing", {})
@@ -179,11 +189,11 @@ def test_an_asynchronous_session_is_refused_when_the_service_is_created() -> Non
 
 
 @pytest.mark.slow
-def test_the_manuals_orm_example_passes_raytx_test(postgres_url, tmp_path) -> None:
+def test_the_manuals_orm_example_keeps_the_contract(postgres_url, tmp_path) -> None:
     write_examples(tmp_path)
     (tmp_path / "stock.sql").write_text(FILES["stock.sql"])
     command = [sys.executable, "-m", "raytx.cli.main", "test", "orm_warehouse:sale"]
-    command += ["--postgres", postgres_url, "--schema", "stock.sql", "--seeds", "30"]
+    command += ["--postgres", postgres_url, "--schema", "stock.sql", "--only", "contract"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import typing
@@ -32,6 +33,7 @@ from raytx.orchestrator.wire.records import Record
 from raytx.testing.postgres_server import find_programs
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, answered, asleep, assert_audit_passes, settle, until, visit
+from unit.serve.api import caller
 
 OF_ANN = TransactionQuery(labels={"patient": ANN})
 on_sqlite = pytest.mark.parametrize("data", ["sqlite"], indirect=True)
@@ -93,6 +95,21 @@ def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
     assert [(one.who, one.reason) for one in acts] == [("dpo", "ticket 7")] * 5
     assert forget(client, ["walk ann"]) == [("done", "")]
     assert len(Operator(client).acts()) == 7
+
+
+@on_sqlite
+def test_the_http_api_still_reports_an_erased_outcome(client, data) -> None:
+    history(client, ANN)
+    forget(client)
+
+    async def look_up(transaction: str) -> str:
+        async with caller(client) as api:
+            response = await api.get(f"/v1/transactions/{transaction}")
+        assert (response.status_code, ANN in response.text) == (200, False), response.text
+        return response.json()["status"]
+
+    statuses = [asyncio.run(look_up(one.transaction)) for one in client.transactions().answer()]
+    assert sorted(statuses) == ["ABORTED"] * 3 + ["COMMITTED"] * 2
 
 
 def test_an_open_transaction_is_refused_and_can_still_commit(client, data) -> None:

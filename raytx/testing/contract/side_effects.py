@@ -48,8 +48,16 @@ _OF_A_PROCESS = frozenset({"id", "hash"})
 # These modules may read the clock, because log timestamps and the database driver's timeouts do not
 # affect any result.
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
-# This module reads the clock to time the handlers of a `SqlService`.
-_SQL_RUNTIME = "raytx.actors.runtime.sql_runner"
+# These modules read the clock to time the handlers of a `SqlService`, connections and caches. Code
+# that they call, such as the default of a column, is not exempt.
+_TIMERS = frozenset(
+    {
+        "raytx.actors.runtime.sql_runner",
+        "sqlalchemy.engine.default",
+        "sqlalchemy.pool.base",
+        "sqlalchemy.sql.compiler",
+    }
+)
 _RUNTIME = ("raytx.orchestrator.", "raytx.actors.runtime.", "raytx.testing.", "raytx.checkers.")
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
 # The instance behind the functions of the module `random`.
@@ -219,7 +227,7 @@ def _own(frame: FrameType) -> bool:
 
 
 def _is_exempt(frame: FrameType | None) -> bool:
-    if frame is not None and frame.f_globals.get("__name__") == _SQL_RUNTIME:
+    if frame is not None and frame.f_globals.get("__name__") in _TIMERS:
         return True
     while frame is not None:
         if frame.f_globals.get("__name__", "").partition(".")[0] in _EXEMPT:

@@ -76,6 +76,16 @@ def test_other_addresses_need_a_token(run, tmp_path):
     assert (result.exit_code, served["token"]) == (0, TOKEN)
 
 
+def test_tokens_and_the_secrets_of_single_sagas_are_read_from_files(run, tmp_path):
+    tokens, secret = tmp_path / "tokens.toml", tmp_path / "secret"
+    tokens.write_text(f'[shop]\nsecret = "{TOKEN}"\nsubmit = ["place_order"]\n')
+    secret.write_text(f"{SECRET}\n")
+    result, served = run("--tokens", str(tokens), "--webhook-secret-file", f"place_order={secret}")
+    assert result.exit_code == 0, result.stderr
+    assert (served["token"], [one.name for one in served["tokens"]]) == (None, ["shop"])
+    assert served["webhook_secret"] == {"place_order": SECRET}
+
+
 def test_webhooks_can_cover_all_sagas_or_one(run):
     result, served = run(
         "--webhook",

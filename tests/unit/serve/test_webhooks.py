@@ -230,6 +230,20 @@ async def test_each_saga_may_have_its_own_url(log, receiver):
     assert receiver.transactions() == [transaction_id(2)]
 
 
+async def test_each_saga_may_have_its_own_secret(log, receiver):
+    secrets = {"*": SECRET, "open_books": "whsec_" + "A" * 32}
+    async with Webhooks(Client(log.directory), {"*": receiver.url}, secrets) as webhooks:
+        while not webhooks._log:
+            await asyncio.sleep(0.002)
+        log.decide(1, saga="place_order")
+        log.decide(2)
+        await receiver.wait_for(2)
+    for _, headers, body in receiver.got:
+        signer = Signer(secrets.get(json.loads(body)["saga"], SECRET))
+        signed = signer.headers(headers["webhook-id"], int(headers["webhook-timestamp"]), body)
+        assert signed.items() <= headers.items()
+
+
 async def test_only_one_process_sends_webhooks_until_another_takes_over(log, receiver):
     async with sender(log, {"*": receiver.url}) as second:
         while not second._log:
