@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import IntEnum
 
 import msgspec
@@ -212,7 +212,7 @@ class Decided(Wire, frozen=True, tag="decided"):
     flow: FlowEnd | None = None
     # This field is never stored. The log stores the decision only if each of these transactions has
     # a stored decision of the given execution.
-    relies_on: Sequence[tuple[str, int]] = ()
+    relies_on: tuple[tuple[str, int], ...] = ()
 
 
 class Ended(Wire, frozen=True, tag="ended"):

@@ -7,13 +7,15 @@ from contextlib import ExitStack, closing, suppress
 from random import Random
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from conformance.engines import DAY_MS, HOUR_MS, RUN, START_MS, TEXTS, check_successor, same
 from conformance.log_model import LogModel
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id, partition_of
-from raytx.orchestrator.wire.messages import ActKind, FlowWait
+from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent
 from raytx.orchestrator.wire.records import (
     Act,
     AppendRequest,
@@ -226,8 +228,8 @@ class LogBatches:
             self._request(home, self.records.some(home), stale=rng.random() < 0.1)
             for home in rng.choices(PARTITIONS, k=rng.randint(1, 3))
         ]
-        for home, records in self.flows.some():
-            requests.insert(len(requests) // 2, self._request(home, records))
+        middle = len(requests) // 2
+        requests[middle:middle] = [self._request(*one) for one in self.flows.some()]
         if rng.random() < 0.3:
             requests.insert(rng.randint(0, len(requests)), rng.choice(self._sent + requests))
         return requests
@@ -340,8 +342,21 @@ class FlowTraffic:
         if not going or rng.random() < 0.15:
             first = self._begun()
             return [(partition_of(first.transaction), [first, *self._next(first.transaction, 0)])]
+        if rng.random() < 0.08:
+            return self._family()
         chosen = rng.choices(rng.choice([going, going, going[-2:], flows]), k=2)
         return [(partition_of(txn), self._next(txn, len(known[txn].stages))) for txn in chosen]
+
+    def _family(self) -> list[tuple[int, list[Record]]]:
+        """Try to start children before a parent's commit, repeatedly, and after its end."""
+        parent, now_ms = self._begun(), self._model.now_ms
+        txn, found = parent.transaction, []
+        for record in parent, Decided(txn, Decision.COMMIT, now_ms), Ended(txn, now_ms):
+            found.append((partition_of(txn), [record]))
+            for step in self._rng.choices(["start", "start-2"], k=2):
+                child = replace(self._begun(), origin=Parent(txn, step))
+                found.append((partition_of(child.transaction), [child]))
+        return found
 
     def _begun(self) -> Begun:
         home, now_ms = self._rng.choice(PARTITIONS), self._model.now_ms

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from raytx.orchestrator.wire.ids import began_ms_of, epoch_of, oldest_id, partition_of
-from raytx.orchestrator.wire.messages import ActKind, Committing
+from raytx.orchestrator.wire.messages import ActKind, Committing, Parent
 from raytx.orchestrator.wire.records import (
     NOTHING_PAUSED,
     Act,
@@ -31,6 +31,7 @@ from raytx.orchestrator.wire.records import (
     Pauses,
     Record,
     Resolved,
+    Sent,
     Signalled,
     Staged,
     StoredTransaction,
@@ -56,6 +57,7 @@ class Entry:
     stages: list[Staged] = field(default_factory=list)
     wakes: list[Woken] = field(default_factory=list)
     events: dict[tuple[str, str], Signalled] = field(default_factory=dict)
+    sent: dict[str, Sent] = field(default_factory=dict)
     # The event and item that the flow is waiting for, and the pairs whose last wait timed out.
     asleep: tuple[str, str] | None = None
     closed: set[tuple[str, str]] = field(default_factory=set)
@@ -200,7 +202,8 @@ class LogModel:
     def stored(self, txn: str) -> StoredTransaction:
         """Return a transaction as the log returns it."""
         entry = self.transactions[txn]
-        flow = FlowRecords([*entry.stages], [*entry.wakes], [*entry.events.values()], entry.wake_ms)
+        events, sent = [*entry.events.values()], [*entry.sent.values()]
+        flow = FlowRecords([*entry.stages], [*entry.wakes], events, entry.wake_ms, sent)
         return StoredTransaction(
             entry.begun,
             self._state(entry),
@@ -341,6 +344,8 @@ class LogModel:
         bound = self.keys.get(record.key)
         if bound == record.transaction:
             return AppendResult(AppendStatus.STORED)
+        if record.origin and not self._may_start(record.origin):
+            return AppendResult(AppendStatus.ALREADY_SENT)
         if bound is not None:
             stored = self._bound(bound)
             fits = not record.fingerprint or stored.begun.fingerprint in {b"", record.fingerprint}
@@ -351,7 +356,17 @@ class LogModel:
             return AppendResult(AppendStatus.FENCED)
         self.keys[record.key] = record.transaction
         self.transactions[record.transaction] = Entry(record)
+        if origin := record.origin:
+            parent = self.transactions[origin.transaction]
+            sent = Sent(origin.transaction, origin.step, record.transaction, record.began_ms)
+            parent.sent[origin.step], parent.progress = sent, True
         return AppendResult(AppendStatus.STORED)
+
+    def _may_start(self, origin: Parent) -> bool:
+        parent = self.transactions.get(origin.transaction)
+        if parent is None or parent.asleep or origin.step in parent.sent:
+            return False
+        return self._state(parent) is TransactionState.COMMITTING
 
     def _cancelled(self, record: CancelledKey) -> AppendResult:
         bound = self.keys.get(record.key)

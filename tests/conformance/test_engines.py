@@ -61,6 +61,7 @@ def test_service_replies_and_readers_agree_across_engines(engine, name, seed) ->
             method: [()]
             for method in ("states", "audit", "held", "locks", "state", "epochs", "purged")
         }
+        calls["own_audit"] = [({"key": 1},)]
         with closing(one.read_service()) as reader:
             found.append((batches.replies, answers(reader, calls)))
     (replies, read), (expected_replies, expected) = found
