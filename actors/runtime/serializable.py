@@ -241,6 +241,7 @@ class SerializableRunner(BatchRunner):
             work.peer,
             command.caution,
             next(locks.tickets),
+            reruns=command.restarts,
         )
         return entry
 

@@ -52,12 +52,12 @@ class Delivery:
         progress.due_ms = due_ms = now_ms + self.service_limits.on_send(progress, policy, now_ms)
         if due_ms < txn.armed_ms:
             self.arm(txn, due_ms)
-        caution, is_speculative = _NO_CAUTION, False
+        caution, is_speculative, restarts = _NO_CAUTION, False, 0
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
             self._call.effects.urgent.add(step.service)
             if kind is _PREPARE and (execution := txn.execution) is not None:
-                caution = execution.caution
+                caution, restarts = execution.caution, execution.restarts
                 is_speculative = bool(execution.unsettled) or execution.has_changed
         self._call.effects.commands[step.service].append(
             Command(
@@ -76,6 +76,7 @@ class Delivery:
                 txn.flow is not None and txn.flow.has_slept,
                 progress.position,
                 is_speculative,
+                restarts,
             )
         )
 

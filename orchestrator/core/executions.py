@@ -50,7 +50,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import Decided
 
 # After this many restarts, a transaction becomes STRICT, so that its results no longer change.
-RESTARTS_BEFORE_STRICT = 2
+RESTARTS_BEFORE_STRICT = 8
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
@@ -261,7 +261,10 @@ class Executions:
     def restart(self, txn: Transaction, caution: Caution = Caution.NONE) -> None:
         """Give up the transaction's locks, and run its locking steps again."""
         ended = execution_of(txn)
-        if ended.restarts + 1 >= RESTARTS_BEFORE_STRICT:
+        # A transaction that returns to a service usually writes a key that it has read there. With
+        # shared locks, all such transactions would keep changing each other's results.
+        is_upgrading = ended.restarts and len(ended.sent) > len(ended.entries)
+        if is_upgrading or ended.restarts + 1 >= RESTARTS_BEFORE_STRICT:
             caution = Caution.STRICT
         self._end_execution(txn, max(caution, ended.caution), None)
         execution_of(txn).restarts += 1

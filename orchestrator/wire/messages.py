@@ -109,6 +109,8 @@ class Command(Wire, frozen=True):
     position: int = 0
     # Whether the request may rest on the pending writes of another transaction.
     is_speculative: bool = False
+    # How often the transaction has restarted. Each restart shortens the chains that it may join.
+    restarts: int = 0
 
 
 class LockWait(Wire, frozen=True):
