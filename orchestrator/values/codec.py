@@ -35,7 +35,9 @@ from raytx.orchestrator.values.notes import (
     patch_between,
     patched,
     replaced,
+    unset_names,
     with_notes,
+    without_notes,
 )
 from raytx.orchestrator.values.plain import (
     SCALARS,
@@ -65,7 +67,9 @@ from raytx.orchestrator.values.value_types import (
     Secret,
     class_named,
     is_kept,
+    join_notes,
     packed_natively,
+    split_notes,
 )
 
 __all__ = [
@@ -90,6 +94,8 @@ _NATIVE_AND_TUPLES: Final = NATIVE_ONLY & ~OPT_PASSTHROUGH_TUPLE
 # The combinations of serializers to try, in order: no serializers, only the serializers of fields
 # with a validator, and all serializers.
 _USES_OF_SERIALIZERS: Final = ((False, False), (True, False), (True, True))
+# How many combinations of unset fields a codec remembers. A default factory may produce any number.
+_DEFAULTS_MAX: Final = 64
 _TOO_DEEP: Final = f"the value is nested deeper than {NESTING_MAX} levels"
 
 
@@ -109,6 +115,9 @@ class Codec:
         self.classes = classes_in(self.model)
         self._read_new, self._read_stored = encoded_reader(self.model), stored_reader(self.model)
         self.tells_members_apart = self.is_open and len(self.classes) > 1 and self._has("union")
+        # The notes that a search has found for a plain model, by the model's unset fields and their
+        # values. A model that leaves the same defaults in place needs the same notes.
+        self._notes_by_defaults: dict[bytes, bytes] = {}
 
     def encode(
         self, value: Any, *, is_result: bool = False, sorts_numbers: bool = False
@@ -131,6 +140,32 @@ class Codec:
                 return payload, self._read_stored(decode_plain(payload))
             except ValidationError as error:
                 raise ValueError(f"it could not be read back: {describe(error)}") from None
+        plain, defaults = self._split_defaults(value)
+        if (notes := self._notes_by_defaults.get(defaults)) is not None:
+            with suppress(ValidationError):
+                return (payload := join_notes(plain, notes)), self.decode(payload)
+        found = self._search(value, is_result=is_result, sorts_numbers=sorts_numbers)
+        if plain and len(self._notes_by_defaults) < _DEFAULTS_MAX:
+            stored, notes = split_notes(found[0])
+            if stored == plain and unset_names(found[0]) is not None:
+                self._notes_by_defaults[defaults] = notes
+        return found
+
+    def _split_defaults(self, value: Any) -> tuple[bytes, bytes]:
+        """Encode a plain model, and separately its unset fields; return b"" twice if that fails."""
+        if self.is_plain and type(value) is self.model and self._is_model:
+            content, given = plain_fields(value), value.__pydantic_fields_set__
+            if (
+                type(content) is dict
+                and given < content.keys()
+                and (plain := self.shortcut(content))
+            ):
+                return plain, self.shortcut(
+                    {name: content[name] for name in content if name not in given}
+                )
+        return b"", b""
+
+    def _search(self, value: Any, *, is_result: bool, sorts_numbers: bool) -> tuple[bytes, Any]:
         encode = partial(encode_in_order, sorts_numbers=sorts_numbers)
         shows_types = is_result and self._has_several_types
         try:
@@ -194,10 +229,14 @@ class Codec:
         means that the value has not been accepted before.
         """
         validate = self._read_new if is_new else self._read_stored
-        if payload.startswith(BEGINS_EXACT):
-            value = _Reading(self, validate, is_new=is_new).read(payload)
-        else:
+        if not payload.startswith(BEGINS_EXACT):
             value = validate(decode_plain(payload))
+            return value if self._is_model else value.root
+        if self.is_plain and self._is_model and (unset := unset_names(payload)) is not None:
+            value = validate(decode_plain(without_notes(payload)))
+            value.__pydantic_fields_set__.difference_update(unset)
+            return value
+        value = _Reading(self, validate, is_new=is_new).read(payload)
         return value if self._is_model else value.root
 
     def decode_from(self, plain: Any, payload: bytes) -> Any:

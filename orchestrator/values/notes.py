@@ -6,6 +6,7 @@ Notes are used only when the value is read as a model, and are not part of any f
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -25,6 +26,9 @@ from raytx.orchestrator.values.value_types import (
     split_notes,
     with_extensions,
 )
+
+# Longer notes are not cached.
+_CACHED_BYTES_MAX = 1_024
 
 
 class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
@@ -56,6 +60,27 @@ def notes_of(payload: bytes) -> Notes:
         return _DECODER.decode(notes) if notes else Notes()
     except (msgspec.DecodeError, TypeError, ArithmeticError, RecursionError) as error:
         raise ValueError(f"its stored type notes cannot be read: {error}") from None
+
+
+def unset_names(payload: bytes) -> frozenset[str] | None:
+    """Return the unset fields of a model if its notes say nothing else, and otherwise None."""
+    try:
+        notes = split_notes(payload)[1]
+    except ValueError:
+        return None
+    return _unset_in(notes) if 0 < len(notes) <= _CACHED_BYTES_MAX else None
+
+
+@lru_cache(maxsize=1_024)
+def _unset_in(encoded: bytes) -> frozenset[str] | None:
+    try:
+        notes = _DECODER.decode(encoded)
+        removed, added = notes.fields_set[None]
+        is_all = not added and notes == Notes({None: [removed, added]})
+        return frozenset(removed) if is_all else None
+    except (ValueError, LookupError, TypeError, ArithmeticError, RecursionError):
+        # The codec reports damaged notes.
+        return None
 
 
 def without_notes(payload: bytes) -> bytes:

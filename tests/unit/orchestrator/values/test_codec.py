@@ -30,7 +30,7 @@ from pydantic import (
 from raytx import Abort, App, Event, Flow, Refused, SerializableService, Service, State, Tx
 from raytx.actors import shop
 from raytx.orchestrator.client.json_forms import json_value
-from raytx.orchestrator.values.codec import codec_of, encode_request
+from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.notes import Notes, same_content, with_notes
 from raytx.orchestrator.values.plain import decode_plain, encode_plain
 from raytx.orchestrator.wire.ids import fingerprint_of, input_fingerprint
@@ -440,3 +440,28 @@ def test_a_serial_replay_accepts_a_result_with_a_decimal_and_an_untyped_field():
     app = App(services=[till], sagas=[Flow(name="sell", input=Charge, run=run, services=[till])])
     ended = given(app).submitted("sell", {"amount": 1}).expect("COMMITTED")
     assert ended.value() == Sold(price=Decimal("1.50"), details={"tags": {"a", "b"}})
+
+
+class WithDefaults(BaseModel):
+    name: str
+    count: int = 0
+    ratio: float = 0
+    tags: list[str] = []
+
+
+def test_remembered_notes_give_the_same_payloads_as_a_search() -> None:
+    grown = WithDefaults(name="grown", ratio=1)
+    grown.tags.append("new")
+    values = [
+        *(WithDefaults(name=name, ratio=0.5) for name in "ab"),
+        *(WithDefaults(name=name, ratio=0.5, count=0) for name in "ab"),
+        *(WithDefaults(name=name) for name in "ab"),
+        grown,
+    ]
+    remembering = Codec(WithDefaults)
+    for value in values * 2:
+        payload, copy = remembering.encode(value)
+        assert payload == Codec(WithDefaults).encode(value)[0]
+        for read in (copy, remembering.decode(payload)):
+            assert (read, read.model_fields_set) == (value, value.model_fields_set)
+    assert len(remembering._notes_by_defaults) >= 2
