@@ -39,6 +39,7 @@ Writes = dict[str, bytes | None]
 KeyRange = tuple[str, str | None]
 ALL_KEYS: Final[KeyRange] = ("", None)
 _NO_ROWS: Final[Mapping[str, Any]] = {}
+_NO_LINKS: Final[dict[Entry, None]] = {}
 _REFUSED = RowState.REFUSED
 
 
@@ -298,7 +299,11 @@ class LockTable:
         """Remove an entry, and return the entries that were directly behind it."""
         del self.entries[entry.transaction]
         self.waiters.pop(entry.transaction, None)
-        return self._release(entry)
+        behind = self._release(entry)
+        # Break the reference cycles between entries. An entry without rows holds nothing.
+        entry.rows, entry.blocker = {}, None
+        entry.ahead = entry.behind = _NO_LINKS
+        return behind
 
     def drop(self, entry: Entry) -> None:
         """Remove an entry whose writes will never be applied."""
@@ -313,6 +318,8 @@ class LockTable:
                 continue
             entry.needs, entry.blocker = entry.held, None
             stack += self._release(entry)
+            entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
+            entry.placed, entry.is_refused, entry.is_wounded = 0, False, False
             entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
@@ -350,7 +357,5 @@ class LockTable:
             del other.ahead[entry]
         for step, lock in entry.rows.items():
             self.changed.setdefault((entry.transaction, step), lock)
-        entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
-        entry.placed, entry.is_refused, entry.is_wounded = 0, False, False
         self.has_freed = True
         return behind

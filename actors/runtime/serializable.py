@@ -8,7 +8,7 @@ ledger row. See `locks` for the terms.
 
 from collections.abc import Iterable, Mapping
 from heapq import heapify, heappop, heappush
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
@@ -251,23 +251,21 @@ class SerializableRunner(BatchRunner):
         locks.has_freed = True
         while locks.has_freed:
             locks.has_freed, claims = False, Claims(locks, batch.now_ms)
+            self._take_voided()
             queue = [(entry.age, entry.ticket, entry) for entry in locks.waiters.values()]
             heapify(queue)
             while queue:
-                self._note_voided(None)
                 _, ticket, entry = heappop(queue)
                 if entry.ticket == ticket and locks.waiters.get(entry.transaction) is entry:
                     self._attend(entry, claims, batch, runs)
-                    self._note_voided(queue)
+                for voided in self._take_voided() if locks.voided else ():
+                    heappush(queue, (voided.age, voided.ticket, voided))
 
-    def _note_voided(self, queue: list[Any] | None) -> None:
-        voided = self.locks.voided
-        while voided:
-            entry = voided.pop()
-            self._touched[entry] = None
-            self.reruns += 1
-            if queue is not None:
-                heappush(queue, (entry.age, entry.ticket, entry))
+    def _take_voided(self) -> list[Entry]:
+        voided, self.locks.voided = self.locks.voided, []
+        self._touched.update(dict.fromkeys(voided))
+        self.reruns += len(voided)
+        return voided
 
     def _attend(self, entry: Entry, claims: Claims, batch: ServiceBatch, runs: Runs) -> None:
         """Run a waiter's steps, unless the locks of its last run are still unavailable."""
@@ -379,7 +377,7 @@ class SerializableRunner(BatchRunner):
     def _answer_touched(self) -> None:
         """Answer the prepares with their entries' final state in this batch."""
         add, entries = self._outcomes.append, self.locks.entries
-        self._note_voided(None)
+        self._take_voided()
         touched, self._touched = self._touched, {}
         for entry in touched:
             positions, entry.unanswered = entry.unanswered, {}
@@ -539,7 +537,7 @@ def _work_of(lock: LockRow) -> Work:
 def _reply_to(command: Command, entry: Entry) -> Reply:
     """Return a step's vote with its conditions, or report what the step is waiting for."""
     if command.position < entry.placed:
-        after = [(other.transaction, other.ticket) for other in entry.ahead]
+        after = [(one.transaction, one.ticket) for one in entry.ahead] if entry.ahead else ()
         row = entry.rows[command.step].row
         return ledger.vote(command, row, entry.ticket, after, is_read_only=not entry.held.exclusive)
     blocker = entry.blocker

@@ -66,6 +66,9 @@ class Chains:
         execution, service = txn.execution, progress.step.service
         assert execution is not None
         progress.ticket, progress.is_read_only = reply.ticket, reply.is_read_only
+        if not (reply.after or execution.unsettled):
+            progress.due_ms = NEVER_MS
+            return
         unmet, wait_ms = {}, progress.step.prepare_retry.attempt_timeout_ms
         for identity, ticket in reply.after:
             other = self._by_id.get(identity)
@@ -92,6 +95,8 @@ class Chains:
         """Return a decision that the log stores only after the decisions that it relies on."""
         if decided.decision is not _COMMIT:
             decided = replace(decided, execution=execution.number)
+        if not execution.relies_on:
+            return decided
         ahead = [(one.transaction, one.number) for one in execution.relies_on if not one.is_durable]
         if not ahead:
             return decided
@@ -127,7 +132,8 @@ class Chains:
 
     def on_decided(self, execution: Execution, decided: Decided) -> None:
         execution.is_durable = decided.execution == execution.number
-        execution.relies_on, execution.watchers = {}, []
+        execution.relies_on.clear()
+        execution.watchers.clear()
 
     def ahead_of(self, progress: StepProgress) -> list[Transaction]:
         """Return the open transactions that a step's vote is still waiting for."""

@@ -208,11 +208,11 @@ class Prepares:
         assert saga is not None
         if execution is None and not txn.votes_missing:
             self._commit_saga(txn)
+        elif not txn.votes_missing:
+            self.conclude(txn, partial(self._commit_saga, txn))
         elif execution is not None and execution.stalled is progress:
             self._executions.resume(txn)
-        elif execution is None or (
-            txn.votes_missing and not (execution.stalled or self._executions.plan_of(saga).gated)
-        ):
+        elif execution is None or not (execution.stalled or self._executions.plan_of(saga).gated):
             self._prepare_ready(txn, saga.dependents[progress.step.name])
         else:
             self.proceed(txn)
