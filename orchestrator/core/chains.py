@@ -130,8 +130,16 @@ class Chains:
                 self._due.append(txn)
         self._advance_due()
 
+    def freeze(self, execution: Execution) -> None:
+        """Freeze an execution. The steps behind it leave the chain unless it concludes soon."""
+        execution.is_frozen = True
+        for txn, theirs, progress in execution.watchers:
+            if txn.execution is theirs and txn.is_undecided and progress.after:
+                self._delivery.retry_at(txn, progress, RECHECK_MS)
+
     def on_decided(self, execution: Execution, decided: Decided) -> None:
         execution.is_durable = decided.execution == execution.number
+        execution.conclusion = None
         execution.relies_on.clear()
         execution.watchers.clear()
 
@@ -186,10 +194,11 @@ def is_conclusive(execution: Execution) -> bool:
         return False
     for steps in execution.entries.values() if execution.unvoted else ():
         for progress in steps if steps[0].has_voted else ():
-            if progress.refusal is not None or progress.error_code:
-                break
-            if progress.phase is Phase.SENT:
+            if progress.phase is not Phase.SENT:
+                continue
+            if progress.refusal is None and not progress.error_code:
                 return False
+            break
     return True
 
 

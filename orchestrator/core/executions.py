@@ -151,8 +151,8 @@ class Executions:
             progress.error_code, progress.error_message = before.error_code, before.error_message
             progress.timeout_ms = min(progress.timeout_ms, before.timeout_ms)
 
-    def note_end_of_locks(self, txn: Transaction, *, freezes: bool) -> None:
-        """Record whether a flow has sent compensating steps after its locking steps."""
+    def remember_pattern(self, txn: Transaction, *, freezes: bool) -> None:
+        """Record whether a flow sends compensating steps after its locking steps."""
         if freezes:
             self._freezing.add(txn.begun.saga)
         elif self._freezing:

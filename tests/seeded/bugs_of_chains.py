@@ -36,6 +36,24 @@ CHAINS: Final = (
         Edit(f"{_TABLE}._range_conflicts", "in self._scanners:", "in ():"),
     ),
     _bug(
+        "key_set",
+        "a scan locks no range",
+        "a_scan_and_an_insert_into_its_range_form_a_chain",
+        Edit("raytx.actors.runtime.keys_used:KeysUsed.needs", "tuple(self._ranges)", "()"),
+    ),
+    _bug(
+        "commit_round",
+        "a commit applies any execution",
+        "a_commit_drops_the_entry_of_another_execution",
+        Edit(f"{_RUNNER}._commit", "entry.execution != command.execution or", ""),
+    ),
+    _bug(
+        "inquiry",
+        "an orphaned lock row of a waiter stays",
+        "locks_from_before_a_crash_stay_unless_their_transaction_waits",
+        Edit(f"{_CORE}.inquiries:_is_orphan", "txn.waits_for_lock or", ""),
+    ),
+    _bug(
         "older_only",
         "a step follows a younger one",
         "an_older_step_never_follows_a_younger_one",
@@ -177,8 +195,8 @@ CHAINS: Final = (
         "a_provider_never_gets_a_request_that_rests_on_an_undecided_transaction",
         Edit(
             f"{_STAGES}._follow",
-            "if rests_on_others(execution):",
-            "if execution.unsettled.clear():",
+            "elif rests_on_others(execution):",
+            "elif execution.unsettled.clear():",
         ),
     ),
     _bug(

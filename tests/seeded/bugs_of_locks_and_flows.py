@@ -29,14 +29,6 @@ LOCKS: Final = (
         "if False}",
     ),
     _bug(
-        "a scan does not lock the set of keys",
-        "key_set",
-        "settle",
-        f"{_KEYS}.needs",
-        "tuple(self._ranges)",
-        "()",
-    ),
-    _bug(
         "a refusal does not wait for locks",
         "refusal_waits",
         "swap",
@@ -61,14 +53,6 @@ LOCKS: Final = (
         "",
     ),
     _bug(
-        "a commit applies every execution",
-        "commit_round",
-        "trade",
-        f"{_RUNNER}._commit",
-        "entry.execution != command.execution or not entry.rows:",
-        "not entry.rows:",
-    ),
-    _bug(
         "a late rollback drops a later execution",
         "rollback_round",
         "swap",
@@ -91,14 +75,6 @@ LOCKS: Final = (
         "raytx.actors.runtime.actor:ServiceActor._attend_waiting",
         "self._wounds.repeat()",
         "pass",
-    ),
-    _bug(
-        "an orphaned lock row of a waiter stays",
-        "inquiry",
-        "swap",
-        f"{_CORE}.inquiries:_is_orphan",
-        "txn.waits_for_lock or",
-        "",
     ),
     _bug(
         "an outcome is reported as applied too early",

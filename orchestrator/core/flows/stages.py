@@ -207,25 +207,23 @@ class FlowStages:
     def _follow(self, txn: Transaction, following: Next) -> None:
         """Do what the function asks for, unless that would reveal results that are not final."""
         execution, executions = txn.execution, self._protocol.executions
-        if (
-            execution is None
-            or not execution.sent
-            or execution.is_frozen
-            or (isinstance(following, Send) and following.steps[0].locking)
-        ):
+        if execution is None or not execution.sent:
             self._obey(txn, following)
-        elif isinstance(following, Send):
-            executions.note_end_of_locks(txn, freezes=True)
-            if rests_on_others(execution):
-                executions.restart(txn, Caution.ALONE)
-            else:
-                execution.is_frozen = True
-                self._obey(txn, following)
-        elif isinstance(following, Fail) and following.is_fault and _may_be_misled(execution):
-            executions.restart(txn, Caution.STRICT)
-        else:
-            executions.note_end_of_locks(txn, freezes=False)
+        elif not isinstance(following, Send):
+            if isinstance(following, Fail) and following.is_fault and _may_be_misled(execution):
+                executions.restart(txn, Caution.STRICT)
+                return
+            executions.remember_pattern(txn, freezes=execution.is_frozen)
             self._protocol.prepares.conclude(txn, partial(self._obey, txn, following))
+        elif execution.is_frozen or following.steps[0].locking:
+            self._obey(txn, following)
+        elif rests_on_others(execution):
+            executions.remember_pattern(txn, freezes=True)
+            executions.restart(txn, Caution.ALONE)
+        else:
+            executions.remember_pattern(txn, freezes=True)
+            executions.chains.freeze(execution)
+            self._obey(txn, following)
 
     def _obey(self, txn: Transaction, following: Next) -> None:
         flow = _flow_of(txn)

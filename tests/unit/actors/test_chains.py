@@ -120,6 +120,12 @@ def test_a_commit_is_applied_only_after_the_entries_ahead_of_it() -> None:
     rig.assert_nothing_held()
 
 
+def test_a_commit_drops_the_entry_of_another_execution() -> None:
+    rig = rig_with("put a 0")
+    rig.send(chained(1, "put a 1"), chained(2, "get a"))
+    assert rig.send(commit(1, execution=2, attempt=0)) == [(1, "ack"), (2, "yes", 0)]
+
+
 def test_a_restarted_service_rebuilds_its_chains_and_reuses_no_ticket() -> None:
     rig, steps = rig_with("put a 0"), [chained(n, "add a 1", "get a") for n in (1, 2)]
     before = rig.replies(*steps)

@@ -211,3 +211,19 @@ def test_a_transaction_never_gives_way_after_it_has_called_a_provider() -> None:
     bench.submit(second=COUNT)
     bench.wait(1_000)
     assert (bench.said("second"), restarts(bench)) == (None, 0)
+
+
+def test_a_chain_continues_at_once_behind_a_flow_that_has_called_a_quick_provider() -> None:
+    bench = ChainBench()
+    bench.submit(first=["left: add a 1", "provider: book"], second=[COUNT[0]])
+    assert (bench.said("second"), restarts(bench)) == ([2], 0)
+
+
+def test_a_transaction_leaves_the_chain_soon_after_the_one_ahead_calls_a_provider() -> None:
+    bench = ChainBench()
+    bench.hold("slow", "s1")
+    slow = ["left: add a 1", "right: get z", "provider: busy"]
+    bench.submit(slow=slow, second=["left: add a 1; add b 1"], third=["left: add b 1"])
+    bench.release()
+    bench.wait(100)
+    assert (bench.said("second"), bench.said("third")) == (None, [])
