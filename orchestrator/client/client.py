@@ -625,8 +625,13 @@ def connect(
         try:
             return connect_in_process(directory, app, settings)
         except DefiniteError as error:
+            if error.code != ErrorCode.DATA_DIR_IN_USE:
+                raise
+            if in_process and place_at(directory).running():
+                advice = "To use that deployment, connect without in_process=True"
+                raise DefiniteError(error.code, f"{error.message}. {advice}") from None
             # Without an explicit choice, share the deployment that another program has started.
-            if in_process or error.code != ErrorCode.DATA_DIR_IN_USE or not _is_running(directory):
+            if in_process or not _is_running(directory):
                 raise
     return _connect_to_other_process(directory, app, settings, address)
 
@@ -658,7 +663,8 @@ def _runs_here(directory: Path, address: str | None, *, in_process: bool | None)
 def _is_running(directory: Path) -> bool:
     """Wait until a lock's holder has published its deployment; return False if it never does."""
     place = place_at(directory)
-    return bool(poll(place.running, lambda found: bool(found) or not place.is_taken(), END_S_MAX))
+    found = poll(place.running, lambda now: bool(now) or not place.is_taken(), END_S_MAX)
+    return found is not None
 
 
 def _connect_to_other_process(

@@ -30,6 +30,7 @@ from integration.shop import POOR, order
 
 APP = "raytx.actors.shop:app"
 IN_FLIGHT = 32
+LOOKUPS_AT_ONCE = 256
 WAIT_S = 120
 BOOKS = {
     "stock": [{"sku": "85123A", "quantity": 1_000_000}],
@@ -71,10 +72,13 @@ def kill_once(data: str, mode: str, prefix: str, draw: random.Random) -> Reporte
 
 
 def lost_outcomes(client: Client, reported: Reported) -> list[str]:
-    lost = []
-    for key, expected in reported.items():
+    lost, handles = [], []
+    for number, (key, expected) in enumerate(reported.items()):
+        if not handles:
+            keys = itertools.islice(reported, number, number + LOOKUPS_AT_ONCE)
+            handles = [client.lookup(key=one) for one in keys]
         try:
-            outcome = client.lookup(key=key).outcome(WAIT_S)
+            outcome = handles.pop(0).outcome(WAIT_S)
         except DefiniteError:
             lost.append(key)
         else:

@@ -111,13 +111,14 @@ from raytx import DefiniteError
 try:
     connect("data", app=app, in_process=True)
 except DefiniteError as error:
-    print(error.code)
+    print(error.code, "without in_process=True" in error.message)
 with connect("data", app=app) as client:
     print(book(client, "R1").value)
 """
     with connect(tmp_path / "data", app=app, in_process=True) as client:
         assert (
-            run_script(tmp_path, program, RAYTX_IN_PROCESS="1").stdout == "E_DATA_DIR_IN_USE\nR1\n"
+            run_script(tmp_path, program, RAYTX_IN_PROCESS="1").stdout
+            == "E_DATA_DIR_IN_USE True\nR1\n"
         )
         assert booked(client) == ["R1"]
 

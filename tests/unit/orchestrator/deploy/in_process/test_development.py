@@ -8,6 +8,7 @@ import logging
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -38,10 +39,14 @@ def test_print_and_logging_reach_the_program(
 def test_a_handlers_traceback_is_logged_and_shown(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    hooks["book"] = lambda: 1 / 0
+    attempts = threading.Semaphore(0)
+    hooks["book"] = lambda: attempts.release() or 1 / 0
     with connect(tmp_path, app=app, in_process=True) as client:
-        outcome = book(client, "R1")
-    assert "lambda: 1 / 0" in caplog.text
+        client.submit("stay", {"room": "R1"}, key="R1")
+        # The first failure has been reported once the second attempt begins.
+        assert all(attempts.acquire(timeout=60) for _ in range(2))
+        outcome = client.cancel(key="R1").outcome(60)
+    assert "or 1 / 0" in caplog.text
     shown = CliRunner().invoke(cli, ["show", outcome.transaction, "--data", str(tmp_path)])
     assert "ZeroDivisionError" in shown.stdout
     assert {path.stat().st_mode & 0o777 for path in (tmp_path / "logs").iterdir()} == {0o600}
