@@ -15,6 +15,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import Handled, Work, call_outside
 from raytx.actors.runtime.ledger import Key, RowState
+from raytx.actors.runtime.locks import LockRow
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
@@ -95,6 +96,9 @@ class LocalService:
     @property
     def values(self) -> Mapping[str, bytes]:
         return {key: value for key, value, _ in self.tables.contents.state.values()}
+
+    def lock_rows(self) -> list[LockRow]:
+        return self.store.lock_rows()
 
     def query(self, name: str, request: bytes) -> bytes:
         return self._queries[name].reply(

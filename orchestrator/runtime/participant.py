@@ -260,6 +260,9 @@ class LocalParticipant(Protocol):
     def values(self) -> Mapping[str, bytes]:
         """The service's state: the encoded value of every key."""
 
+    def lock_rows(self) -> list[Any]:
+        """Return the stored `LockRow` of each locking step."""
+
     def arrive(self, payload: bytes) -> None:
         """Receive an encoded `CommandBatch`."""
 

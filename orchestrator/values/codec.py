@@ -230,7 +230,7 @@ class Codec:
         """
         validate = self._read_new if is_new else self._read_stored
         if not payload.startswith(BEGINS_EXACT):
-            value = validate(decode_plain(payload))
+            value: Any = validate(decode_plain(payload))
             return value if self._is_model else value.root
         if self.is_plain and self._is_model and (unset := unset_names(payload)) is not None:
             value = validate(decode_plain(without_notes(payload)))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from itertools import permutations
+from itertools import permutations, product
 from typing import NamedTuple
 
 import pytest
@@ -194,11 +194,14 @@ ANOMALIES = {
 
 
 def histories(app: App, programs: list[str]) -> Iterator[History]:
-    """Start the programs one offset apart, in their order and in reverse."""
+    """Start the programs one offset apart, in their order and in reverse.
+
+    Transactions form chains only within a shard, so one shard and two shards are both tried.
+    """
     numbered = list(enumerate(programs))
     for offset_ms in OFFSETS_MS:
-        for order in (numbered, numbered[::-1]):
-            scenario = given(app, shards=2)
+        for order, shards in product((numbered, numbered[::-1]), (1, 2)):
+            scenario = given(app, shards=shards)
             for position, (number, text) in enumerate(order):
                 after = timedelta(milliseconds=position * offset_ms)
                 program = Program(instructions=text.split(", "))
@@ -237,13 +240,13 @@ def run_alone(program: str, final: dict[str, list[int]]) -> list[list[int]]:
 @pytest.mark.parametrize("name", ANOMALIES)
 def test_the_anomaly_never_occurs_on_serializable_services(name: str, monkeypatch) -> None:
     programs, occurs = ANOMALIES[name]
-    waiters, wait = [], LockTable.wait
-    monkeypatch.setattr(LockTable, "wait", lambda self, one: waiters.append(one) or wait(self, one))
+    conflicts, blocker = [], LockTable.blocker
+    monkeypatch.setattr(LockTable, "blocker", lambda *met: conflicts.append(met) or blocker(*met))
     found = list(histories(SERIALIZABLE, programs))
     assert [history for history in found if occurs(history)] == []
     serial = list(serial_histories(programs))
     assert [history for history in found if history not in serial] == []
-    assert waiters, "the transactions never met, so this has shown nothing"
+    assert conflicts, "the transactions never met, so this has shown nothing"
 
 
 @pytest.mark.parametrize("name", ANOMALIES)

@@ -14,7 +14,16 @@ from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.wire.messages import Reply, Status
-from unit.actors.scripted_services import NOW_MS, Script, Seen, brief, commit, prepare, run_script
+from unit.actors.scripted_services import (
+    NOW_MS,
+    Script,
+    Seen,
+    brief,
+    commit,
+    prepare,
+    run_script,
+    txn,
+)
 
 
 class Streamed(BaseModel):
@@ -126,7 +135,8 @@ def test_a_write_during_encoding_is_locked_and_committed(send) -> None:
 
 @pytest.mark.parametrize("use", USES)
 def test_a_state_cannot_be_used_after_its_handler(send, use) -> None:
-    _, reply = send(prepare(1, operation="keep"), prepare(2, use, operation="reuse"))
+    replies = send(prepare(1, operation="keep"), prepare(2, use, operation="reuse"))
+    (reply,) = (one for one in replies if one.transaction == txn(2))
     assert reply.status is Status.ERROR
     assert "the handler that received this state has returned" in reply.message
 
