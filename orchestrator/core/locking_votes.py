@@ -13,7 +13,13 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions, execution_of
 from raytx.orchestrator.core.prepares import REFUSALS, Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.transaction import Execution, StepProgress, Transaction, build_request
+from raytx.orchestrator.core.transaction import (
+    NEVER_MS,
+    Execution,
+    StepProgress,
+    Transaction,
+    build_request,
+)
 from raytx.orchestrator.definitions.saga import BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Caution, Reply, Status
@@ -96,9 +102,13 @@ class LockingVotes:
         progress.error_code = ""
         if refusal is None and progress.phase is not _VOTED:
             txn.move_step(progress, _VOTE_YES)
+            progress.timeout_ms = NEVER_MS
         elif refusal is not None and progress.phase is _VOTED:
             txn.move_step(progress, StepEvent.CHANGE_VOTE)
         txn.set_result(progress, None if refusal else result)
+        if (refusal or execution.has_changed) and self._must_restart(txn, execution, progress):
+            self._executions.restart(txn)
+            return
         self._chains.note_vote(txn, progress, reply)
         self._executions.on_vote(txn, execution, progress)
         if not is_first or execution.has_changed:
@@ -109,6 +119,21 @@ class LockingVotes:
             self._prepares.on_yes(txn, progress)
         else:
             self._advance(txn)
+
+    def _must_restart(self, txn: Transaction, execution: Execution, progress: StepProgress) -> bool:
+        """Whether a vote leaves steps behind that a replay could not correct.
+
+        A service runs no step after a refused one, so it never replaces the void votes of those
+        steps. A step that a circuit breaker holds back was chosen on the previous results.
+        """
+        later = execution.entries[progress.step.service][progress.position + 1 :]
+        if progress.refusal is not None and any(one.has_voted for one in later):
+            return True
+        return execution.has_changed and any(
+            one.phase is Phase.WAITING and one.due_ms != NEVER_MS
+            for one in txn.steps.values()
+            if one.step.service in self._executions.serializable
+        )
 
     def _advance(self, txn: Transaction) -> None:
         """Continue a transaction after a new vote, or after its conditions were met."""

@@ -1,0 +1,76 @@
+"""New votes that arrive while a transaction has other steps or timers outstanding."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from raytx import Flow, Tx
+from raytx.orchestrator.core.circuit_breaker import BreakerState
+from raytx.orchestrator.core.effects import ReplyTo
+from unit.actors.scripted_services import Script
+from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Right, saga_of
+
+
+def flow_of(run) -> Flow:
+    return Flow(name="other", input=Program, run=run, services=[Left(), Right()])
+
+
+def bench_with_pending(lines: str, *sagas) -> ChainBench:
+    """Return a bench in which the transaction "first" has pending writes at the left service."""
+    bench = ChainBench(*sagas)
+    bench.holds = lambda command: command.step == "s1" and b"slow" in command.request
+    bench.submit(first=[f"left: {lines}", "right: get slow"])
+    return bench
+
+
+def open_breaker(bench: ChainBench, service: str) -> None:
+    """Open a breaker whose probes are used up, so that it holds back the next prepares."""
+    breaker = bench.core._protocol.service_limits._services[service].breaker
+    for number in range(100):
+        breaker.on_not_serving(str(number), "its database is down", bench.now_ms - 2_000)
+    breaker.on_not_serving("last", "its database is down", bench.now_ms)
+    assert breaker.state is BreakerState.OPEN
+    while breaker.may_send(bench.now_ms, finishing=False):
+        pass
+
+
+@pytest.mark.parametrize("kind", ["flow", "saga"])
+def test_a_new_refusal_counts_although_a_later_step_at_the_service_has_voted(kind) -> None:
+    bench = bench_with_pending("put a 1", saga_of("saga", "left", "left"))
+    bench.submit(kind, second=["left: need a", "left: put b 1"])
+    bench.cancel("first")
+    assert (bench.said("second"), bench.state("left")) == ("MISSING", {})
+
+
+def test_a_step_whose_refusal_became_a_yes_does_not_time_out_later() -> None:
+    async def run(tx: Tx, _program: Program) -> None:
+        timeout = timedelta(milliseconds=200)
+        await tx.step("left.run", Script(lines=["need a"]), name="timed", timeout=timeout)
+        await tx.step("right.run", Script(lines=["put b 1"]), name="late")
+
+    bench = ChainBench(flow_of(run))
+    bench.submit(seed=["left: put a 1"])
+    bench.holds = lambda command: command.step == "s1"
+    bench.submit(first=["left: del a", "right: get slow"])
+    bench.submit("other", second=[])
+    bench.holds = lambda command: command.step == "late"
+    bench.run(bench.core.cancel(ReplyTo("first", 0), "first", "", bench.now_ms))
+    bench.wait(300)
+    bench.release()
+    assert (bench.outcomes["second"].code, bench.state("right")) == ("", {"b": 1})
+
+
+def test_a_flow_never_sends_a_held_back_step_that_it_no_longer_asks_for() -> None:
+    async def run(tx: Tx, _program: Program) -> None:
+        (value,) = (await tx.step("left.run", Script(lines=["get a"]), name="read")).values
+        name = "unpaid" if value is None else "paid"
+        await tx.step("right.run", Script(lines=[f"put {name} 1"]), name=name)
+
+    bench = bench_with_pending("put a 1", flow_of(run))
+    open_breaker(bench, "right")
+    bench.submit("other", second=[])
+    bench.cancel("first")
+    bench.wait(10_000)
+    assert (bench.outcomes["second"].code, bench.state("right")) == ("", {"unpaid": 1})
