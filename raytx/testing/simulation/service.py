@@ -315,7 +315,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             sender.unanswered[*key, reply.kind] = before._replace(since_ms=_REPORTED)
         if reply.attempt != before.command.attempt:
             return False
-        if reply.status is Status.YES:
+        # The refusal of a locking step holds locks too.
+        if reply.status is Status.YES or (reply.status is Status.NO and reply.ticket):
             # A rollback that arrived before this reply may already have started its own external
             # call.
             if key not in self.actor._async_calls:  # noqa: SLF001
