@@ -31,7 +31,7 @@ SOURCE = "".join(
 )
 FENCED = re.compile(r"^```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SPAN = re.compile(r"`([^`\n]+(?:\n[^`\n]+)?)`")
-CALL = re.compile(r"(?<!from )\braytx +([a-z]+)\b((?:(?!\braytx\b|&&|[|;`]).)*)")
+CALL = re.compile(r"(?<!from )\braytx +([a-z][a-z-]*)\b((?:(?!\braytx\b|&&|[|;`]).)*)")
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
 
 
