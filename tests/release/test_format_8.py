@@ -1,0 +1,54 @@
+"""Data formats 8 and 9: labels, erased content, starts, received events and chained lock rows still work."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from raytx import DefiniteError, TransactionQuery, connect
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.transaction_log.reader import LogReader
+from release.choir import Singer, answer, duet, payment
+from release.postgres_dumps import restore
+from release.reading import raytx, unpack
+
+WAIT_S = 60
+
+
+@pytest.fixture(params=["directory", "dump"])
+def data(request, tmp_path: Path):
+    if request.param == "directory":
+        yield unpack("choir", tmp_path)
+        return
+    server = request.getfixturevalue("postgres")
+    yield place_at(restore("choir", server, Path(__file__).parent / "format_9")).path
+    server.sql("DROP SCHEMA choir CASCADE")
+
+
+def test_a_format_8_sample_can_be_read(data: Path) -> None:
+    with closing(LogReader(place_at(data).read_log())) as log:
+        states = {one.key: one.state for one in log.iterate()}
+        assert log.verify() == []
+    assert states == {
+        **dict.fromkeys(("erased", "parent"), "committed"),
+        **dict.fromkeys(("delayed", "duet"), "preparing"),
+        **dict.fromkeys(("first", "second"), "committing"),
+    }
+    audit = raytx(data, "audit")
+    assert (audit["ok"], audit["locks"] >= 2) == (True, True)
+
+
+def test_the_chain_is_applied_in_order_and_the_sleeper_keeps_its_event(data: Path) -> None:
+    with connect(data, app="release.choir:app", in_process=True) as client:
+        paid = [client.submit(payment, Singer(name=key), key=key).outcome(WAIT_S).value for key in ("first", "second", "new")]
+        # Once the sample is 400 days old, the delayed child pays too, and the sleeper wakes by its timeout
+        assert (paid[:2], paid[2] in (4, 5)) == ([2, 3], True)
+        with suppress(DefiniteError):
+            client.signal(answer, Singer(name="eve"), key="duet", item="eve").answer(WAIT_S)
+        assert client.submit(duet, Singer(name="cleo"), key="duet").outcome(WAIT_S).value[0] == "dan"
+        assert client.submit(payment, Singer(name="erased"), key="erased").outcome(WAIT_S).committed
+        found = {name: client.transactions(TransactionQuery(labels={"singer": name})).answer(WAIT_S) for name in ("erased", "bob")}
+        assert {name: [one.key for one in page] for name, page in found.items()} == {"erased": [], "bob": ["delayed"]}
+    assert raytx(data, "audit")["ok"]
