@@ -127,7 +127,7 @@ def main() -> int:
         if options.postgres:
             data = stack.enter_context(PostgresServer()).url
         command = [sys.executable, "-m", "raytx.cli.main", "chaos", "--app", "memberships:app"]
-        command += ["--data", data, "--shards", "2", "--concurrency", "4"]
+        command += ["--data", data, "--shards", "2", "--concurrency", "32"]
         with subprocess.Popen([*command, "--minutes", options.minutes]) as chaos:
             cancel_some(data, chaos)
         counts = check(data)
