@@ -27,7 +27,7 @@ def double(key: str, value: int) -> dict[str, int]:
 
 
 class Counter(SerializableService):
-    state_migrations = [double]
+    state_migrations = (double,)
 
     def __init__(self, name: str) -> None:
         self.name = name
