@@ -269,7 +269,8 @@ class SerializableRunner(BatchRunner):
 
     def _attend(self, entry: Entry, claims: Claims, batch: ServiceBatch, runs: Runs) -> None:
         """Run a waiter's steps, unless the locks of its last run are still unavailable."""
-        needs, locks = entry.needs, self.locks
+        # `_run_steps` drops a voided entry that has no steps left, so such an entry never waits.
+        needs, locks = entry.needs if entry.works else None, self.locks
         if needs is None or (blocker := self._find_blocker(entry, needs, claims)[0]) is None:
             trial = self._run_steps(entry, batch, runs)
             if trial is None:
