@@ -39,6 +39,7 @@ from raytx.actors.runtime.locks import LockRow
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.state_migrations import names_of
 from raytx.actors.runtime.store import lock_of, row_of
+from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
@@ -459,7 +460,7 @@ class _Replay:
 
         Before the decision, the two must be identical, because the prepare may be retried.
         """
-        if not self._has_all_results(step, context):
+        if not self._has_all_results(step, context) or self._may_be_outdated(step):
             return
         old, new = row.request, self._build(step, context)
         if fingerprint_of(step.operation, new) == row.fingerprint or not self._is_pure(
@@ -470,6 +471,16 @@ class _Replay:
             old, new = self._as_read(step, old), self._as_read(step, new)
         if self._decision is None or decode_plain(old) != decode_plain(new):
             raise self._other_request(step, "the one that was sent", old, new)
+
+    def _may_be_outdated(self, step: Step) -> bool:
+        """Whether a locking step's request may rest on a vote that a rerun has replaced.
+
+        Votes are final only after a commit, or once a compensating step that follows them was sent.
+        """
+        locking, gated = lock_plan(self._saga, self._app.serializable)
+        if self._decision is Decision.COMMIT or not gated.isdisjoint(self._rows):
+            return False
+        return step.name in locking and not locking.isdisjoint(self._saga.ancestors[step.name])
 
     def _check_next(self, step: Step, context: Context, previous: Built | None) -> None:
         """Check a request that has not been sent yet.

@@ -6,9 +6,16 @@ from datetime import timedelta
 
 import pytest
 
-from raytx import Flow, Tx
+from raytx import App, Flow, Tx
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
+from raytx.orchestrator.deploy.deploy_check import (
+    NextRequests,
+    _Replay,
+    definitions_of,
+    version_key,
+)
+from raytx.orchestrator.wire.records import StoredTransaction
 from unit.actors.scripted_services import Script
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Right, saga_of
 
@@ -74,3 +81,21 @@ def test_a_flow_never_sends_a_held_back_step_that_it_no_longer_asks_for() -> Non
     bench.cancel("first")
     bench.wait(10_000)
     assert (bench.outcomes["second"].code, bench.state("right")) == ("", {"unpaid": 1})
+
+
+def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() -> None:
+    saga = saga_of("saga", "left", "right")
+    bench = bench_with_pending("put a 1", saga)
+    bench.submit("saga", second=["left: get a", "right: put b {0}"])
+    bench.loses = lambda _: True
+    bench.cancel("first")
+    # The first step has now read None, but the second step's request still contains 1.
+    rows = [
+        (name, lock.row) for name in ("left", "right") for lock in bench.stores[name].lock_rows()
+    ]
+    txn = bench.core._open.by_id[bench.ids["second"]]
+    app = App(services=[Left(), Right()], sagas=[saga])
+    definition = definitions_of(app, "app", "").sagas[version_key(saga.name, saga.version)]
+    replay = _Replay(app, saga, StoredTransaction(txn.begun, txn.state), rows, definition)
+    assert [row.step for _, row in rows] == ["s0", "s1"]
+    replay.check(NextRequests(txn.id, {}))
