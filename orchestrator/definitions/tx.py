@@ -479,12 +479,17 @@ class Asked:
         at_ms = -((_EPOCH - when) // _MS)
         if at_ms - self.now_ms > FLOW_WAIT_MS_MAX:
             self.refuse(
-                f"{when} is more than {FLOW_WAIT_DAYS_MAX} days away: split the sleep into "
-                "several shorter ones"
+                f"`{name}` is {when}, which is more than {FLOW_WAIT_DAYS_MAX} days away; tx.now "
+                f"is {_EPOCH + self.now_ms * _MS:%Y-%m-%d}. Use an earlier time, or sleep for "
+                "part of the time first"
             )
         return at_ms
 
-    def own_event(self, event: Event[Any]) -> str:
+    def own_event(self, event: object) -> str:
+        if isinstance(event, str):
+            self.refuse(f"pass the Event object instead of its name {event!r}")
+        if isinstance(event, list | tuple | set):
+            self.refuse("pass each event as a separate argument, as in tx.receive(first, second)")
         if not isinstance(event, Event) or self.events.get(event.name) != event:
             self.refuse(f"{getattr(event, 'name', event)!r} is not in the flow's events=[...]")
         return event.name

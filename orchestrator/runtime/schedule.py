@@ -19,6 +19,7 @@ from raytx.orchestrator.user_code import describe_failure, fresh_context, locati
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _FIELDS = ("minute", "hour", "day of month", "month", "day of week")
+_RANGES = ("0-59", "0-23", "1-31", "1-12 or JAN-DEC", "0-7 or SUN-SAT")
 _POLICIES = ("all", "last", "none")
 
 
@@ -111,6 +112,9 @@ class Schedule:
         return (_EPOCH + at_ms * _MS).astimezone(ZoneInfo(self.zone))
 
     def _check_zone(self) -> None:
+        zone: object = self.zone
+        if isinstance(zone, ZoneInfo):
+            raise self._error(f"`zone` is a ZoneInfo; pass its name instead: {zone.key!r}")
         try:
             ZoneInfo(self.zone)
         except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
@@ -127,7 +131,10 @@ class Schedule:
         try:
             first = next(self.ticks_after(0), None)
         except (CronSimError, ValueError) as error:
-            raise self._error(f"`cron` is not valid: {error} in {self.cron!r}") from None
+            fields = ", ".join(map("{} ({})".format, _FIELDS, _RANGES))
+            raise self._error(
+                f"`cron` is not valid: {error} in {self.cron!r}; the fields are {fields}"
+            ) from None
         if first is None:
             raise self._error(f"`cron` matches no date: {self.cron!r}")
 

@@ -124,9 +124,13 @@ def find_sagas(plan: CheckPlan) -> tuple[App, str, list[str]]:
         names = [saga.name for saga in found.sagas if saga.example is not None]
         return found, plan.target, list(dict.fromkeys(names))
     if not isinstance(found, Saga):
-        raise config_error(
-            f"{plan.target!r} is a {type(found).__name__}, neither a Saga nor an App"
-        )
+        text = f"{plan.target!r} is a {type(found).__name__}, neither a Saga nor an App"
+        targets = [
+            f"{module_name}:{name}"
+            for name, value in vars(module).items()
+            if isinstance(value, Saga | App)
+        ]
+        raise config_error(f"{text}: use one of {', '.join(targets)}" if targets else text)
     path = plan.app or _app_with(module, found)
     return load_app(path), path, [found.name]
 

@@ -205,6 +205,7 @@ def test_parents_of_a_paused_saga_hold_up_only_their_own_saga() -> None:
         (lambda tx: tx.start("parent", ADA, key="own"), "this transaction's own key"),
         (lambda tx: tx.start(booking, ADA, key="k", at=tx.now.date()), "`at` must be a datetime"),
         (lambda tx: tx.start(booking, ADA, key="k", at=tx.now + 14 * MONTH), "than 400 days away"),
+        (lambda tx: tx.start(booking, ADA, key="k", at=tx.now + 14 * MONTH), "; tx.now is 20"),
         (lambda tx: tx.signal("answer", {}, key="k"), "`event` must be an Event"),
         (lambda tx: tx.signal(answer, {}, key="k"), "event answer: accepted: Field required"),
         (lambda tx: tx.signal(answer, Answer(accepted=True), key="k", item=1), "item must be text"),
@@ -220,8 +221,10 @@ def test_a_wrong_argument_aborts_the_parent_and_names_its_line(call, problem: st
         cluster.check()
         decided = cluster.stored("own").decided
         assert (decided.code, cluster.stored("never")) == ("E_FLOW_FAILED", None)
-        assert problem in decided.message
-        assert "test_starts.py, line" in decided.message
+        # The message ends with the line of the call, which contains the expected text too.
+        explanation, location, _ = decided.message.partition("test_starts.py, line")
+        assert problem in explanation
+        assert location
 
 
 def test_random_schedules_keep_every_guarantee() -> None:

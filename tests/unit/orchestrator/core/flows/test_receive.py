@@ -250,7 +250,9 @@ def test_a_gather_with_a_limit_begins_no_branch_after_a_failure() -> None:
     ("call", "problem"),
     [
         (lambda tx: tx.receive(), "needs at least one event"),
-        (lambda tx: tx.receive([approval]), "is not in the flow's events"),
+        (lambda tx: tx.receive([approval]), "pass each event as a separate argument"),
+        (lambda tx: tx.receive(approval.name), "pass the Event object instead of its name"),
+        (lambda tx: tx.wait(approval.name), "pass the Event object instead of its name"),
         (lambda tx: tx.receive(approval, timeout=5), "`timeout` must be a timedelta"),
         (lambda tx: tx.gather(tx.receive(approval)), "cannot wait inside tx.gather"),
         (lambda tx: tx.sleep(5), "`duration` must be a timedelta"),
@@ -264,5 +266,7 @@ def test_a_wrong_argument_is_reported_with_its_line(call, problem: str) -> None:
 
     decided = started(run).stored().decided
     assert decided.code == "E_FLOW_FAILED"
-    assert problem in decided.message
-    assert "test_receive.py, line" in decided.message
+    # The message ends with the line of the call, which contains the expected text too.
+    explanation, location, _ = decided.message.partition("test_receive.py, line")
+    assert problem in explanation
+    assert location
