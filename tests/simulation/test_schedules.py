@@ -183,7 +183,7 @@ def test_a_failing_input_function_harms_only_its_schedule(build, problem: str) -
     with driven(app, NOON, LATER) as cluster:
         cluster.jump(DAY)
         assert [one.key for one in cluster.begun("booking")] == ["other/2030-01-02T02:00:00Z"]
-        assert problem in report_of(cluster)["message"]
+        assert problem in report_of(cluster)["message"].partition("test_schedules.py, line")[0]
         assert "test_schedules.py, line" in report_of(cluster)["message"]
         cluster.horizon.end_at(app_of(schedule_of()), in_ms(LATER))
         cluster.restart()

@@ -378,7 +378,8 @@ async def test_a_misuse_is_reported_with_its_line_and_leaves_the_event_loop_alon
     gc.collect(0)
 
     assert (fail.code, fail.is_fault) == ("E_FLOW_FAILED", True)
-    assert says in fail.message
+    # The message ends with the line of the call, which may contain the expected text too.
+    assert says in fail.message.partition("test_flow_run.py, line")[0]
     assert re.search(r"test_flow_run.py, line \d+", fail.message)
     assert (asyncio.get_running_loop(), asyncio.all_tasks()) == (loop, tasks)
 
