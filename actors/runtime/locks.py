@@ -12,6 +12,7 @@ behind it is *voided*: it becomes a waiter, and runs again under a new *ticket*.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import reduce
 from itertools import count
 from operator import attrgetter
 from typing import Any, Final
@@ -202,7 +203,11 @@ class LockTable:
         return _NO_ROWS if entry is None else entry.rows
 
     def load(self, rows: Iterable[LockRow], age_of: Callable[[str, str], Any]) -> None:
-        """Rebuild the entries and their chains from the stored rows."""
+        """Rebuild the entries and their chains from the stored rows.
+
+        No entry may end up behind one that it was not behind before, because its vote lacks that
+        condition. An entry's conflicts are therefore found from the net effect of all its steps.
+        """
         by_transaction: dict[str, list[LockRow]] = {}
         for lock in sorted(rows, key=attrgetter("execution", "position")):
             by_transaction.setdefault(lock.row.transaction, []).append(lock)
@@ -211,11 +216,13 @@ class LockTable:
             age, first = age_of(transaction, locks[-1].shard), locks[0]
             entry = Entry(transaction, first.execution, age[2], age, "", Caution.ALONE, 0)
             self.entries[transaction] = entry
-            for lock in locks:
+            lock_sets = [LockSet.of(lock) for lock in locks]
+            ahead = self.conflicts(entry, reduce(LockSet.joined, lock_sets))
+            for lock, needs in zip(locks, lock_sets, strict=True):
                 if lock.execution != entry.execution:
                     self.supersede(entry, lock.execution)
-                needs, entry.ticket = LockSet.of(lock), lock.ticket
-                self.hold(entry, lock, needs, self.conflicts(entry, needs))
+                entry.ticket = lock.ticket
+                self.hold(entry, lock, needs, ahead)
         self.settle()
 
     def conflicts(self, entry: Entry, needs: LockSet) -> dict[Entry, str]:
@@ -294,6 +301,12 @@ class LockTable:
         entry.works, entry.placed, entry.unanswered = [], 0, {}
         entry.is_refused = entry.is_wounded = False
         entry.held = msgspec.structs.replace(entry.held, writes={})
+        # The rows lose their writes too, or `load` would find conflicts with later scans.
+        for step, lock in entry.rows.items():
+            if lock.writes:
+                self.changed.setdefault((entry.transaction, step), lock)
+                modes = lock.modes | dict.fromkeys(lock.writes, EXCLUSIVE)
+                entry.rows[step] = msgspec.structs.replace(lock, modes=modes, writes={})
 
     def remove(self, entry: Entry) -> Collection[Entry]:
         """Remove an entry, and return the entries that were directly behind it."""
