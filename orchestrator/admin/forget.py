@@ -24,7 +24,8 @@ from raytx.orchestrator.wire.erasure import (
     ForgetRequest,
     ForgetStatus,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction, encode
 
 # A callback that receives the stage, the number of transactions done so far, and the total.
 Progress = Callable[[str, int, int], None]
@@ -69,20 +70,33 @@ def all_matches(log: LogReader, query: TransactionQuery) -> Iterator[Transaction
         query = replace(query, after=page[-1].transaction)
 
 
-def notes_on_targets(log: LogReader, selected: list[str]) -> dict[str, str]:
-    """Name the unselected transactions to which each selected flow has passed data.
+def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
+    """Name the unselected transactions that share an input or an event with each selected one.
 
-    Such a transaction is not erased with the flow, because it may concern another person.
+    Such a transaction is not erased too, because it may concern another person.
     """
     notes, known = {}, set(selected)
     for start in range(0, len(selected), _LOADED_AT_ONCE):
         for one in log.load([], selected[start : start + _LOADED_AT_ONCE]):
-            targets = {sent.target for sent in one.flow.sent} if one.flow else set()
-            if others := [txn for txn in sorted(targets - known) if _has_content(log, txn)]:
-                notes[one.begun.transaction] = (
-                    f"it started or signalled unselected transactions: {' '.join(others)}"
-                )
+            parts = [
+                f"it {relation} unselected transactions: {' '.join(others)}"
+                for relation, linked in _links_of(one).items()
+                if (others := [txn for txn in sorted(linked - known) if _has_content(log, txn)])
+            ]
+            if parts:
+                notes[one.begun.transaction] = "; ".join(parts)
     return notes
+
+
+def _links_of(stored: StoredTransaction) -> dict[str, set[str]]:
+    flow = stored.flow or FlowRecords()
+    origins = [stored.begun.origin, *(event.origin for event in flow.events)]
+    return {
+        "was started or signalled by": {
+            origin.transaction for origin in origins if isinstance(origin, Parent)
+        },
+        "started or signalled": {sent.target for sent in flow.sent},
+    }
 
 
 def _has_content(log: LogReader, transaction: str) -> bool:

@@ -13,7 +13,7 @@ from raytx.orchestrator.admin.forget import (
     Erasure,
     all_matches,
     checked_selection,
-    notes_on_targets,
+    notes_on_links,
 )
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
@@ -200,7 +200,7 @@ class Operator:
             raise invalid_input(problem)
         with open_log(self._place) as log:
             selected = self._select_all(log, selection, reason)
-            notes = notes_on_targets(log, ids := [one.transaction for one in selected])
+            notes = notes_on_links(log, ids := [one.transaction for one in selected])
         done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
         if not dry_run:
             erasure = Erasure(partial(self._call, LOG_ACTOR), self._timeout_s, progress)

@@ -137,6 +137,34 @@ def test_a_flow_names_the_transactions_that_it_has_passed_data_to(client, data) 
     assert_audit_passes(client.deployment.place)
 
 
+def test_a_transaction_names_the_flows_that_it_has_received_data_from(client, data) -> None:
+    sleeper = asleep(client, BOB, "of bob")
+    parent = visit(client, ANN, "refer", notes="of bob").transaction
+    sleeper.applied().answer(30)
+    client.lookup(key="referred").applied().answer(30)
+    settle(client)
+    results = Operator(client).forget(TransactionQuery(labels={"patient": BOB}), who="dpo")
+    # The parent has its own copy of the child's input and of the event.
+    assert places_of(BOB, data)
+    assert [one.message.endswith(parent) for one in results] == [True, True]
+    forget(client, [parent])
+    assert places_of(BOB, data) == []
+
+
+def test_a_refused_signal_does_not_copy_the_abort_message_of_its_target(client, data) -> None:
+    answered(client, asleep(client, ANN, "declined"), ANN, "no")
+    visit(client, BOB, "refer", key="late", notes="declined")
+
+    def parked_steps() -> list:
+        with clinic.read_log(client.deployment.place) as log:
+            return log.load(["late"], [])[0].parked
+
+    parked = until(parked_steps)
+    assert "already aborted with DECLINED" in parked[0].message
+    until(lambda: forget(client) == [("done", "")])
+    assert places_of(ANN, data) == []
+
+
 def test_more_transactions_than_a_page_or_a_write_holds_are_erased(client, data) -> None:
     count = 2 * erasures.TRANSACTIONS_MAX + 1
     for handle in [client.submit("walk_in", {"email": ANN, "fee": -1}) for _ in range(count)]:

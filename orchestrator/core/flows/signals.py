@@ -208,14 +208,15 @@ def _refusal(record: Signalled, result: AppendResult) -> tuple[ErrorCode, str]:
         return ErrorCode.TOO_LARGE, f"{event} was not stored: {why}"
     if result.status is AppendStatus.UNKNOWN:
         return ErrorCode.UNKNOWN, f"no transaction {record.transaction} in the log"
-    why = (
-        _outcome_text(result.decided) if result.decided else "the wait for this event has timed out"
-    )
+    why = "the wait for this event has timed out"
+    if result.decided is not None:
+        # A flow stores this refusal in its own records, which an erasure of the target would miss.
+        why = _outcome_text(result.decided, with_message=record.origin is None)
     return ErrorCode.TOO_LATE, f"{event} came too late: {why}"
 
 
-def _outcome_text(decided: Decided) -> str:
+def _outcome_text(decided: Decided, *, with_message: bool) -> str:
     if decided.decision is Decision.COMMIT:
         return "the transaction has already committed"
-    reason = ": ".join(filter(None, (decided.code, decided.message)))
+    reason = ": ".join(filter(None, (decided.code, decided.message if with_message else "")))
     return f"the transaction has already aborted with {reason}"
