@@ -31,8 +31,9 @@ class StepChecks:
     def __init__(self, world: World, runner: BatchRunner, report: Callable[[str], None]) -> None:
         self._world, self._runner, self._report = world, runner, report
         self._watched: _WatchedState | None = None
-        # The reads of each step, as of its last run in this process.
-        self._ran: dict[Key, _WatchedState] = {}
+        # The reads of each step, as of its last run in this process. The value is None if a
+        # simulated refusal replaced the handler.
+        self._ran: dict[Key, _WatchedState | None] = {}
 
     def watched(self, state: State) -> State:
         """Return a state that records the reads of a locking step's handler."""
@@ -42,7 +43,7 @@ class StepChecks:
     def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         command, self._watched = work.command, None
         reply = handle(work, batch, runs)
-        if self._watched is not None:
+        if command.kind is Kind.PREPARE:
             self._ran[command.transaction, command.step] = self._watched
         is_applied = (command.transaction, command.step) in batch.changed
         if is_applied and command.kind in (Kind.COMMIT, Kind.PERFORM):
