@@ -282,7 +282,8 @@ def not_importable() -> DefiniteError:
     return config_error(
         "app: this deployment's app was defined in a notebook, a function or a script without "
         '`if __name__ == "__main__":`, so other programs cannot import it: use the program that '
-        "defines the app, or move the app to the top level of a module"
+        "defines the app, or move the app to the top level of a module and write its path as "
+        "package.module:attribute"
     )
 
 

@@ -125,7 +125,7 @@ SURVIVORS: Final[tuple[tuple[Bug, str], ...]] = (
             "transient answers are not matched by attempt",
             (
                 Edit(
-                    "raytx.orchestrator.core.prepares:Prepares.on_vote",
+                    "raytx.orchestrator.core.prepares:Prepares.on_transient",
                     "elif reply.attempt == progress.attempt:",
                     "else:",
                 ),

@@ -45,7 +45,9 @@ async def circles(once: Callable[[int], Awaitable[None]]) -> int:
     """Return how many objects in reference cycles each repetition leaves."""
     # Warm up first, because objects that are created only once may stay.
     await once(0)
-    gc.collect()
+    # The garbage of earlier tests may have finalizers, and then takes several passes to free.
+    while gc.collect():
+        pass
     gc.disable()
     try:
         for number in range(1, TIMES + 1):
