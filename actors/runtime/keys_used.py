@@ -112,8 +112,7 @@ class KeysUsed:
         # A key is locked even if it is absent.
         self.reads[key] = SHARED
         if key in self._locks.writers and (writer := self._writer_of(key)) is not None:
-            if not self.is_speculative:
-                self._see_pending()
+            self._see_pending()
             return writer.held.writes[key]
         return self._committed.value(key)
 

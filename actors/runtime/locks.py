@@ -133,6 +133,8 @@ class Entry(msgspec.Struct, eq=False):
     commits: list[Any] = []
     # The remaining fields describe a waiter. `needs` has the locks of its last run.
     needs: LockSet | None = None
+    # The lock rows that the entry had when it was last voided.
+    voided_rows: Mapping[str, LockRow] | None = None
     blocker: Blocker | None = None
     # When the entry began to wait, in Unix ms; 0 if it has not waited.
     since_ms: int = 0
@@ -329,7 +331,7 @@ class LockTable:
             entry = stack.pop()
             if not entry.rows:
                 continue
-            entry.needs, entry.blocker = entry.held, None
+            entry.needs, entry.blocker, entry.voided_rows = entry.held, None, entry.rows
             stack += self._release(entry)
             entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
             entry.placed, entry.is_refused, entry.is_wounded = 0, False, False

@@ -339,8 +339,7 @@ class SerializableRunner(BatchRunner):
         entry = trial.entry
         own = {**entry.held.writes, **trial.needs.writes} if trial.steps else entry.held.writes
         used = KeysUsed(batch.state, self.locks, entry, own, limit)
-        # While an entry waits, its transaction may lose the locks on which the request rests.
-        if (command.is_speculative or entry.needs is not None) and entry.caution is not _STRICT:
+        if (command.is_speculative or entry.needs is not None) and _may_be_outdated(trial):
             used.speculate()
         try:
             operation, request = self._read(command, accepted=False)
@@ -490,6 +489,21 @@ class SerializableRunner(BatchRunner):
         return is_old and transaction not in retention.exempt
 
     _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
+
+
+def _may_be_outdated(trial: _Trial) -> bool:
+    """Whether the request of a speculative or waiting step may rest on results that have changed.
+
+    While an entry waits, its transaction may lose the locks on which the request rests. A STRICT
+    step must be able to fail or to take long, so it counts only if a result has really changed.
+    """
+    if trial.entry.caution is not _STRICT:
+        return True
+    before = trial.entry.voided_rows or {}
+    return any(
+        lock.row.step in before and lock.row.result != before[lock.row.step].row.result
+        for lock, _ in trial.steps
+    )
 
 
 def _identity(command: Command) -> tuple[str, str, bytes]:

@@ -176,6 +176,17 @@ def test_a_handler_that_fails_or_loops_on_pending_writes_is_doubted(line, monkey
     assert rig.send(rollback(1)) == [(1, "ack"), (2, "yes")]
 
 
+@pytest.mark.parametrize(
+    ("older", "expected"), [("del a", "doubted"), ("get a", "E_SERVICE_ERROR")]
+)
+def test_a_strict_step_is_doubted_only_if_an_earlier_result_has_changed(older, expected) -> None:
+    rig, strict = rig_with("put a 0", "put b 0"), {"caution": Caution.STRICT}
+    rig.send(prepare(1, "put b 1"), prepare(3, "get a", **strict))
+    rig.send(prepare(3, "get b", "del absent", step="t", position=1, **strict))
+    rig.send(prepare(2, older))
+    assert (3, expected) in rig.send(commit(1), commit(2))
+
+
 def test_an_error_caused_by_a_speculative_request_is_doubted() -> None:
     assert rig_with("put a 0").send(chained(1, "del b", is_speculative=True)) == [(1, "doubted")]
 
