@@ -2,17 +2,11 @@
 
 from typing import TYPE_CHECKING
 
+from raytx.orchestrator.definitions.event import Event, ReceivedEvent
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.definitions.tx import (
-    Abort,
-    Event,
-    ReceivedEvent,
-    StepFailed,
-    Tx,
-    WaitTimeout,
-)
+from raytx.orchestrator.definitions.tx import Abort, StepFailed, Tx, WaitTimeout
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

@@ -28,10 +28,10 @@ from raytx.orchestrator.client.locate import (
 from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.core.operator_actions import check_act
+from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, check_key, in_ms
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.definitions.tx import Event, check_item
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.deploy.in_process.hosts import is_hosted, share_or_start

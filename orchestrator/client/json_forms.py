@@ -22,9 +22,9 @@ from raytx.orchestrator.client.handle import (
     encoded_answers,
 )
 from raytx.orchestrator.client.spelling import check_names, typo_in_event
+from raytx.orchestrator.definitions.asked import Target
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
-from raytx.orchestrator.definitions.tx import Target
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso

@@ -10,8 +10,10 @@ from typing import Any, ClassVar, Generic, Literal, Protocol
 from pydantic import BaseModel, PydanticUserError, ValidationError
 from typing_extensions import TypeVar
 
+from raytx.orchestrator.definitions.asked import Target
+from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.saga import Saga, Step
-from raytx.orchestrator.definitions.tx import Event, Target, Tx
+from raytx.orchestrator.definitions.tx import Tx
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.annotations import resolved, signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of

@@ -31,9 +31,9 @@ from raytx.orchestrator.core.flows.run import (
     Sleep,
     wait_identity,
 )
+from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
-from raytx.orchestrator.definitions.tx import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App

@@ -10,7 +10,7 @@ import msgspec
 from raytx.console.charts import ChartSample, RecentMetrics
 from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.definitions.tx import Event
+from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.storage.place import Place

@@ -17,7 +17,7 @@ from raytx.console.pages import Site
 from raytx.console.security import NAME_DEFAULT, RequestRefused
 from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.client.spelling import typo_in_event
-from raytx.orchestrator.definitions.tx import Event
+from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

@@ -115,7 +115,7 @@ CHAINS: Final = (
         "rebuild_chains",
         "a restarted service forgets its chains",
         "a_restarted_service_rebuilds_its_chains_and_reuses_no_ticket",
-        Edit(f"{_TABLE}.load", "self.conflicts(entry, needs)", "()"),
+        Edit(f"{_TABLE}.load", "lock, needs, ahead)", "lock, needs, ())"),
     ),
     _bug(
         "apply_in_order",

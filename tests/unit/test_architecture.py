@@ -115,7 +115,8 @@ LAYERS = (
 # These modules use coroutines only for flows, which no event loop runs, and datetimes only for
 # `Tx.now`.
 DRIVEN_BY_HAND = {
-    PurePosixPath(f"orchestrator/{name}.py") for name in ("definitions/tx", "core/flows/run")
+    PurePosixPath(f"orchestrator/{name}.py")
+    for name in ("definitions/tx", "definitions/asked", "core/flows/run")
 }
 ENGINE = frozenset({"orchestrator", "actors.runtime"})
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")

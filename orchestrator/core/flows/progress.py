@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.definitions.tx import FlowStep
+from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.wire.records import (

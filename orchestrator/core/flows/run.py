@@ -25,19 +25,10 @@ from raytx.orchestrator.coroutines import (
     describe_interruption,
     unfinished,
 )
+from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
-from raytx.orchestrator.definitions.tx import (
-    Abort,
-    Ask,
-    Asked,
-    FlowError,
-    FlowStep,
-    StepFailed,
-    Tx,
-    WaitFor,
-    cause_of,
-)
+from raytx.orchestrator.definitions.tx import Abort, StepFailed, Tx, cause_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
 from raytx.orchestrator.retry import FINISH_RETRY

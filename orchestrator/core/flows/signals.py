@@ -19,9 +19,9 @@ import msgspec
 
 from raytx.orchestrator.core.effects import NOT_THE_OWNER, CoreCall, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.operator_actions import WHO_CHARS_MAX
+from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
-from raytx.orchestrator.definitions.tx import Event, check_item, encode_again
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     ECHO_CHARS_MAX,

@@ -24,9 +24,9 @@ from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.coroutines import call_speculatively
+from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
-from raytx.orchestrator.definitions.tx import FlowStep
 from raytx.orchestrator.wire.messages import Caution
 from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pydantic import BaseModel
 
 from raytx.orchestrator.core.flows.run import Commit, Fail, Next
+from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import (
     AbortReason,
@@ -29,7 +30,6 @@ from raytx.orchestrator.definitions.saga import (
     Step,
     decode_plain,
 )
-from raytx.orchestrator.definitions.tx import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, refuse_own_tables

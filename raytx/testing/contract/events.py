@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-from raytx.orchestrator.definitions.tx import Event
+from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.messages import FlowWait

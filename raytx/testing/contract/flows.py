@@ -30,9 +30,9 @@ from raytx.orchestrator.core.flows.run import (
     Sleep,
     wait_identity,
 )
+from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.definitions.tx import FlowStep
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.user_code import location_of

@@ -16,9 +16,9 @@ from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
 from raytx.actors.runtime.operation import Refused
 from raytx.orchestrator.admin.audit_sends import sends_of
 from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
-from raytx.orchestrator.definitions.tx import Event, check_item
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus

@@ -177,7 +177,7 @@ def test_an_acknowledgement_may_come_before_the_resolution_is_durable() -> None:
     assert codes(bench.reply(again, Status.ACK)) == [("Parked", ""), ("Ended", "")]
     late = bench.stored(asked)
     assert late.records == []
-    # The caller is told how the transaction ended.
+    # The caller receives the outcome of the transaction.
     assert [lookup.transaction for lookup in late.lookups] == [txn]
 
 
