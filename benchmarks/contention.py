@@ -1,14 +1,15 @@
 """Compare the serializable shop with the compensating one: `python -m benchmarks.contention`.
 
-The benchmark runs `raytx load` on both shops in alternating order, with 256 orders in flight. All
-further arguments go to `raytx load`, for example `--trace FILE`, `--workload hot`, `--flow` or
-`--shards 2`.
+The benchmark runs `raytx load` on both shops in alternating order, with 256 orders in flight and
+a new data directory in the current one. All further arguments go to `raytx load`, for example
+`--trace FILE`, `--workload hot`, `--flow` or `--shards 2`.
 """
 
 import json
 import subprocess
 import sys
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 
 import typer
@@ -18,7 +19,9 @@ IN_FLIGHT = 256
 
 def load(*arguments: str) -> dict[str, Any]:
     command = [sys.executable, "-m", "raytx.cli.main", "load", "--json", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - the user's own arguments
+    with TemporaryDirectory(dir=".") as data:
+        command += ["--data", data]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - the user's own arguments
     if done.returncode:
         raise SystemExit(f"`raytx load {' '.join(arguments)}` failed:\n{done.stderr[-2_000:]}")
     result: dict[str, Any] = json.loads(done.stdout)
