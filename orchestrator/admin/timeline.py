@@ -11,7 +11,6 @@ from contextlib import ExitStack, closing
 from enum import StrEnum
 from itertools import accumulate, islice, pairwise
 from math import inf, log1p
-from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -547,17 +546,21 @@ def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -
     """Sort a flow's steps by start time.
 
     A locking step has no recorded start, so it is assumed to start at the last event before its
-    vote.
+    vote. A stage that voted in the same millisecond counts as earlier.
     """
+    staged_votes = {one.prepared_ms for one in steps if one.started_ms}
     votes = {one.prepared_ms for one in steps if not one.is_performed}
     known = sorted({began_ms, *(one.at_ms for one in records.wakes), *votes} - {0})
     started = []
     for step in steps:
         earlier = known[: bisect_left(known, step.prepared_ms)] if step.prepared_ms else known
+        if step.prepared_ms and step.prepared_ms in staged_votes:
+            earlier = [step.prepared_ms]
         started_ms = step.started_ms or max(earlier[-1:], default=began_ms)
         started.append(replace(step, started_ms=started_ms))
     prepared = sorted(
-        (one for one in started if not one.is_performed), key=attrgetter("started_ms")
+        (one for one in started if not one.is_performed),
+        key=lambda one: (one.started_ms, one.stage is None),
     )
     return prepared + [one for one in started if one.is_performed]
 
