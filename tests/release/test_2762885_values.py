@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from raytx import Event, Service, State
 from raytx.orchestrator.core.flows import signals
-from raytx.orchestrator.definitions import tx as tx_module
+from raytx.orchestrator.definitions import asked
 from raytx.orchestrator.values.codec import codec_of, encode_data, encode_request
 from raytx.orchestrator.values.plain import encode_plain
 from raytx.orchestrator.wire.ids import fingerprint_of
@@ -104,7 +104,7 @@ def test_a_flow_replays_the_requests_that_it_logged(
     bench = FlowBench(flow_of(Number, run, services=[Desk()], events=[approval]))
     bench.silent.add("take")
     with monkeypatch.context() as patch:
-        patch.setattr(tx_module, "encode_request", lambda request, _: encode_plain(request))
+        patch.setattr(asked, "encode_request", lambda request, _: encode_plain(request))
         bench.submit()
         bench.reply(bench.sent[-1], Status.YES, result=encode_plain(Number()))
     bench.restart()

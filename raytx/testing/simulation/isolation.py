@@ -82,7 +82,8 @@ def anomalies(
     uses = Counter(one.key for one in begun)
     purged = {one.input for one in commits if one.transaction not in kept or uses[one.key] > 1}
     history = [
-        _observed(world, submits, is_purged=data in purged) for data, submits in by_input.items()
+        _observed(world, submits, number, is_purged=data in purged)
+        for number, (data, submits) in enumerate(by_input.items())
     ]
     keys = {operation.key for one in history for operation in one.operations}
 
@@ -104,13 +105,14 @@ def anomalies(
     yield from (f"{found.anomaly}: {found.text}" for found in list_append.check_appends(history))
 
 
-def _observed(world: World, submits: Sequence[Submit], *, is_purged: bool) -> Observed:
+def _observed(world: World, submits: Sequence[Submit], number: int, *, is_purged: bool) -> Observed:
     """Merge all submits of one input into one observation.
 
-    The observation lasts from the first request to the first COMMITTED outcome.
+    The observation lasts from the first request to the first COMMITTED outcome. `number` makes its
+    name unique, because one key may be submitted with two inputs at the same moment.
     """
     first = submits[0]
-    name, data = f"{first.key} ({first.began})", decode_plain(first.input)
+    name, data = f"{first.key} (input {number})", decode_plain(first.input)
     answers = [one for one in world.answers if one.input == first.input]
     committed = next(
         (one for one in answers if one.outcome.status is OutcomeStatus.COMMITTED), None

@@ -45,9 +45,8 @@ async def circles(once: Callable[[int], Awaitable[None]]) -> int:
     """Return how many objects in reference cycles each repetition leaves."""
     # Warm up first, because objects that are created only once may stay.
     await once(0)
-    # The garbage of earlier tests may have finalizers, and then takes several passes to free.
-    while gc.collect():
-        pass
+    # Earlier tests may leave garbage that cannot be freed, and that every collection counts again.
+    gc.freeze()
     gc.disable()
     try:
         for number in range(1, TIMES + 1):
@@ -55,6 +54,7 @@ async def circles(once: Callable[[int], Awaitable[None]]) -> int:
         return gc.collect() // TIMES
     finally:
         gc.enable()
+        gc.unfreeze()
 
 
 async def test_code_that_creates_reference_cycles_is_detected() -> None:
