@@ -54,7 +54,6 @@ async def circles(once: Callable[[int], Awaitable[None]]) -> int:
         return gc.collect() // TIMES
     finally:
         gc.enable()
-        gc.unfreeze()
 
 
 async def test_code_that_creates_reference_cycles_is_detected() -> None:

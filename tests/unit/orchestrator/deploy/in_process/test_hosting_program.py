@@ -209,6 +209,8 @@ def test_tracing_tools_such_as_coverage_see_flows_and_handlers(tmp_path: Path) -
 def test_ctrl_c_ends_the_program_and_loses_nothing(tmp_path: Path) -> None:
     program = """
 import signal
+# A test run in the background inherits an ignored SIGINT.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 hooks["book"] = lambda: (hooks.clear(), os.kill(os.getpid(), signal.SIGINT))
 try:
     with connect("data", app=app, in_process=True) as client:
