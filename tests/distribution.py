@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-# One process more than the two cores, because tests on a Ray cluster mostly wait. More would be
-# slower, since each process collects all tests and starts a Ray head.
-PROCESSES = 3
+# There are more processes than the two cores, because many tests wait for disks and timers. The
+# slow tests get fewer processes, since each process starts a Ray head.
+PROCESSES, SLOW_PROCESSES = 4, 3
 WAITING = frozenset({"integration", "release"})
 # The longest files start first, so that no core is idle at the end.
 LONGEST = ("test_cluster", "test_up_down", "test_reload", "test_kills", "test_chaos", "test_load")
@@ -25,7 +25,9 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     everything = [Path(one) for one in config.args] == [
         Path(one) for one in config.getini("testpaths")
     ]
-    return PROCESSES if everything else 0
+    if not everything:
+        return 0
+    return PROCESSES if config.getoption("markexpr") == "not slow" else SLOW_PROCESSES
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -13,6 +13,7 @@ from raytx.actors.runtime import migrator
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store_reader import SnapshotState
 from raytx.orchestrator.admin.backup import copy_deployment
+from raytx.orchestrator.deploy.in_process import actor_group, host
 from raytx.orchestrator.deploy.migration_check import applied_migrations, explain_failed_reload
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import StoreError
@@ -151,6 +152,7 @@ def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypa
             ("_replace_state", crash_afterwards) if is_durable else ("_rows", crash_in_the_write)
         )
         patched.setattr(migrator.Migrator, *crash)
+        patched.setattr(actor_group, "REOPEN_S", 0)
         try:
             start(used, till_with(add_suffix)).close()
         except Exception as error:  # noqa: BLE001
@@ -178,6 +180,7 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
 
     with monkeypatch.context() as patched:
         patched.setattr(BatchRunner, "run", lose_messages)
+        patched.setattr(host, "FINISH_S_MAX", 0)
         with start(used) as client:
             handle = client.submit(
                 "walk_in", {"email": BOB, "fee": 1}, key="open", deadline_ms=90_000

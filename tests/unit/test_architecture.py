@@ -126,14 +126,15 @@ RIVALS = "benchmarks"
 Source = tuple[PurePosixPath, ast.Module, str]
 
 
-def sources() -> Iterator[Source]:
+@pytest.fixture(scope="module")
+def sources() -> list[Source]:
     """Every module of the packages: path below the repository, tree, text."""
+    parsed = []
     for package in PACKAGES:
         paths = sorted((ROOT / package).rglob("*.py"))
         assert len(paths) > 1
-        for path in paths:
-            text = path.read_text()
-            yield PurePosixPath(path.relative_to(ROOT).as_posix()), ast.parse(text), text
+        parsed += [sample(path.relative_to(ROOT).as_posix(), path.read_text()) for path in paths]
+    return parsed
 
 
 def sample(path: str, text: str) -> Source:
@@ -311,9 +312,9 @@ class Findings:
 
 
 @pytest.fixture(scope="module")
-def found() -> Findings:
+def found(sources: list[Source]) -> Findings:
     found = Findings()
-    for source in sources():
+    for source in sources:
         path = source[0]
         found.wrong_imports += wrong_imports(source)
         found.stray_sqlite += stray_sqlite(source)
@@ -330,8 +331,8 @@ def test_imports_point_one_way(found: Findings) -> None:
     assert found.wrong_imports == []
 
 
-def test_no_files_import_each_other() -> None:
-    assert import_cycle(sources()) == []
+def test_no_files_import_each_other(sources: list[Source]) -> None:
+    assert import_cycle(sources) == []
 
 
 @pytest.mark.parametrize(
@@ -351,9 +352,9 @@ def test_an_import_cycle_is_caught(text: str) -> None:
     assert len(set(import_cycle([*first, sample("actors/c.py", text)]))) == 3
 
 
-def test_class_names_are_unambiguous() -> None:
+def test_class_names_are_unambiguous(sources: list[Source]) -> None:
     # `Ended` is a log record and a result in `raytx.testing`; `Event` is also an OpenAPI schema
-    assert sorted(ambiguous_classes(sources())) == ["Ended", "Event"]
+    assert sorted(ambiguous_classes(sources)) == ["Ended", "Event"]
 
 
 def test_an_ambiguous_class_name_is_caught() -> None:
