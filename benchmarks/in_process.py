@@ -23,15 +23,17 @@ from raytx.orchestrator.client.client import connect
 
 APPS = {"Saga": SHOP, "Flow": FLOW_SHOP}
 # The number of measured orders for each number of orders in flight.
-ORDERS = {1: 300, 16: 1_500, 1_024: 6_000}
-WARM_UP = 100
+ORDERS = {1: 1_000, 16: 1_500, 1_024: 6_000}
+# Enough orders to fill each write-ahead log once. A sync takes longer while its file still grows.
+WARM_UP = 500
 Figures = dict[str, float]
 
 
 def measure(app: str, data: Path, scale: float, *, in_process: bool) -> Figures:
     """Start a deployment, place orders at each concurrency, and audit the result."""
     counts = {in_flight: max(round(count * scale), 1) for in_flight, count in ORDERS.items()}
-    total = WARM_UP + sum(counts.values())
+    placed = round(WARM_UP * scale)
+    total = placed + sum(counts.values())
     workload = ShopWorkload(make_baskets(total, 1, parse_lines("1-3")), orders=total, run=new_run())
     began_s = time.perf_counter()
     with connect(data, app=app, in_process=in_process) as client:
@@ -39,7 +41,7 @@ def measure(app: str, data: Path, scale: float, *, in_process: bool) -> Figures:
         assert client.submit("open_books", first).outcome().committed
         figures = {"first outcome, ms": (time.perf_counter() - began_s) * 1_000}
         Driver(client, workload.opening(), concurrency=8, patience_s=orders.PATIENCE_S).run()
-        orders.place(client, workload, 0, placed := WARM_UP, 1)
+        orders.place(client, workload, 0, placed, 1)
         for in_flight, count in counts.items():
             tally = orders.place(client, workload, placed, count, in_flight)
             assert tally.orders.committed == count
