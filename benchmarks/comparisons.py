@@ -17,7 +17,7 @@ from rich.console import Console
 from typer import Argument, Option
 
 from benchmarks.paired_runs import FailedRunError, execute
-from benchmarks.run_plan import ON_DBOS, ON_POSTGRES, LoadKind, Measured, Plan, System
+from benchmarks.run_plan import FLOWS, ON_DBOS, ON_POSTGRES, LoadKind, Measured, Plan, System
 from benchmarks.systems.floor import write_history
 from raytx.actors import shop
 from raytx.orchestrator.errors import invalid_input
@@ -30,7 +30,7 @@ THROUGHPUT = (
     *("orders_per_s", "latency_ms.p50", "latency_ms.p99", "cpu_us_per_order.total"),
     *("ray_cpu_us_per_order", "repeats_per_order"),
 )
-OTHERS = (System.FLOW, System.PLAIN_RAY, *sorted(ON_DBOS))
+OTHERS = (*FLOWS, System.PLAIN_RAY, *sorted(ON_DBOS))
 FEW_IN_FLIGHT = 16
 # The concurrency levels that SmallBank tries. For raytx they count transactions in flight, and for
 # PostgreSQL they count connections.
@@ -143,7 +143,7 @@ class BenchmarkOptions:
 
 
 def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """Compare a Saga with a Flow, with non-durable Ray actors, and with DBOS.
+    """Compare a Flow on serializable services with raytx's other forms, plain Ray and DBOS.
 
     The other systems are slower, so they get fewer orders, with the same number in flight. DBOS
     with threads works on 20 orders at a time, and the remaining orders wait in its queue.
@@ -152,8 +152,9 @@ def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     slower = replace(plan, orders=fewer, warm_up=min(plan.warm_up, fewer // 10), settings=[])
     sides = {System.RAYTX.value: plan}
     for system in _others(asked, OTHERS):
-        sides[system.value] = replace(plan if system is System.FLOW else slower, system=system)
-    return Comparison(sides, System.RAYTX.value, THROUGHPUT)
+        sides[system.value] = replace(plan if system in FLOWS else slower, system=system)
+    base = System.SERIALIZABLE_FLOW if System.SERIALIZABLE_FLOW in sides else System.RAYTX
+    return Comparison(sides, base.value, THROUGHPUT)
 
 
 def floor(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:

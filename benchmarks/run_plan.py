@@ -23,6 +23,7 @@ class LoadKind(StrEnum):
 class System(StrEnum):
     RAYTX = "raytx"
     FLOW = "raytx-flow"
+    SERIALIZABLE_FLOW = "raytx-serializable-flow"
     PLAIN_RAY = "plain-ray"
     FLOOR = "floor"
     DBOS_SQLITE = "dbos-sqlite"
@@ -33,6 +34,7 @@ class System(StrEnum):
     POSTGRES_FUNCTIONS = "postgres-functions"
 
 
+FLOWS = (System.FLOW, System.SERIALIZABLE_FLOW)
 ON_DBOS = frozenset(system for system in System if system.startswith("dbos-"))
 ON_POSTGRES = frozenset(system for system in System if "postgres" in system)
 

@@ -12,7 +12,7 @@ from benchmarks import inspection, orders
 from benchmarks.inspection import RAY, CounterReading, event_times_s, memory, select_value
 from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, System, data_directory
-from benchmarks.stores import FLOW_SHOP, SHOP
+from benchmarks.stores import FLOW_SHOP, SERIALIZABLE_FLOW_SHOP, SHOP
 from raytx.cli.commands import parse_settings
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
@@ -26,6 +26,11 @@ from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
 
+APPS = {
+    System.RAYTX: SHOP,
+    System.FLOW: FLOW_SHOP,
+    System.SERIALIZABLE_FLOW: SERIALIZABLE_FLOW_SHOP,
+}
 STATUS_S = 5.0
 END_WAIT_S_MAX = 60.0
 # A run with this problem has measured the time limit instead of the deployment's speed.
@@ -43,7 +48,7 @@ _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND sa
 def run(plan: Plan) -> Measured:
     with data_directory(plan) as data:
         began_ms, began_s = time.time_ns() // 1_000_000, time.perf_counter()
-        with deploy(plan, data, FLOW_SHOP if plan.system is System.FLOW else SHOP) as client:
+        with deploy(plan, data, APPS[plan.system]) as client:
             start_s = time.perf_counter() - began_s
             run_of = _Run(client, plan, data)
             measured = run_of.measure_kill() if plan.kill else run_of.measure_load()

@@ -13,7 +13,7 @@ from benchmarks import comparisons
 from benchmarks.__main__ import cli, render, to_json
 from benchmarks.comparisons import BENCHMARKS, BenchmarkOptions, missing
 from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
-from benchmarks.run_plan import Measured, Plan, System
+from benchmarks.run_plan import FLOWS, Measured, Plan, System
 from raytx.orchestrator.errors import DefiniteError
 
 
@@ -151,6 +151,12 @@ def test_slower_systems_get_fewer_orders_at_the_same_concurrency() -> None:
     assert sides["raytx"].orders == sides["raytx-flow"].orders == 20_000
 
 
+def test_systems_are_compared_with_the_form_that_the_readme_teaches() -> None:
+    found = prepared("systems", only=[System.PLAIN_RAY, System.SERIALIZABLE_FLOW])
+    assert found.base == "raytx-serializable-flow"
+    assert found.sides[found.base].orders == found.sides["raytx"].orders
+
+
 def test_raytx_is_not_listed_as_a_rival_system() -> None:
     with pytest.raises(DefiniteError, match="--only: raytx always runs as the baseline: omit it"):
         prepared("systems", only=[System.PLAIN_RAY, System.RAYTX])
@@ -160,7 +166,7 @@ def test_a_system_that_is_not_installed_is_named_and_left_out(monkeypatch) -> No
     lines: list[str] = []
     monkeypatch.setattr(comparisons, "progress", lines.append)
     monkeypatch.setattr(comparisons.importlib.util, "find_spec", lambda _: None)
-    assert list(prepared("systems").sides) == ["raytx", "raytx-flow", "plain-ray"]
+    assert list(prepared("systems").sides) == [System.RAYTX, *FLOWS, System.PLAIN_RAY]
     assert len(lines) == 4
     assert all("is left out: dbos is not installed: install" in line for line in lines)
     assert missing(System.RAYTX) == ""
