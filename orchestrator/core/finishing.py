@@ -108,8 +108,7 @@ class Finishing:
             # The log lacks this record if the step has joined an existing transaction or event.
             self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
         if progress.parked and (progress.resolved or not txn.ended):
-            progress.parked = False
-            self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
+            self._unpark(txn, progress)
         # After recovery, the outcome may also have been waiting for this step's result.
         if txn.callers and (not txn.unapplied or txn.run_state is not _RUNNING):
             self.report_outcome(txn)
@@ -294,6 +293,13 @@ class Finishing:
             # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps
             # wait for a parked rollback.
             self.finish(txn)
+
+    def _unpark(self, txn: Transaction, progress: StepProgress) -> None:
+        progress.parked = False
+        # The log itself unparks a start or signal that takes effect. A step that an operator has
+        # just resolved is acknowledged too, and unparking it would erase the resolution.
+        if progress.step.service != OWN_SERVICE:
+            self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
 
     def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
         """After a step is rolled back, roll back the steps that were prepared before it."""
