@@ -34,9 +34,9 @@ from raytx.orchestrator.core.transaction import (
 )
 from raytx.orchestrator.definitions.saga import BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.limits import FLOW_BYTES_MAX, clipped
 from raytx.orchestrator.wire.messages import Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision, StepAnswer, TransactionState
+from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd, StepAnswer, TransactionState
 
 # These refusals mean that the app's code cannot handle the request, not that a business rule
 # rejected it.
@@ -225,6 +225,7 @@ class Prepares:
             self._call.wall_ms,
             outline=txn.saga.outline,
             execution=txn.execution_number,
+            flow=_results_to_log(txn) if txn.begun.start_ms else None,
         )
         self._decisions.decide(txn, decided)
 
@@ -301,3 +302,13 @@ def _waited_for(txn: Transaction, progress: StepProgress) -> str:
     if calls := progress.outside_calls:
         return f"{text}, which was waiting for an external system (calls: {calls})"
     return f"{text}: {txn.waits[progress.step.name].reason}" if progress.waits else text
+
+
+def _results_to_log(txn: Transaction) -> FlowEnd | None:
+    """Return a delayed saga's results for its COMMIT, or None if they are too large for the log.
+
+    Ledger rows expire by the age of their transaction, which includes the delay. The ledgers may
+    therefore lose the results long before the log forgets the key.
+    """
+    answers = [StepAnswer(name, one.result) for name, one in txn.steps.items() if one.result]
+    return FlowEnd(answers) if sum(len(one.result) for one in answers) <= FLOW_BYTES_MAX else None

@@ -26,7 +26,8 @@ again.
 **Results.** Only the ledgers store a saga's results. To report the outcome of a committed
 transaction that has ended, the shard sends the commits again. It sends them to the steps that the
 decision names, because the saga may have been edited or removed since. A flow's records contain its
-results and name its steps, so a flow can be finished without its code.
+results and name its steps, so a flow can be finished without its code. The COMMIT of a delayed saga
+contains its results too.
 """
 
 from __future__ import annotations
@@ -493,11 +494,12 @@ class Recovery:
     def _has_final_outcome(self, stored: StoredTransaction, watermark_ms: int) -> bool:
         """Whether the outcome can be reported without asking the services for results.
 
-        A committed saga has results, which only the ledgers store. For a transaction below the
-        watermark, the ledgers may have purged the results, and the outcome then reports them as
-        missing.
+        Only the ledgers store a committed saga's results, unless the saga was delayed. For a
+        transaction below the watermark, the ledgers may have purged the results, and the outcome
+        then reports them as missing.
         """
-        if stored.state is TransactionState.COMMITTED and stored.flow is None:
+        has_results = stored.flow is not None or (stored.decided and stored.decided.flow)
+        if stored.state is TransactionState.COMMITTED and not has_results:
             is_expired = began_ms_of(stored.begun.transaction) < watermark_ms
             is_forgotten = stored.begun.input == ERASED
             return is_expired or is_forgotten or self._definition_of(stored) is None

@@ -650,6 +650,10 @@ def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
         )
     if txn.flow is not None:
         return txn.flow.committed(decided, number, applied=txn.is_applied)
+    if decided.flow is not None:
+        # The COMMIT of a delayed saga has its results.
+        logged = [StepResult(answer.step, answer.result) for answer in decided.flow.answers]
+        return OutcomeMessage(number, txn.id, _COMMITTED, logged, applied=txn.is_applied)
     results = [
         StepResult(name, p.result)
         for name, p in txn.steps.items()

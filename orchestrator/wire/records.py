@@ -209,6 +209,7 @@ class Decided(Wire, frozen=True, tag="decided"):
     execution: int = 0
     # For a flow, the steps that commit, including locking steps. All other steps are rolled back.
     commits: list[str] | None = None
+    # For the COMMIT of a delayed saga, only `answers` is set.
     flow: FlowEnd | None = None
     # This field is never stored. The log stores the decision only if each of these transactions has
     # a stored decision of the given execution.

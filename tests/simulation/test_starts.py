@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from raytx import App, Flow, Tx
 from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_links
+from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import Begun, Decision, FlowRecords, Signalled, Staged, Woken
@@ -103,6 +104,36 @@ def test_a_delayed_saga_times_out_by_its_own_deadline_and_can_be_cancelled_befor
             cluster.jump(MONTH) if code == "E_TIMEOUT" else cluster.cancel("child")
             cluster.check()
             assert cluster.stored("child").decided.code == code
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_a_saga_that_slept_beyond_the_retention_period_keeps_its_results(on_disk: bool) -> None:
+    async def run(tx: Tx, _: Entry) -> None:
+        tx.start(booking, ADA, key="child", at=tx.now + timedelta(seconds=8))
+
+    with driven(app_of(run), on_disk=on_disk, retention_ms=5_000, shards=1) as cluster:
+        cluster.submit("parent", ADA, "parent")
+        cluster.run_for(11_000)
+        cluster.run_as(cluster.client, cluster.client.look_up, "child")
+        cluster.run_for(100)
+        outcome = cluster.answers[-1].outcome
+        results = {one.step: decode_plain(one.result) for one in outcome.results}
+        assert results == dict.fromkeys(("hold", "add"), ADA.model_dump())
+        cluster.check()
+
+
+def test_the_ledgers_supply_delayed_results_that_are_too_large_for_the_log(monkeypatch) -> None:
+    async def run(tx: Tx, _: Entry) -> None:
+        tx.start(booking, ADA, key="child", at=tx.now + timedelta(seconds=1))
+
+    monkeypatch.setattr("raytx.orchestrator.core.prepares.FLOW_BYTES_MAX", 10)
+    with driven(app_of(run)) as cluster:
+        cluster.submit("parent", ADA, "parent")
+        cluster.run_for()
+        cluster.run_as(cluster.client, cluster.client.look_up, "child")
+        cluster.run_for(100)
+        assert cluster.stored("child").decided.flow is None
+        assert [one.step for one in cluster.answers[-1].outcome.results] == ["hold", "add"]
 
 
 def test_the_same_input_joins_and_another_input_parks_the_step() -> None:
