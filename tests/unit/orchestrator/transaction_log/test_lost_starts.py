@@ -1,0 +1,37 @@
+"""A failover loses a started transaction together with the record of its start, or neither."""
+
+import pytest
+from msgspec.structs import replace
+
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Parent, Tick
+from raytx.orchestrator.wire.records import AppendRequest, EpochRecord, Record, TakeRequest
+from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, begun, decided, statuses
+
+PARENT = make_id(NOW, 7, 1, 1)
+
+
+def append_as_new_shard(journal: Journal, epoch: int, *records: Record) -> list[str]:
+    log = LogStore(MemoryLogTables(journal, "run"), "run", 7 * DAY)
+    log.take(TakeRequest(1, 0, str(epoch), [7], 1, "run", schedules={"nightly": "rule"}), NOW)
+    batch = [EpochRecord(epoch, record) for record in records]
+    (reply,) = log.append([AppendRequest(1, 0, str(epoch), 1, batch)], NOW)
+    return statuses(reply.results)
+
+
+@pytest.mark.parametrize("origin", [Parent(PARENT, "start"), Tick("nightly", NOW + 1)])
+def test_a_start_or_tick_is_repeated_only_if_its_transaction_was_lost(origin) -> None:
+    def start(journal: Journal, epoch: int) -> list[str]:
+        child = replace(begun(make_id(NOW + 1, 7, epoch, 2), "child"), origin=origin)
+        return append_as_new_shard(journal, epoch, child)
+
+    primary = Journal("log")
+    parent = replace(begun(PARENT, "parent"), is_flow=True)
+    append_as_new_shard(primary, 1, parent, decided(PARENT, COMMIT))
+    lagging = Journal("log", primary.entries)
+    assert start(primary, 2) == ["STORED"]
+    assert start(Journal("log", primary.entries), 3) == ["ALREADY_SENT"]
+    assert start(lagging, 2) == ["STORED"]
