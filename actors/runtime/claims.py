@@ -9,7 +9,7 @@ bounded number of setbacks, the waiter claims all its keys.
 
 from typing import Final
 
-from raytx.actors.runtime.locks import Blocker, Entry, LockSet, LockTable
+from raytx.actors.runtime.locks import Blocker, Entry, LockSet, LockTable, covers
 
 # A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
 # were fixed, all waiters in a long queue would reach the limit, and would then run strictly one at
@@ -32,8 +32,8 @@ class Claims:
     def blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
         """Return a claim that conflicts with these locks, if there is one.
 
-        A claim on a key that the entry already holds does not count, because the claiming waiter is
-        waiting for this entry.
+        A claim does not count if it conflicts with a key or range that the entry already holds,
+        because the claiming waiter is waiting for this entry.
         """
         shared, exclusive, held = self._shared, self._exclusive, entry.held
         for key in needs.exclusive:
@@ -43,7 +43,7 @@ class Claims:
         for key in needs.shared:
             if key in exclusive and key not in held.exclusive and key not in held.shared:
                 return Blocker(key, exclusive[key])
-        return self._range_blocker(needs) if needs.ranges or self._scanners else None
+        return self._range_blocker(entry, needs) if needs.ranges or self._scanners else None
 
     def add(self, entry: Entry, needs: LockSet, blocker: Blocker) -> None:
         """Add the claims of a waiter."""
@@ -72,13 +72,15 @@ class Claims:
             if needs.ranges:
                 self._scanners.append((entry, needs))
 
-    def _range_blocker(self, needs: LockSet) -> Blocker | None:
-        changed_in = self._locks.changed_in
+    def _range_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
+        changed_in, changed_by = self._locks.changed_in, self._locks.changed_by
         for other, theirs in self._scanners:
-            if (key := changed_in(theirs.ranges, needs.writes)) is not None:
+            key = changed_in(theirs.ranges, needs.writes)
+            if key is not None and changed_by(theirs.ranges, entry) is None:
                 return Blocker(key, other)
         for key, other in self._exclusive.items() if needs.ranges else ():
             writes = other.needs.writes if other.needs else {}
-            if key in writes and changed_in(needs.ranges, {key: writes[key]}) is not None:
+            is_new = key in writes and not covers(entry.held.ranges, key)
+            if is_new and changed_in(needs.ranges, {key: writes[key]}) is not None:
                 return Blocker(key, other)
         return None

@@ -120,6 +120,9 @@ class Entry(msgspec.Struct, eq=False):
     rows: dict[str, LockRow] = {}
     # The locks of all rows, and the writes of the rows of `execution`.
     held: LockSet = NOTHING
+    # The writes of earlier executions, which the new execution will probably repeat. Their inserts
+    # and deletions keep scans waiting. They are not stored, so they must never link a chain.
+    replaced_writes: Writes | None = None
     # Whether the last placed step was refused. No later step runs then.
     is_refused: bool = False
     # These dicts serve as ordered sets, so that every process visits entries in the same order.
@@ -265,6 +268,13 @@ class LockTable:
                 return key
         return None
 
+    def changed_by(self, ranges: Collection[KeyRange], entry: Entry) -> str | None:
+        """Like `changed_in`, for an entry's writes, including those of its earlier executions."""
+        key = self.changed_in(ranges, entry.held.writes)
+        if key is None and entry.replaced_writes:
+            return self.changed_in(ranges, entry.replaced_writes)
+        return key
+
     def may_be_absent(self, key: str) -> bool:
         """Whether a key is absent from the committed state, or a pending write deletes the key."""
         pending = (entry.held.writes.get(key, b"") for entry in self.writers.get(key, ()))
@@ -335,6 +345,7 @@ class LockTable:
             stack += self._release(entry)
             entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
             entry.placed, entry.is_refused, entry.is_wounded = 0, False, False
+            entry.replaced_writes = None
             entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
@@ -346,7 +357,7 @@ class LockTable:
 
     def _range_conflicts(self, needs: LockSet) -> Iterator[tuple[Entry, str]]:
         for other in self.entries.values() if needs.ranges else ():
-            if (key := self.changed_in(needs.ranges, other.held.writes)) is not None:
+            if (key := self.changed_by(needs.ranges, other)) is not None:
                 yield other, key
         for other in self._scanners:
             if (key := self.changed_in(other.held.ranges, needs.writes)) is not None:

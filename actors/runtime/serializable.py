@@ -229,6 +229,7 @@ class SerializableRunner(BatchRunner):
             if earlier.rows and len(set(epochs)) > 1:
                 # The shard has restarted, and may already have sent a compensating step whose
                 # request rests on these locks. Keep them, so that the steps read the same values.
+                earlier.replaced_writes = (earlier.replaced_writes or {}) | earlier.held.writes
                 locks.supersede(earlier, command.execution)
                 earlier.age, earlier.peer, earlier.caution = age, work.peer, Caution.ALONE
                 return earlier

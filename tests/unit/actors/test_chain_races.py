@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from raytx.orchestrator.wire.messages import first_execution
-from unit.actors.scripted_services import brief, commit, rollback, txn
+from unit.actors.scripted_services import brief, commit, prepare, rollback, txn
 from unit.actors.test_chains import chained, rig_with
 
 
@@ -35,6 +36,8 @@ def test_a_restart_does_not_chain_an_entry_behind_the_writes_of_a_replaced_execu
     rig, before, after = rig_with("put z 0"), first_execution(1), first_execution(2)
     rig.send(chained(1, "put a 1", execution=before))
     assert rig.send(chained(1, "add a x", execution=after, epoch=2)) == [(1, "E_SERVICE_ERROR")]
+    # A scan waits for the replaced insert until a restart forgets that insert.
+    rig.restart()
     (vote,) = rig.replies(chained(2, "len", "put b 2", execution=after, epoch=2))
     assert (brief(vote), list(vote.after)) == ((2, "yes", 1), [])
     rig.restart()
@@ -42,3 +45,27 @@ def test_a_restart_does_not_chain_an_entry_behind_the_writes_of_a_replaced_execu
     assert rig.send(replace(rollback(1), epoch=2)) == [(1, "ack")]
     assert rig.send(replace(commit(2, execution=after), epoch=2)) == [(2, "ack")]
     assert rig.state == {"b": 2, "z": 0}
+
+
+@pytest.mark.parametrize(
+    ("change", "scan"), [("put a/2 1", "scan a/"), ("put a/2 1", "len"), ("del a/1", "len")]
+)
+@pytest.mark.parametrize("scanner", [1, 3], ids=["older", "younger"])
+def test_a_scan_waits_for_the_insert_or_deletion_of_a_replaced_execution(
+    change: str, scan: str, scanner: int
+) -> None:
+    rig, after = rig_with("put a/1 0", "put n 0"), {"execution": first_execution(2), "epoch": 2}
+    second = {"step": "t", "position": 1}
+    rig.send(chained(2, "get n"), chained(2, change, **second))
+    assert rig.send(chained(2, "get n", **after)) == [(2, "yes", 0)]
+    assert rig.send(chained(scanner, scan, **after)) == [(scanner, "waits", change.split()[1], 2)]
+    # If the entry had to give up its locks, this write would change the result of its first step.
+    rig.send(chained(0, "put n 1", **after))
+    assert rig.send(chained(2, change, **second, **after)) == [(2, "yes")]
+
+
+def test_a_new_execution_repeats_its_scan_although_an_older_insert_waits_for_the_range() -> None:
+    rig, after = rig_with("put a/1 0"), {"execution": first_execution(2), "epoch": 2}
+    assert rig.send(prepare(2, "scan a/")) == [(2, "yes", {"a/1": 0})]
+    assert rig.send(chained(1, "put a/2 1", **after)) == [(1, "waits", "a/2", 2)]
+    assert rig.send(chained(2, "scan a/", **after)) == [(2, "yes", {"a/1": 0})]
