@@ -125,6 +125,9 @@ class FlowProgress:
         self.answers = {}
 
     def end_of_abort(self) -> FlowEnd:
+        if self.sleep is not None:
+            # The postponed stage has the last answers and events, but will never be logged.
+            return FlowEnd(self.sleep.answers, taken=self.sleep.taken)
         return FlowEnd() if self.run is None else self.run.end_of_abort()
 
     def logged_steps(self) -> Iterator[StagedStep]:

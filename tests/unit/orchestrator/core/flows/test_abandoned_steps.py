@@ -157,6 +157,25 @@ def test_the_wait_for_a_rollback_does_not_use_up_the_deadline() -> None:
     assert bench.said(1) == WAITING
 
 
+def test_a_cancel_during_the_wait_for_a_rollback_logs_the_last_answers_and_events() -> None:
+    async def ships_and_sleeps(tx, _) -> None:
+        await tx.wait(approval, item="first")
+        await seat_without_room(tx)
+        await ship(tx)
+        await tx.receive(approval)
+        await tx.sleep(timedelta(days=1))
+
+    bench = FlowBench(ships_and_sleeps)
+    bench.silent = {"seat"}
+    bench.submit()
+    bench.signal(item="second")
+    bench.signal(item="first")
+    bench.reply(bench.sent[0], Status.YES, result=bench.sent[0].request)
+    assert bench.said(bench.cancel()) is None
+    end = bench.stored().decided.flow
+    assert ([one.step for one in end.answers], end.taken) == (["ship"], [("approval", "second")])
+
+
 def test_a_successor_repeats_the_rollbacks_before_the_later_step() -> None:
     bench = with_silent_rollback(same_service)
     bench.sent, bench.silent = [], set()
