@@ -55,6 +55,12 @@ from raytx.orchestrator.wire.records import (
 _NOT_DETERMINISTIC = (
     "the flow asked for different locking steps when it ran again with the same results"
 )
+# Python's messages for `await None`, before and since version 3.14.
+_AWAITED_NONE = ("object NoneType can't be used in 'await'", "'NoneType' object can't be awaited")
+_DROP_THE_AWAIT = (
+    "; the call returned None, as tx.start, tx.signal, tx.after_commit and the methods of tx.log "
+    "do: drop the `await`"
+)
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -522,6 +528,8 @@ class FlowRun:
     def _failure(self, error: BaseException) -> Fail:
         if not isinstance(error, Abort):
             message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
+            if isinstance(error, TypeError) and any(text in message for text in _AWAITED_NONE):
+                message += _DROP_THE_AWAIT
             return Fail(ErrorCode.FLOW_FAILED, clipped(message), "", "", True, traceback_end(error))
         try:
             # Validate again, because a subclass or the function may have set the attributes to

@@ -81,6 +81,26 @@ def test_a_retry_loop_cannot_swallow_a_programming_error() -> None:
     assert (bench.said(bench.submit()), rounds) == (FAILED, [0])
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda tx: tx.start("order", {}, key="other"),
+        lambda tx: tx.signal(approval, {}, key="other"),
+        lambda tx: tx.after_commit(stock.perform_mail, {}),
+        lambda tx: tx.log.debug("paid"),
+    ],
+    ids=["start", "signal", "after_commit", "log"],
+)
+def test_awaiting_a_call_that_returns_nothing_says_to_drop_the_await(call) -> None:
+    async def awaits(tx, _) -> None:
+        await call(tx)
+
+    bench = FlowBench(awaits)
+    outcome = bench.answers[bench.submit()]
+    assert outcome.code == "E_FLOW_FAILED"
+    assert re.search(r"line \d+, in awaits: await call\(tx\)\).*drop the `await`", outcome.message)
+
+
 class Forgetful(Abort):
     def __init__(self) -> None:
         """Deliberately skips `Abort.__init__`."""
