@@ -15,6 +15,7 @@ from raytx.orchestrator.admin.forget import (
     checked_selection,
     notes_on_links,
 )
+from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
 from raytx.orchestrator.core.operator_actions import check_act
@@ -29,7 +30,7 @@ from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import ActKind
@@ -102,9 +103,7 @@ class Operator:
         """
         with open_log(self._place) as log:
             if isinstance(selection, TransactionQuery):
-                selection = correct_names(
-                    selection, log, lambda: names_of(self._client.deployment.app)
-                )
+                selection = self._with_known_names(selection, log)
             return select(log, selection)
 
     def retry(
@@ -289,12 +288,18 @@ class Operator:
     def _select_all(self, log: LogReader, selection: Selection, reason: str) -> list[Selected]:
         if not isinstance(selection, TransactionQuery):
             return select(log, selection)
-        query = checked_selection(selection, reason)
-        query = correct_names(query, log, lambda: names_of(self._client.deployment.app))
+        query = self._with_known_names(checked_selection(selection, reason), log)
         return [
             Selected(one.transaction, one.saga, one.state, one.sleeping)
             for one in all_matches(log, query)
         ]
+
+    def _with_known_names(self, query: TransactionQuery, log: LogReader) -> TransactionQuery:
+        deployment = self._client.deployment
+        query = correct_names(check_query(query), log, lambda: names_of(deployment.app))
+        if problem := unknown_label(query, log, lambda: deployment.app):
+            raise invalid_input(f"labels: {problem}")
+        return query
 
     def _act(
         self,

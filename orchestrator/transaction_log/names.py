@@ -35,14 +35,22 @@ def names_of(app: App) -> Names:
 
 def deployed_names(place: Place) -> Names:
     """The names of the app that runs on a data directory, or ran there last."""
+    if (app := deployed_app(place)) is not None:
+        return names_of(app)
+    record = place.record()
+    return Names(None, None if record is None else record.services)
+
+
+def deployed_app(place: Place) -> App | None:
+    """The app that runs on a data directory, or ran there last; None if it cannot be imported."""
     record = place.record()
     if record is None:
-        return Names(None, None)
+        return None
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     try:
-        return names_of(load_app(record.app))
+        return load_app(record.app)
     except Exception:  # noqa: BLE001 - a broken app must not hide its transactions
-        return Names(None, record.services)
+        return None
 
 
 def correct_names(
@@ -73,14 +81,14 @@ def unknown_code_hint(code: str | None, log: LogReader) -> str:
     seen = log.names("code") if code else []
     if not code or code in seen:
         return ""
-    return f"no transaction has the code {code!r}{did_you_mean(code, seen) or _list(seen)}"
+    return f"no transaction has the code {code!r}{did_you_mean(code, seen) or listed(seen)}"
 
 
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> DefiniteError:
     """The error for an unknown saga or service, with the name that was probably meant."""
-    listed = sorted(known)
+    names = sorted(known)
     return invalid_input(
-        f"{kind}: there is no {name!r} in this app{did_you_mean(name, listed) or _list(listed)}"
+        f"{kind}: there is no {name!r} in this app{did_you_mean(name, names) or listed(names)}"
     )
 
 
@@ -98,6 +106,7 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     return f"; did you mean {' or '.join(plain[one] for one in found)}?" if found else ""
 
 
-def _list(known: Collection[str]) -> str:
+def listed(known: Collection[str]) -> str:
+    """Return `; there are ...` with the first names, or "" if there are none."""
     more = ", ..." if len(known) > _LISTED_MAX else ""
     return f"; there are {', '.join(list(known)[:_LISTED_MAX])}{more}" if known else ""

@@ -122,6 +122,13 @@ class LogReader:
             names.update(step.code for one in parked for step in one.parked_steps)
         return sorted(names)
 
+    def label_names(self) -> list[str]:
+        """The sorted names of the stored labels, at the cost of one index lookup each."""
+        names, query = [""], "SELECT MIN(name) FROM raytx_labels WHERE name > ?"
+        while (name := self._sql.value(query, (names[-1],))) is not None:
+            names.append(name)
+        return names[1:]
+
     def iterate(self) -> Iterator[TransactionSummary]:
         """Iterate over all transactions in id order, in constant memory.
 

@@ -315,11 +315,21 @@ def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
 
     The action uses these ids and not the filter, so it skips transactions that match only later.
     """
-    if found and not typer.confirm(f"{action} {plural(len(found), 'transaction')}?", err=True):
+    if found and not _is_confirmed(f"{action} {plural(len(found), 'transaction')}?"):
         raise invalid_input(
-            "not confirmed, so nothing was changed (--dry-run lists the transactions)"
+            "not confirmed, so nothing was changed (--dry-run lists the transactions, and --yes "
+            "skips the question)"
         )
     return [one.transaction for one in found]
+
+
+def _is_confirmed(question: str) -> bool:
+    try:
+        return typer.confirm(question, err=True)
+    except typer.Abort:
+        # Typer would exit with 1, which means that the action ran and was refused in part.
+        typer.echo(err=True)
+        return False
 
 
 def _target(saga: str | None, service: str | None, schedule: str | None = None) -> str:

@@ -18,6 +18,7 @@ from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Filters, Json, app_pa
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, print_result, styled_state
 from raytx.orchestrator.admin.audit import audit as run_audit
 from raytx.orchestrator.admin.deployed import existing, import_app, open_log
+from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
 from raytx.orchestrator.admin.waits import awaited, wait_json
@@ -25,6 +26,7 @@ from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import (
     correct_names,
+    deployed_app,
     deployed_names,
     unknown_code_hint,
 )
@@ -63,7 +65,9 @@ def list_transactions(
         found = log.find(
             msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
         )
-        print_note("" if found else unknown_code_hint(query.code, log))
+        if not found:
+            print_note(unknown_code_hint(query.code, log))
+            print_note(unknown_label(query, log, lambda: deployed_app(place)))
     plain = [_summary_json(one) for one in found]
     table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
     shown = Group(table, *_parked_messages(found)) if found else "no matching transactions"

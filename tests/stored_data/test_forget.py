@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import subprocess
 import typing
@@ -263,6 +264,63 @@ def test_the_command_exits_with_1_for_an_open_match_and_show_still_works(client,
         cli, ["show", ended, "--data", data, "--app", "stored_data.clinic:app"]
     )
     assert (shown.exit_code, "[erased]" in shown.stdout, ANN in shown.stdout) == (0, True, False)
+
+
+@pytest.mark.parametrize("action", ["forget", "cancel", "retry"])
+def test_a_misspelt_label_name_is_an_error(client, data, action) -> None:
+    asleep(client, ANN)
+    ran = CliRunner().invoke(cli, [action, "--label", f"pateint={ANN}", "--data", data, "--yes"])
+    assert (ran.exit_code, ran.stdout) == (2, "")
+    assert "label named 'pateint'; did you mean patient?" in ran.stderr
+
+
+@on_sqlite
+def test_the_list_points_out_a_misspelt_label_name(client, data) -> None:
+    visit(client, ANN)
+    ran = CliRunner().invoke(cli, ["list", "--label", f"email={ANN}", "--data", data])
+    assert ran.exit_code == 0
+    assert "label named 'email'; there are patient" in ran.stderr
+
+
+def test_an_erasure_can_be_repeated_after_the_last_label_of_its_name_is_gone(client) -> None:
+    visit(client, ANN)
+    settle(client)
+    assert forget(client) == [("done", "")]
+    assert forget(client) == []
+    with pytest.raises(DefiniteError, match="'Patient'; did you mean patient"):
+        forget(client, TransactionQuery(labels={"Patient": ANN}))
+
+
+@on_sqlite
+def test_a_label_that_the_app_no_longer_sets_is_still_known(data) -> None:
+    with connect(data, app=clinic.app, in_process=True) as client:
+        visit(client, BOB)
+    unlabelled = dataclasses.replace(clinic.walk_in, labels=None)
+    app = App(services=[clinic.rooms, clinic.till], sagas=[unlabelled])
+    with connect(data, app=app, in_process=True) as client:
+        assert forget(client) == []
+
+
+@on_sqlite
+def test_only_stored_labels_count_if_the_app_cannot_be_imported(data) -> None:
+    command = ["forget", "--data", data, "--yes", "--label"]
+    app = App(services=[clinic.rooms, clinic.till], sagas=[clinic.walk_in])
+    with connect(data, app=app, in_process=True) as client:
+        visit(client, ANN)
+        settle(client)
+        names = ("pateint", "patient", "patient")
+        ran = [CliRunner().invoke(cli, [*command, f"{name}={ANN}"]) for name in names]
+    assert [one.exit_code for one in ran] == [2, 0, 0]
+
+
+@on_sqlite
+def test_a_script_that_cannot_confirm_is_told_to_pass_yes(client, data) -> None:
+    visit(client, ANN)
+    ran = CliRunner().invoke(cli, ["forget", "--label", f"patient={ANN}", "--data", data], input="")
+    assert ran.exit_code == 2
+    assert "nothing was changed" in ran.stderr
+    assert "--yes" in ran.stderr
+    assert client.transactions(OF_ANN).answer()
 
 
 # The text and binary fields of records that an erasure keeps, because they hold no input.
