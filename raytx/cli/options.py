@@ -6,13 +6,14 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from raytx.cli.output import Typed, print_note, report_errors
+from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.orchestrator.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
@@ -181,7 +182,8 @@ def as_command(function: Callable[..., None]) -> Callable[..., None]:
     def command(**arguments: Any) -> None:
         for name, kind in groups.items():
             arguments[name] = kind(**{one.name: arguments.pop(one.name) for one in fields(kind)})
-        with report_errors(as_json=arguments.get("as_json", False)):
+        as_json = arguments.get("as_json", False)
+        with report_errors(as_json=as_json), reserve_stdout() if as_json else nullcontext():
             function(**arguments)
 
     command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]

@@ -10,11 +10,11 @@ import shlex
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import typer
 from msgspec.structs import astuple
@@ -63,9 +63,32 @@ def console() -> Console:
     return Console(emoji=False, width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
 
 
+class _Reserved:
+    stdout: TextIO | None = None
+
+
+@contextmanager
+def reserve_stdout() -> Iterator[None]:
+    """Send everything but the result to stderr, so that a `print` in the app cannot break JSON."""
+    before, _Reserved.stdout = _Reserved.stdout, result_stream()
+    try:
+        with redirect_stdout(sys.stderr):
+            yield
+    finally:
+        _Reserved.stdout = before
+
+
+def result_stream() -> TextIO:
+    return _Reserved.stdout or sys.stdout
+
+
+def print_plain(text: str, *, newline: bool = True) -> None:
+    typer.echo(text, result_stream(), nl=newline)
+
+
 def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
     if as_json:
-        typer.echo(json.dumps(data))
+        print_plain(json.dumps(data))
     else:
         console().print(text, markup=False)
 

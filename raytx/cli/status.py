@@ -140,12 +140,12 @@ def metrics(
     Example: raytx metrics --grafana > raytx-grafana.json
     """
     if grafana or alerts:
-        typer.echo(shipped(GRAFANA if grafana else ALERTS), nl=False)
+        output.print_plain(shipped(GRAFANA if grafana else ALERTS), newline=False)
         return
 
     deployment = attach(data)
     if prometheus:
-        typer.echo(_prometheus_text(deployment), nl=False)
+        output.print_plain(_prometheus_text(deployment), newline=False)
         return
     metrics_of = {status["name"]: status.get("figures") for status in deployment.statuses()}
     print_result({"actors": metrics_of}, tables(metrics_of), as_json=as_json)

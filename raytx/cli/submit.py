@@ -475,10 +475,11 @@ class Outcomes:
         if self._kept is None:
             output.console().print(self._text(), markup=False)
             return
-        sys.stdout.write(json.dumps(self.counts)[:-1] + ', "outcomes": [')
+        stdout = output.result_stream()
+        stdout.write(json.dumps(self.counts)[:-1] + ', "outcomes": [')
         self._kept.seek(0)
-        shutil.copyfileobj(self._kept, sys.stdout)
-        sys.stdout.write("]}\n")
+        shutil.copyfileobj(self._kept, stdout)
+        stdout.write("]}\n")
 
     def _text(self) -> RenderableType:
         total = sum(self.counts.values())

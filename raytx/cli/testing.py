@@ -16,7 +16,7 @@ from rich.console import Console
 
 from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import Json, option
-from raytx.cli.output import EXIT_BAD
+from raytx.cli.output import EXIT_BAD, print_plain
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
 
@@ -118,7 +118,7 @@ def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False
     with interrupted_by_sigterm():
         results = _run(plan)
     if as_json:
-        typer.echo(json.dumps(to_json(plan, results)))
+        print_plain(json.dumps(to_json(plan, results)))
     else:
         Console(emoji=False, file=sys.stdout, soft_wrap=True).print(render(plan, results))
     raise typer.Exit(0 if results.ok else EXIT_BAD)

@@ -188,7 +188,7 @@ def _print_change(change: Change, *, as_json: bool) -> None:
     for _, event in log_events(record):
         if as_json:
             plain = {name: value for name, value in asdict(event).items() if name != "source"}
-            typer.echo(json.dumps({"time": iso(event.at_ms), **plain, **transaction}))
+            output.print_plain(json.dumps({"time": iso(event.at_ms), **plain, **transaction}))
         else:
             output.console().print(_line(event, transaction), soft_wrap=True)
 

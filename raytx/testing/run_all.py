@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from collections import deque
@@ -274,7 +275,8 @@ def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: i
     if workers == 1:
         yield from starmap(function, jobs)
         return
-    with ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool:
+    # The workers print to stderr, because stdout is reserved for the report.
+    with ProcessPoolExecutor(workers, get_context("spawn"), os.dup2, (2, 1)) as pool:
         waiting = deque(pool.submit(function, *job) for job in islice(jobs, 2 * workers))
         while waiting:
             yield waiting.popleft().result()
