@@ -92,6 +92,10 @@ class Operator:
     """
 
     def __init__(self, client: Client, timeout_s: float = TIMEOUT_S) -> None:
+        if not hasattr(client, "deployment"):
+            raise invalid_input(
+                f"client: must be the Client that connect() returns; got {type(client).__name__}"
+            )
         self._client, self._timeout_s = client, timeout_s
         self._place = place_at(client.deployment.data_dir)
 

@@ -620,6 +620,8 @@ def connect(
             "imports that module to load the app: move the connect() call under "
             '`if __name__ == "__main__":`'
         )
+    _check_data(data)
+    _check_settings(settings)
     directory = named_directory(data)
     if _runs_here(directory, address, in_process=in_process):
         try:
@@ -639,6 +641,7 @@ def connect(
 def connect_in_process(
     directory: Path, app: str | App | None, settings: Settings | None, *, copies_code: bool = True
 ) -> Client:
+    _check_settings(settings)
     place = place_at(directory)
     deployment = share_or_start(place, *app_in_process(app), settings, copies_code=copies_code)
     try:
@@ -646,6 +649,22 @@ def connect_in_process(
     except BaseException:
         deployment.detach()
         raise
+
+
+def _check_data(data: object) -> None:
+    if not isinstance(data, str | os.PathLike):
+        advice = ". Pass the app as app=..." if isinstance(data, App) else ""
+        raise config_error(
+            f"data: must be a directory or a PostgreSQL URL; got {type(data).__name__}{advice}"
+        )
+
+
+def _check_settings(settings: object) -> None:
+    if not isinstance(settings, Settings | None):
+        got = "the class" if settings is Settings else type(settings).__name__
+        raise config_error(
+            f"settings: must be a Settings object, such as Settings(shards=2); got {got}"
+        )
 
 
 def _runs_here(directory: Path, address: str | None, *, in_process: bool | None) -> bool:

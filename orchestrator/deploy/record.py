@@ -66,7 +66,13 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     """Wait until the deployment is serving and return its record, or raise E_UNREACHABLE."""
     record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
     if record is None:
-        raise unreachable_error(f"no deployment runs on {place.data}: start one (`raytx up`)")
+        advice = (
+            ": start one (`raytx up`), or run your program"
+            if place.exists()
+            else ", and none has ever run there: check the location (--data), or start one "
+            "(`raytx up`)"
+        )
+        raise unreachable_error(f"no deployment runs on {place.data}{advice}")
     if record.state != "serving":
         raise still_starting(place)
     return record

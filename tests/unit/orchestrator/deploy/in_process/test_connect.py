@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raytx import App, DefiniteError, Flow, IndefiniteError, Settings, Tx, connect
+from raytx import App, DefiniteError, Flow, IndefiniteError, Operator, Settings, Tx, connect
 from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.storage.engines import place_at
 from unit.orchestrator.deploy.in_process import inn
 from unit.orchestrator.deploy.in_process.inn import Stay, app, book, booked, run_script
@@ -209,3 +210,40 @@ except DefiniteError as error:
     assert [path.is_symlink() for path in (tmp_path / "data").rglob("unused.py")] == [True]
     (tmp_path / "house/rooms.py").write_text("ROOM = 'attic'")
     assert "would change open transaction" in run_script(tmp_path, program).stdout
+
+
+@pytest.mark.parametrize("in_process", [True, False])
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [
+        ({"data": app}, r"data: must be a directory or .*; got App\. Pass the app as app="),
+        ({"data": None}, "data: must be a directory or a PostgreSQL URL; got NoneType$"),
+        ({"settings": {"shards": 2}}, r"settings: must be a Settings .*; got dict"),
+        ({"settings": Settings}, r"settings: must be a Settings .*; got the class"),
+        ({"app": "json"}, "app: 'json' names only a module: write json:app"),
+    ],
+)
+def test_a_wrong_argument_is_named(
+    tmp_path: Path, arguments: dict, problem: str, in_process: bool
+) -> None:
+    with pytest.raises(DefiniteError, match=f"E_CONFIG: {problem}"):
+        connect(**{"data": tmp_path / "data", "app": app} | arguments, in_process=in_process)
+    assert not (tmp_path / "data").exists()
+
+
+def test_an_operator_needs_a_client_and_not_a_directory() -> None:
+    with pytest.raises(DefiniteError, match=r"client: must be the Client .*; got str"):
+        Operator("orders")
+
+
+def test_a_command_tells_an_unused_directory_from_a_stopped_deployment(tmp_path: Path) -> None:
+    with pytest.raises(IndefiniteError, match="none has ever run there: check the location"):
+        attach(tmp_path)
+    connect(tmp_path, app=app, in_process=True).close()
+    with pytest.raises(IndefiniteError, match=r"start one \(`raytx up`\), or run your program$"):
+        attach(tmp_path)
+
+
+def test_the_pytest_fixture_checks_its_settings_too(raytx_connect) -> None:
+    with pytest.raises(DefiniteError, match="settings: must be a Settings"):
+        raytx_connect(app, {"shards": 2})
