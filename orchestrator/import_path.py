@@ -61,7 +61,8 @@ def import_error_message(path: str, error: Exception, form: str) -> str:
         attribute = attribute or form.rpartition(":")[2]
         return f"{path!r} names a file, not a module: write {_module_of(module)}:{attribute}"
     if not attribute and isinstance(error, AttributeError):
-        return f"{path!r} names only a module: write {module}:{form.rpartition(':')[2]}"
+        example = f"{module}:{form.rpartition(':')[2]}"
+        return f"{path!r} names only a module: write {form}, such as {example}"
     if not attribute and "." in module:
         module, _, attribute = module.rpartition(".")
         form = f"{module}:{attribute}"

@@ -220,7 +220,7 @@ except DefiniteError as error:
         ({"data": None}, "data: must be a directory or a PostgreSQL URL; got NoneType$"),
         ({"settings": {"shards": 2}}, r"settings: must be a Settings .*; got dict"),
         ({"settings": Settings}, r"settings: must be a Settings .*; got the class"),
-        ({"app": "json"}, "app: 'json' names only a module: write json:app"),
+        ({"app": "json"}, "app: 'json' names only a module: write .*, such as json:app"),
     ],
 )
 def test_a_wrong_argument_is_named(
