@@ -20,6 +20,7 @@ from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
 from raytx.orchestrator.storage.system import require_ray_support
@@ -54,6 +55,8 @@ def bring_up(
         IndefiniteError: E_UNREACHABLE if the deployment did not start.
     """
     require_ray_support()
+    if not app_path:
+        raise not_importable()
     place.prepare()
     command = supervisor_command(
         data=place.path,

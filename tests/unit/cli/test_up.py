@@ -1,4 +1,4 @@
-"""`raytx up` says when it deploys the example shop because no app was named."""
+"""Which app `raytx up` deploys if none is named, and what it says about that."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from raytx import App, connect
 from raytx.cli.main import DEFAULT_APP, cli
 from raytx.orchestrator.deploy import start_stop
 from raytx.orchestrator.storage.place import Place
+from unit.orchestrator.deploy.in_process import inn
 from unit.orchestrator.deploy.small_deployment import SmallDeployment
 
 NOTE = f"raytx: this is the example shop, {DEFAULT_APP}; to deploy your own app, give --app "
@@ -68,3 +70,11 @@ def test_an_explicit_app_is_remembered_and_causes_no_note(up: Callable[..., Any]
     for options in (f"--app {app} --json", "--json"):
         result = up(options)
         assert (json.loads(result.stdout)["app"], result.stderr) == (app, "")
+
+
+def test_an_app_that_cannot_be_imported_is_refused_with_the_reason(tmp_path: Path) -> None:
+    local_app = App(services=inn.app.services, sagas=inn.app.sagas)
+    connect(tmp_path, app=local_app, in_process=True).close()
+    result = CliRunner().invoke(cli, ["up", "--data", str(tmp_path)])
+    assert result.exit_code == 2
+    assert "other programs cannot import it" in result.stderr
