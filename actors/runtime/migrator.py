@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raytx.actors.runtime.batch import Work, run_batch
+from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.state_migrations import (
     PROGRESS_EVERY,
@@ -51,16 +51,19 @@ class Migrator:
 
     async def migrate(self, pending: Sequence[StateMigration], now_ms: int) -> Store:
         """Apply the migrations, and return a new `Store` whose caches have no old values."""
-        if self._service.is_serializable:
-            await self._finish_locking_steps(now_ms)
-        await self._writer.result(partial(self._replace_state, pending))
-        return await self._writer.result(partial(Store, self._store.tables))
-
-    async def _finish_locking_steps(self, now_ms: int) -> None:
-        """Apply the decided lock rows and drop the others, since their writes have the old form."""
         runner = await self._writer.result(
             partial(runner_of, self._service, self._service.bound, self._store)
         )
+        # Lock rows from when the service was serializable would otherwise outlast the migration,
+        # and later write their old form into the new state.
+        await self._writer.result(runner.check_kind)
+        if self._service.is_serializable:
+            await self._finish_locking_steps(runner, now_ms)
+        await self._writer.result(partial(self._replace_state, pending))
+        return await self._writer.result(partial(Store, self._store.tables))
+
+    async def _finish_locking_steps(self, runner: BatchRunner, now_ms: int) -> None:
+        """Apply the decided lock rows and drop the others, since their writes have the old form."""
         inquiries = list(runner.still_open(runner.open_keys(ALL_ROWS)).values())
         if not inquiries:
             return
