@@ -30,6 +30,7 @@ from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_traceb
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
@@ -161,7 +162,7 @@ class EventView(msgspec.Struct, frozen=True):
     body: Any
     sender: str
     at_ms: int
-    # Whether the log shows that the flow has taken the event.
+    # Whether the flow has taken the event. Also true after an erasure, which removes that fact.
     taken: bool = True
 
 
@@ -585,7 +586,7 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
             redact(_plain(one.body)),
             redact(one.sender),
             one.at_ms,
-            (one.event, one.item) in taken,
+            one.body == ERASED or (one.event, one.item) in taken,
         )
         for one in records.events
     ]

@@ -1,0 +1,46 @@
+"""Erasing a flow removes the events that it has received, and all records of which it took."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from raytx import App, Event, Flow, Tx, connect
+from raytx.orchestrator.admin.timeline import timeline
+from stored_data import clinic
+from stored_data.clinic import ANN, Note, Visit, assert_audit_passes, settle
+from stored_data.test_forget import forget, places_of
+
+symptom = Event("symptom", Note)
+
+
+async def consult(tx: Tx, visit: Visit) -> None:
+    await tx.wait(clinic.answer, timeout=timedelta(days=1), item=visit.email)
+    await tx.receive(symptom, timeout=timedelta(0))
+    await tx.step(clinic.rooms.prepare_take, visit)
+    await tx.receive(symptom, timeout=timedelta(0))
+
+
+consultation = Flow(
+    name="consult",
+    input=Visit,
+    run=consult,
+    services=[clinic.rooms],
+    events=[clinic.answer, symptom],
+    **clinic.SEARCHABLE,
+)
+app = App(services=[clinic.rooms], sagas=[consultation])
+
+
+def test_received_events_are_erased_and_not_reported_as_never_taken(data) -> None:
+    with connect(data, app=app, in_process=True) as client:
+        place, handle = client.deployment.place, client.submit(consultation, Visit(email=ANN))
+        handle.waiting().answer(30)
+        for number in range(2):
+            note, item = Note(text=f"{ANN} coughs"), f"{ANN}/{number}"
+            client.signal(symptom, note, key=handle.key, item=item).answer(30)
+        ended = clinic.answered(client, handle, ANN).transaction
+        settle(client)
+        assert forget(client) == [("done", "")]
+        assert places_of(ANN, data) == []
+        assert_audit_passes(place, app)
+        assert [one.taken for one in timeline(place.path, app, ended).flow.events] == [True] * 3
