@@ -323,9 +323,11 @@ class SerializableRunner(BatchRunner):
             failed, *later = works[position:]
             del works[position:]
             add(Handled(failed, reply and replace(reply, ticket=entry.ticket)))
-            for work in later:
+            is_doubted = reply is not None and reply.status is Status.DOUBTED
+            # The earlier steps of a dropped entry cannot be answered at the end of the batch.
+            for work in (*works, *later) if is_doubted else later:
                 add(Handled(work, ledger.answer(work.command, Status.WORKING, ticket=entry.ticket)))
-            if not (works or entry.rows) or (reply and reply.status is Status.DOUBTED):
+            if is_doubted or not (works or entry.rows):
                 self.locks.drop(entry)
                 return None
             break

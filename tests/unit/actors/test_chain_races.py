@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raytx.orchestrator.wire.messages import first_execution
+from raytx.orchestrator.wire.messages import Status, first_execution
 from unit.actors.scripted_services import brief, commit, prepare, rollback, txn
 from unit.actors.test_chains import chained, rig_with
 
@@ -69,3 +69,9 @@ def test_a_new_execution_repeats_its_scan_although_an_older_insert_waits_for_the
     assert rig.send(prepare(2, "scan a/")) == [(2, "yes", {"a/1": 0})]
     assert rig.send(chained(1, "put a/2 1", **after)) == [(1, "waits", "a/2", 2)]
     assert rig.send(chained(2, "scan a/", **after)) == [(2, "yes", {"a/1": 0})]
+
+
+def test_every_prepare_of_a_doubted_entry_is_answered() -> None:
+    rig, second = rig_with("put a 0"), {"step": "t", "position": 1, "is_speculative": True}
+    replies = rig.replies(chained(1, "get a"), chained(1, "del b", **second))
+    assert {one.step: one.status for one in replies} == {"s": Status.WORKING, "t": Status.DOUBTED}
