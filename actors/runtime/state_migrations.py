@@ -63,8 +63,8 @@ def pending_migrations(service: Any, stored: str | None) -> Sequence[StateMigrat
     """Return the migrations that a store has not had, given its meta value `STATE_MIGRATIONS`.
 
     Raises:
-        DefiniteError: E_CONFIG if the code lacks a migration, or has moved one. A function may be
-            renamed.
+        DefiniteError: E_CONFIG if the code lacks a migration, or has another name in its place. A
+            renamed function cannot be told from a new one, which would be skipped silently.
     """
     migrations: Sequence[StateMigration] = service.state_migrations
     applied, names = applied_names(stored), names_of(migrations)
@@ -75,11 +75,11 @@ def pending_migrations(service: Any, stored: str | None) -> Sequence[StateMigrat
             "undo a migration, append another that reverses it"
         )
     for position, name in enumerate(applied):
-        if names[position] != name and name in names:
+        if names[position] != name:
             raise config_error(
                 f"service {service.name!r}: its state has had {name} as state_migrations"
-                f"[{position}], but this code has {names[position]} there: keep the order, and "
-                "append new migrations at the end"
+                f"[{position}], but this code has {names[position]} there, which would never run: "
+                "keep the order and the names, and append new migrations at the end"
             )
     return migrations[len(applied) :]
 

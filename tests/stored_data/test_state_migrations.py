@@ -103,7 +103,7 @@ def test_a_new_store_starts_with_all_migrations(data) -> None:
     assert state_of(data, "till") == {"total": 2}
 
 
-def test_only_new_migrations_run_and_code_that_lacks_or_moves_one_is_refused(used) -> None:
+def test_only_new_migrations_run_and_code_that_changes_the_list_is_refused(used) -> None:
     start(used, till_with(to_cents)).close()
     start(used, till_with(to_cents, add_suffix)).close()
     assert state_of(used, "till") == {"cents!": 1_990}
@@ -113,10 +113,10 @@ def test_only_new_migrations_run_and_code_that_lacks_or_moves_one_is_refused(use
             [to_cents, swap_names, add_suffix],
             r"add_suffix as state_migrations\[1\].*keep the order",
         ),
+        ([to_cents, swap_names], "this code has swap_names there, which would never run"),
     ):
         with pytest.raises(DefiniteError, match=problem):
             start(used, till_with(*migrations))
-    start(used, till_with(to_cents, lambda key, value: {"renamed": value})).close()
     assert state_of(used, "till") == {"cents!": 1_990}
 
 
