@@ -159,7 +159,10 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     queries = [
         TransactionQuery(**{one: rng.choice(choices[one]) for one in some}) for some in fields
     ]
-    plain = "iterate pauses resolved records renew epochs verify counts open_count sleeper_counts"
+    plain = (
+        "iterate pauses resolved records renew epochs verify counts open_count sleeper_counts"
+        " label_names"
+    )
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],

@@ -71,6 +71,7 @@ def test_pages_of_labelled_transactions_equal_a_filter_over_all(log) -> None:
         newest = reader.find(TransactionQuery(limit=9))
         assert [one.labels for one in newest] == [facts[one.transaction][0] for one in newest]
         assert reader.lookup(txn, TransactionQuery(labels={"show": "lear"})) is None
+        assert reader.label_names() == ["customer", "show"]
         assert reader.verify() == []
 
 
