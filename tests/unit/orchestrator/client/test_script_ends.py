@@ -12,7 +12,8 @@ import pytest
 # Each script and each deployment is forked from one process that has imported raytx. A script exits
 # through normal interpreter shutdown, and an alarm kills it if it hangs.
 PROGRAM = """
-import contextlib, gc, os, select, signal, sys, threading
+import contextlib, gc, os, select, signal, sys, threading, time
+import psutil
 from raytx import IndefiniteError, connect
 from raytx.orchestrator.storage.processes import open_pidfd
 from unit.orchestrator.deploy.small_deployment import SmallDeployment
@@ -38,6 +39,12 @@ def end(number):
     ended = open_pidfd(supervisor)
     os.kill(supervisor, number)
     select.select([ended], [], [])
+
+def stop():
+    os.kill(supervisor, signal.SIGSTOP)
+    # The supervisor's other threads keep answering until one thread has received the signal.
+    while psutil.Process(supervisor).status() != psutil.STATUS_STOPPED:
+        time.sleep(0.01)
 
 def unanswered():
     return client.submit("open_books", BOOKS, key="wait")
@@ -67,7 +74,7 @@ for name, (script, supervisor) in running.items():
 SCRIPTS = {
     "after down": (False, "end(signal.SIGTERM); unanswered()"),
     "supervisor killed": (False, "unanswered(); end(signal.SIGKILL)"),
-    "supervisor stopped": (False, "os.kill(supervisor, signal.SIGSTOP); unanswered()"),
+    "supervisor stopped": (False, "stop(); unanswered()"),
     "open handles": (False, "handles = [unanswered() for _ in range(100)]"),
     "a thread waits": (
         False,
@@ -78,7 +85,7 @@ SCRIPTS = {
     "last user of an embedded one": (True, "unanswered()"),
     "embedded one ended": (True, "unanswered(); end(signal.SIGTERM)"),
     "embedded one killed": (True, "unanswered(); end(signal.SIGKILL)"),
-    "embedded one stopped": (True, "os.kill(supervisor, signal.SIGSTOP); unanswered()"),
+    "embedded one stopped": (True, "stop(); unanswered()"),
 }
 
 
