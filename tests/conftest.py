@@ -18,6 +18,8 @@ import typer.main
 
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
+from raytx.orchestrator.definitions.settings import LogLevel
+from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
 
 
@@ -80,6 +82,13 @@ def commands_built_once() -> Generator[None]:
     with pytest.MonkeyPatch.context() as changed:
         changed.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
         yield
+
+
+@pytest.fixture(autouse=True)
+def event_log_turned_off() -> Generator[None]:
+    """Actors and commands configure logging for their whole process, so undo it after each test."""
+    yield
+    configure_logging("test", None, LogLevel.OFF)
 
 
 @pytest.fixture

@@ -206,7 +206,7 @@ def redact_user_lines() -> None:
     """
     _remove_handlers()
     handler = _add_sink(_to_stderr, level="INFO", format=_as_text)
-    _Sinks.role, _Sinks.handlers = "client", (handler,)
+    _Sinks.role, _Sinks.handlers, _Sinks.threshold = "client", (handler,), _OFF
 
 
 def debug_enabled() -> bool:

@@ -17,7 +17,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
-from raytx.orchestrator.definitions.settings import FaultSettings, LogLevel, make_settings
+from raytx.orchestrator.definitions.settings import FaultSettings, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.runtime.app import App
@@ -29,7 +29,6 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.storage.tables import StoreFullError
-from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
 from raytx.orchestrator.wire.records import encode
@@ -188,7 +187,6 @@ async def rig_of(tmp_path):
     yield make
     for rig in made:
         await rig.host.close()
-    configure_logging("test", None, LogLevel.ERROR, stderr=False)
 
 
 def txn(number):

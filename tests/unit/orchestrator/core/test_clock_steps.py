@@ -7,9 +7,8 @@ import time
 import msgspec
 import pytest
 
-from raytx.orchestrator.definitions.settings import LogLevel, Settings
+from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
-from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import CancelRequest, ClientBatch, OutcomeBatch, Status
 from raytx.orchestrator.wire.records import encode
@@ -76,6 +75,5 @@ async def test_a_shard_reads_the_wall_clock_for_every_call(tmp_path, monkeypatch
         )
     finally:
         shard._watchdog.close()
-        configure_logging("test", None, LogLevel.OFF)
     (outcome,) = msgspec.msgpack.decode(answer, type=OutcomeBatch).outcomes
     assert began_ms_of(outcome.transaction) == 100 * DAY_MS

@@ -22,12 +22,12 @@ from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.cli.main import cli
 from raytx.orchestrator.definitions.saga import Context, Saga, Step, decode_plain, encode_plain
-from raytx.orchestrator.definitions.settings import LogLevel, make_settings
+from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.telemetry.event_log import configure_logging, newest_tracebacks
+from raytx.orchestrator.telemetry.event_log import newest_tracebacks
 from raytx.orchestrator.wire.messages import ClientBatch, Command, Kind, Status, SubmitRequest
 from raytx.orchestrator.wire.records import Decided, encode
 from raytx.testing import check_app
@@ -297,7 +297,6 @@ async def failing_reply(app_path, data, operation, kinds):
             reply = await rig.one(command)
     finally:
         await rig.host.close()
-        configure_logging("test", None, LogLevel.OFF)
     assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
     return reply
 
@@ -351,7 +350,6 @@ async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch,
         await shard.exchange(encode(ClientBatch(1, "client", [submit])))
     finally:
         shard._watchdog.close()
-        configure_logging("test", None, LogLevel.OFF)
     transaction = logged_failures(tmp_path)[0]["transaction"]
     found = newest_tracebacks(tmp_path / "logs", transaction, 0)
     assert functions_in(found[0].text) == ["missing"]

@@ -101,7 +101,6 @@ def test_a_long_running_reader_of_an_old_state_is_logged(
         put(database, number)
     held = wal_bytes(database)
     other.communicate()
-    configure_logging("shop", None, LogLevel.OFF)
     reported = [line for line in capsys.readouterr().err.splitlines() if "checkpoint_held" in line]
     # The reader is logged each time the write-ahead log doubles.
     assert 2 <= len(reported) <= 5

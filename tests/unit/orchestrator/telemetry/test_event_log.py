@@ -17,12 +17,6 @@ CARD = "4111111111111111"
 TOKEN = "tok_visa_canary"
 
 
-@pytest.fixture(autouse=True)
-def _quiet():
-    yield
-    event_log.configure_logging("test", None, LogLevel.ERROR, stderr=False)
-
-
 def read(tmp_path, role="shard-0"):
     path = tmp_path / "logs" / f"{role}-{os.getpid()}.jsonl"
     return path, [json.loads(line) for line in path.read_text().splitlines()]
@@ -205,3 +199,12 @@ def test_log_files_of_dead_processes_are_deleted(tmp_path):
         name for name in left if name.startswith("log-") and name not in (live.name, mine)
     ]
     assert dropped_not == [f"log-{dead + number}.jsonl" for number in (4, 5, 6, 7)]
+
+
+def test_a_command_that_shows_user_lines_hides_the_events_of_raytx(capsys):
+    event_log.configure_logging("shard-0", None, LogLevel.INFO)
+    event_log.redact_user_lines()
+    event_log.log_event("serving")
+    logger.info("from a handler")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "from a handler" in line
