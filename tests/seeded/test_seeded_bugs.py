@@ -13,15 +13,10 @@ from seeded.patching import Bug, Cell, Edit
 from seeded.survivors import SURVIVORS
 
 KNOWN = known_schedules()
-# These bugs retry without a pause until the schedule's time limit
-SLOW = ("a repeated wake is refused", "ids without the epoch")
 
 
-@pytest.mark.parametrize(
-    "bug",
-    [pytest.param(bug, marks=[pytest.mark.slow] if bug.name in SLOW else []) for bug in BUGS],
-    ids=lambda bug: bug.name,
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_seeded_bug_is_caught(bug: Bug) -> None:
     caught = hunt_again(bug, KNOWN.get(bug.name))
     assert caught.by, "not caught: run python -m tests.seeded.hunt --refresh"

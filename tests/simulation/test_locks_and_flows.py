@@ -37,6 +37,7 @@ def run_clean(simulator: Simulator, seeds: range) -> None:
     assert explored.committed > 0
 
 
+@pytest.mark.slow
 def test_a_few_schedules_cover_every_situation_without_a_violation(monkeypatch) -> None:
     reached, findings = Counter[str](), schedule.findings
 

@@ -38,6 +38,7 @@ SAGAS = [
 SEEDS = 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("app", "saga"), SAGAS)
 def test_random_schedules_keep_every_guarantee(app: App, saga: str) -> None:
     simulator = Simulator(Workload(app, saga))
@@ -135,6 +136,7 @@ def test_a_row_that_is_settled_during_its_inquiry_raises_no_alarm() -> None:
     assert simulator.run(seed, options).violation is None
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     simulator = Simulator(Workload(trips, "book_trip"))
     here = [simulator.run(seed).digest.hex() for seed in range(15)]

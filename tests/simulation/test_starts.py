@@ -258,6 +258,7 @@ def test_a_wrong_argument_aborts_the_parent_and_names_its_line(call, problem: st
         assert location
 
 
+@pytest.mark.slow
 def test_random_schedules_keep_every_guarantee() -> None:
     run_clean(Simulator(Workload(club.app, "enrolment")), range(15))
     run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(2))

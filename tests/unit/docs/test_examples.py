@@ -112,6 +112,7 @@ def test_the_tests_in_the_manual_pass(examples: Path, name: str) -> None:
         test()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", APPS)
 def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
     app = importlib.import_module(name).app
@@ -188,6 +189,7 @@ app = App(services=[wallets], sagas=[dues, top_up], opening=opening)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "clock", "finding"),
     [

@@ -38,6 +38,7 @@ def raytx_test(tmp_path, monkeypatch):
     sys.modules.pop("guide_cards", None)
 
 
+@pytest.mark.slow
 def test_the_example_passes(raytx_test):
     ended = raytx_test(SOURCE, "--seeds", "60", "--pairs", "0")
     assert ended.exit_code == 0, ended.output
