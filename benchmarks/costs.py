@@ -88,11 +88,14 @@ def listing(folder: Path, scaled: Scaled) -> str:
 
 
 def restart(folder: Path, _: Scaled) -> str:
-    """Kill each actor of an idle shop, and read the CPU time of its successor once that serves."""
+    """Kill each actor of an idle shop, and read the CPU time of its successor once that serves.
+
+    The fork server has already imported the shop, so the figure does not include an app's import.
+    """
     with connect(folder / "data", app=SHOP, in_process=False) as client:
         spent_s = [_restart_cpu_s(client, name) for name in client.deployment.actor_names]
     spread = f"{min(spent_s):.2f} to {max(spent_s):.2f} s over {len(spent_s)} actors"
-    return f"{median(spent_s):.2f} s of CPU, including the shop's import ({spread})"
+    return f"{median(spent_s):.2f} s of CPU ({spread})"
 
 
 def backup(folder: Path, scaled: Scaled) -> str:
