@@ -146,7 +146,9 @@ def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     blocker.release()
     assert not poll(place_at(tmp_path).is_taken, operator.not_, 60)
     with connect(tmp_path, app=app, settings=Settings(), in_process=True) as client:
-        assert booked(client) == (["R1"] if book(client, "R1").value else [])
+        # Recovery is still running, so a query is sure to see the booking only after its outcome.
+        assert client.lookup(key="R1").outcome(60).value == "R1"
+        assert booked(client) == ["R1"]
     assert audit(tmp_path, app).ok
 
 

@@ -218,7 +218,7 @@ try:
         signal.pause()
 except KeyboardInterrupt:
     with connect("data", app=app, in_process=True) as client:
-        print(booked(client))
+        print(client.lookup(key="R1").outcome(60).value, booked(client))
 """
     ended = run_script(tmp_path, program)
-    assert (ended.stdout, ended.stderr) == ("['R1']\n", "")
+    assert (ended.stdout, ended.stderr) == ("R1 ['R1']\n", "")
