@@ -50,11 +50,19 @@ T = TypeVar("T")
 
 
 def checked_selection(query: TransactionQuery, reason: str) -> TransactionQuery:
-    """Refuse a query that selects everything, and a reason that would store a searched value."""
+    """Refuse an empty filter, and a reason that would store a searched value.
+
+    An empty filter is usually an unset variable, and would select other people's transactions.
+    """
+    filters = msgspec.structs.asdict(query)
     query = check_query(replace(query, limit=LIMIT_MAX))
-    given = {name for name, value in msgspec.structs.asdict(query).items() if value}
-    if given == {"limit"}:
+    del filters["limit"], filters["after"]
+    if not any(filters.values()):
         raise invalid_input("selection: give labels, a key or another filter")
+    filters |= {f"labels: {name}": value for name, value in (query.labels or {}).items()}
+    for name, value in filters.items():
+        if value in ("", {}):
+            raise invalid_input(f"{name}: must not be empty: give a value, or leave the filter out")
     searched = [*map(str, (query.labels or {}).values()), query.key, query.business_key]
     if any(re.search(rf"(?i)(?<!\w){re.escape(one)}(?!\w)", reason) for one in searched if one):
         raise invalid_input(

@@ -307,6 +307,10 @@ def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection
         raise invalid_input(f"{filters.given[0]}: give either ids or filters")
     if not ids and not filters.given:
         raise invalid_input("give transaction ids, or a filter such as --parked or --state open")
+    if not ids and all(value in (None, "") for value in vars(filters).values()):
+        raise invalid_input(
+            f"{filters.given[0]}: must not be empty, because that selects every transaction"
+        )
     return ids or filters.query(limit=limit)
 
 

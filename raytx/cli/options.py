@@ -150,8 +150,8 @@ class Filters:
         until_ms = parse_time("--until", self.until, last=True)
         if self.older_than is not None:
             until_ms = time.time_ns() // 1_000_000 - parse_age("--older-than", self.older_than)
-        state = self.state.lower() if self.state else None
-        if state not in {*STATES, "open", None}:
+        state = self.state and self.state.lower()
+        if state and state not in {*STATES, "open"}:
             raise invalid_input(
                 f"--state must be one of {', '.join(STATES)}, open; got {self.state!r}"
             )

@@ -242,6 +242,8 @@ def test_the_ledger_of_a_service_that_was_removed_is_erased_too(data) -> None:
     [
         (TransactionQuery(), "", "selection: give labels"),
         (TransactionQuery(labels={}, key=""), "", "selection: give labels"),
+        (TransactionQuery(labels={}, state="committed"), "", "labels: must not be empty"),
+        (TransactionQuery(business_key="", state="committed"), "", "business_key: must not be"),
         ("abc", "", "selection: must be a list"),
         (OF_ANN, f"<{ANN.upper()}> asked", "reason: it is stored"),
     ],
@@ -249,6 +251,24 @@ def test_the_ledger_of_a_service_that_was_removed_is_erased_too(data) -> None:
 def test_a_dangerous_request_is_refused(client, selection, reason, problem) -> None:
     with pytest.raises(DefiniteError, match=problem):
         forget(client, selection, reason=reason)
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("empty", "field"),
+    [
+        (["--key", ""], "key"),
+        (["--saga", ""], "saga"),
+        (["--state", ""], "state"),
+        (["--label", "patient="], "labels: patient"),
+    ],
+)
+def test_an_unset_shell_variable_does_not_widen_an_erasure(client, data, empty, field) -> None:
+    visit(client, BOB)
+    settle(client)
+    ran = CliRunner().invoke(cli, ["forget", *empty, "--since", "1d", "--data", data, "--yes"])
+    assert places_of(BOB, data)
+    assert (ran.exit_code, f"{field}: must not be empty" in ran.stderr) == (2, True)
 
 
 @on_sqlite

@@ -101,6 +101,7 @@ def outcome(kind: OutcomeKind, message: str = "") -> Outcome:
     ("arguments", "said"),
     [
         (["retry"], "give transaction ids, or a filter"),
+        (["cancel", "--key", "", "--yes"], "--key: must not be empty"),
         (["cancel", PARKED, "--parked"], "--parked: give either ids or filters"),
         (["cancel", "--until", "1h", "--older-than", "1h"], "--until and --older-than"),
         (["acts", "zoo"], "ID: no transaction has the id or key 'zoo'"),
