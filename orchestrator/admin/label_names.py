@@ -77,9 +77,16 @@ def _parts_of(value: object, model: type) -> list[object]:
         case MethodType():
             return [value.__func__]
         case FunctionType():
-            cells = [cell.cell_contents for cell in value.__closure__ or ()]
+            cells = _closed_over(value)
             return [value.__defaults__, *cells, *_used_by(value.__code__, value.__globals__, model)]
     return []
+
+
+def _closed_over(function: FunctionType) -> Iterator[object]:
+    for cell in function.__closure__ or ():
+        # A cell is empty until its variable is assigned.
+        with suppress(ValueError):
+            yield cell.cell_contents
 
 
 def _used_by(code: CodeType, scope: Mapping[str, object], model: type) -> Iterator[object]:

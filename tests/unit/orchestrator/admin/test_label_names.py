@@ -79,5 +79,13 @@ def test_an_example_that_fails_does_not_hide_the_other_names() -> None:
     assert "member" in names_for(shared, example=lambda number: 1 / number)
 
 
+def test_a_variable_without_a_value_does_not_hide_the_other_names() -> None:
+    def labels(visit):
+        return {"member": visit.member or guest}
+
+    assert "member" in names_for(labels)
+    guest = "guest"
+
+
 def test_an_app_without_labels_has_no_names() -> None:
     assert names_for(None) == set()
