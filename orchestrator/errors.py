@@ -250,7 +250,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.DATA_DIR_IN_USE: CatalogueEntry(
         "another deployment is running on this data directory",
-        "use that deployment, or stop it first (`raytx down`)",
+        "use that deployment, or stop it first (`raytx down`, or end the program that started it)",
     ),
     ErrorCode.STORE_REFUSED: CatalogueEntry(
         "a database is missing, damaged, outdated or incomplete",

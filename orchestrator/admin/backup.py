@@ -238,7 +238,8 @@ def copy_deployment(
     if source.running() is not None:
         raise DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
-            f"FROM: a deployment is running on {source.data}: stop it first (`raytx down`)",
+            f"FROM: a deployment is running on {source.data}: stop it first (`raytx down`, or "
+            "end the program that started it)",
         )
     if target.exists():
         raise DefiniteError(

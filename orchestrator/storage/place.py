@@ -459,7 +459,8 @@ class DirectoryLock:
                 raise DefiniteError(
                     ErrorCode.DATA_DIR_IN_USE,
                     f"a deployment is already running on {directory} ({who}): use it, stop it "
-                    f"(`raytx down --data {directory}`), or choose another directory",
+                    f"(`raytx down --data {directory}`, or end the program that started it), or "
+                    "choose another directory",
                 )
             time.sleep(LOOK_S_MAX / 10)
 

@@ -178,7 +178,7 @@ class PostgresPlace(Place):
         return DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
             f"a deployment is already running on {self.data} (on {where}): use it, stop it "
-            "(`raytx down`), or choose another schema",
+            "(`raytx down`, or end the program that started it), or choose another schema",
         )
 
     def record(self) -> DeploymentRecord | None:

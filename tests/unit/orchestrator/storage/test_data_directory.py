@@ -75,6 +75,7 @@ def test_only_one_deployment_can_use_a_directory_at_a_time(directory, occurred):
     code, message = code_of(directory.lock)
     assert code == "E_DATA_DIR_IN_USE"
     assert f"process {os.getpid()}" in message
+    assert "or end the program that started it" in message
     lock.release()
     directory.lock().release()
     occurred("competing_deployments")
