@@ -27,7 +27,7 @@ from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedProcess
@@ -47,6 +47,7 @@ _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition.
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
+_ASKING = ("owner", "inquire")
 
 
 class SimulatedService(SimulatedProcess, ServiceProcess):
@@ -117,7 +118,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self._held = {
                 key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
             }
-        answer = await super().call(role, method, payload)
+        began_ms = self.cluster.now_ms
+        try:
+            answer = await super().call(role, method, payload)
+        finally:
+            if method in _ASKING:
+                self._discount_wait(began_ms)
         if method == "inquire":
             batch = COMMANDS.decode(answer)
             commands = batch.commands
@@ -129,6 +135,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 # must reach the loop.
                 self.loop.call_soon(self._check_decided, command)
         return answer
+
+    def _discount_wait(self, since_ms: int) -> None:
+        """Do not count the wait for an inquiry against the steps that are queued behind it."""
+        now_ms = self.cluster.now_ms
+        self._held = {key: ms + now_ms - max(ms, since_ms) for key, ms in self._held.items()}
 
     def start_serving(self) -> None:
         self.serving, self._serving_ms = True, self.cluster.now_ms
@@ -171,7 +182,13 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         log = self.cluster.served_log()
         if self.cluster.faulty or log is None:
             return
-        for inquiry in inquiries:
+        # A service must keep asking while the rollback of an abandoned hold fails.
+        releasing = {
+            one.transaction
+            for one in inquiries
+            if not one.execution and _is_abandoned(log.transactions.get(one.transaction), one.step)
+        }
+        for inquiry in (one for one in inquiries if one.transaction not in releasing):
             stored = log.transactions.get(inquiry.transaction)
             if stored and stored.flow and stored.flow.wait and not inquiry.wound:
                 key = (inquiry.transaction, inquiry.step, len(stored.flow.stages))
@@ -208,7 +225,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             # commits.
             return decided is None or not commits or not 0 < decided.execution <= command.execution
         if decided is None:
-            return command.kind is Kind.ROLLBACK and self._is_abandoned(command)
+            if command.kind is not Kind.ROLLBACK:
+                return False
+            stored = self.cluster.stores.read_log().transactions.get(command.transaction)
+            return _is_abandoned(stored, command.step)
         if command.kind is Kind.PERFORM:
             return commits or (self.role, command.step) in _after_abort(self.cluster.app)
         if self.cluster.app.by_service[self.role].is_serializable:
@@ -218,11 +238,6 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         else:
             is_due = commits and (decided.commits is None or command.step in decided.commits)
         return is_due is (command.kind is Kind.COMMIT)
-
-    def _is_abandoned(self, command: Command) -> bool:
-        """Return whether the flow is undecided and a durable stage has abandoned this step."""
-        stored = self.cluster.stores.read_log().transactions.get(command.transaction)
-        return bool(stored and stored.flow and command.step in stored.flow.abandoned())
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
         """Check that the service neither ignored a command nor held a step without an inquiry."""
@@ -243,7 +258,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if command.kind in _FINISHERS:
             held_ms = self._silent_ms(self._held.pop(key, now_ms))
             options = self.cluster.options
-            is_asking = any(call.method in ("owner", "inquire") for call in self.calls)
+            is_asking = any(call.method in _ASKING for call in self.calls)
             if (
                 not is_asking
                 and command.transaction not in self._asleep
@@ -485,3 +500,8 @@ def _loop() -> VirtualTimeLoop:
 @lru_cache(maxsize=64)
 def _after_abort(app: App) -> set[tuple[str, str]]:
     return {(step.service, step.name) for saga in app.sagas for step in saga.abort_performs}
+
+
+def _is_abandoned(stored: StoredTransaction | None, step: str) -> bool:
+    """Return whether a durable stage of a flow has abandoned this step."""
+    return bool(stored and stored.flow and step in stored.flow.abandoned())

@@ -1,0 +1,52 @@
+"""The checks that a service asks about its held steps neither too late nor too often."""
+
+from collections import Counter
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.testing import Options
+from raytx.testing.simulation.service import INQUIRIES_ASLEEP_MAX, SimulatedService
+
+
+@pytest.fixture
+def service() -> SimulatedService:
+    service = object.__new__(SimulatedService)
+    vars(service).update(
+        role="depot",
+        cluster=Mock(faulty=False, now_ms=10_000, options=Options(in_doubt_after_ms=400)),
+        actor=Mock(_state="serving"),
+        serving=True,
+        calls=[],
+        continued_ms=0,
+        _serving_ms=0,
+        _asleep=set(),
+        _asked_asleep=Counter(),
+        _held={("order", "hold"): 0},
+    )
+    return service
+
+
+@pytest.mark.parametrize(("waited_ms", "alarms"), [(0, 1), (100, 1), (9_900, 0)])
+def test_the_wait_for_another_inquiry_does_not_count_as_silence(service, waited_ms, alarms) -> None:
+    service._discount_wait(since_ms=10_000 - waited_ms)
+    rollback = Command("order", "hold", Kind.ROLLBACK, 1, 1, "")
+    service._arrived(SimpleNamespace(unanswered={}), rollback)
+    assert service.cluster.violation.call_count == alarms
+
+
+@pytest.mark.parametrize(
+    ("abandoned", "execution", "alarms"),
+    [({}, 0, 1), ({"other": False}, 0, 1), ({"hold": False}, 1, 1), ({"hold": False}, 0, 0)],
+)
+def test_only_an_abandoned_hold_justifies_inquiries_about_a_sleeper(
+    service, abandoned, execution, alarms
+) -> None:
+    flow = SimpleNamespace(wait=True, stages=[], abandoned=lambda: abandoned)
+    service.cluster.served_log().transactions = {"order": SimpleNamespace(flow=flow)}
+    inquiry = SimpleNamespace(transaction="order", step="hold", execution=execution, wound=False)
+    for _ in range(INQUIRIES_ASLEEP_MAX + 1):
+        service._check_lets_sleep([inquiry])
+    assert service.cluster.violation.call_count == alarms
