@@ -175,8 +175,8 @@ class RemoteOwners:
         self._position = make_port(LOG_ACTOR, "position")
         self._register = make_port(LOG_ACTOR, "register_store")
         self._shards: dict[int, ActorPort] = {}
-        # Each partition's owning shard, as last reported by the log.
-        self._owners: dict[int, int] = {}
+        # Each partition's owning shard and its epoch, as last reported by the log.
+        self._owners: dict[int, tuple[int, int]] = {}
 
     async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Ask the owning shards what to do with rows that are in doubt.
@@ -200,9 +200,13 @@ class RemoteOwners:
     async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Like `ask`, but for the frequent, routine inquiries about holders of contended locks.
 
-        Owners are looked up only once, and a missing answer causes no error or warning. If an owner
-        has changed, `ask` finds out when the holder's row becomes overdue.
+        An owner is looked up again only when the service has seen a later epoch of its partition. A
+        missing answer causes no error or warning.
         """
+        for inquiry in inquiries:
+            partition = partition_of(inquiry.transaction)
+            if partition in self._owners and self._owners[partition][1] < inquiry.epoch:
+                del self._owners[partition]
         return (await self._ask(inquiries, self._known_shard_of))[0]
 
     async def position(self) -> Position:
@@ -239,12 +243,13 @@ class RemoteOwners:
         return list(answers.values()), silent
 
     async def _known_shard_of(self, partition: int) -> int:
-        shard = self._owners.get(partition, -1)
+        shard, _ = self._owners.get(partition, (-1, 0))
         return shard if shard >= 0 else await self._shard_of(partition)
 
     async def _shard_of(self, partition: int) -> int:
         owner = msgspec.msgpack.decode(await self._owner.call(partition))
-        self._owners[partition] = shard = int(owner["shard"])
+        shard = int(owner["shard"])
+        self._owners[partition] = shard, int(owner["epoch"])
         return shard
 
     async def _inquire(self, shard: int, inquiries: list[Inquiry]) -> CommandBatch:

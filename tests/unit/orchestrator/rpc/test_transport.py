@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -152,7 +153,26 @@ async def test_no_shard_is_asked_for_a_partition_without_an_owner():
     def port(actor, _method):
         assert actor == "log"
         return SimpleNamespace(
-            call=lambda _: asyncio.sleep(0, msgspec.msgpack.encode({"shard": -1}))
+            call=lambda _: asyncio.sleep(0, msgspec.msgpack.encode({"shard": -1, "epoch": 0}))
         )
 
     assert await RemoteOwners(port).ask([inquiry(0)]) == []
+
+
+async def test_wounds_follow_a_partition_to_its_new_owner() -> None:
+    owner, called = {"shard": 0, "epoch": 1}, []
+
+    class Port(NamedTuple):
+        actor: str
+        method: str
+
+        async def call(self, _payload):
+            called.append(self.actor)
+            answer = owner if self.method == "owner" else CommandBatch(1, "", "", [])
+            return msgspec.msgpack.encode(answer)
+
+    owners = RemoteOwners(Port)
+    for shard, epoch in ((0, 1), (0, 1), (1, 2), (1, 2)):
+        owner.update(shard=shard, epoch=epoch)
+        await owners.ask_holders([msgspec.structs.replace(inquiry(0), epoch=epoch)])
+    assert called == ["log", "shard-0", "shard-0", "log", "shard-1", "shard-1"]
