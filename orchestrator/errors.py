@@ -10,12 +10,27 @@ class RaytxError(Exception):
     Attributes:
         code: a stable identifier for programs.
         message: a human-readable text that names the invalid field and says what to do.
+        field: the argument or the member of the input that is at fault, such as `lines.0.price`.
+            It is empty if no single field is to blame.
+        is_missing: whether the request asked for something that does not exist, such as a
+            transaction, a saga or a query.
     """
 
-    def __init__(self, code: str, message: str) -> None:
+    field: str = ""
+    is_missing: bool = False
+
+    def __init__(
+        self, code: str, message: str, *, field: str = "", is_missing: bool = False
+    ) -> None:
         super().__init__(f"{code}: {message}")
         self.code = code
         self.message = message
+        # Assign only what is known, because a subclass may have set these attributes itself.
+        entry = entry_of(code)
+        if field := field or (entry.field if entry else ""):
+            self.field = field
+        if is_missing or (entry and entry.is_missing):
+            self.is_missing = True
 
     # The inherited `__reduce__` would call the class with the text as its only argument.
     def __reduce__(self) -> tuple[Any, ...]:
@@ -51,11 +66,21 @@ class OverloadedError(RefusedForNowError):
         return type(self), (self.message, self.retry_after_ms), self.__dict__
 
 
-class MissingResultsError(KeyError):
-    """The result does not exist: the transaction aborted, or its results have been purged."""
+class MissingResultsError(RaytxError, KeyError):
+    """The result does not exist: the transaction aborted, or its results have been purged.
+
+    This error is not a `DefiniteError`, because the transaction may well have committed.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(ErrorCode.RESULTS_MISSING, message)
+        self.args = (message,)
 
     def __str__(self) -> str:
-        return str(self.args[0])
+        return self.message
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.message,), self.__dict__
 
 
 class InvariantViolation(BaseException):
@@ -115,6 +140,7 @@ class ErrorCode(StrEnum):
     UNKNOWN_EVENT = "E_UNKNOWN_EVENT"
     EVENT_CONFLICT = "E_EVENT_CONFLICT"
     SCHEDULE_HELD = "E_SCHEDULE_HELD"
+    RESULTS_MISSING = "E_RESULTS_MISSING"
 
 
 class CatalogueEntry(NamedTuple):
@@ -124,6 +150,9 @@ class CatalogueEntry(NamedTuple):
     remedy: str
     # Whether the effect of the request is known for certain.
     definite: bool = True
+    # The `field` and `is_missing` of every error with this code.
+    field: str = ""
+    is_missing: bool = False
 
 
 CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
@@ -134,6 +163,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.INVALID_KEY: CatalogueEntry(
         "the idempotency key is invalid",
         "use 1 to 256 bytes of UTF-8 text without control characters",
+        field="key",
     ),
     ErrorCode.TOO_LARGE: CatalogueEntry(
         "an input, result, event or query answer exceeds its size limit",
@@ -142,10 +172,13 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no saga with this name or version",
         "check the name, or deploy the app that defines it",
+        field="saga",
+        is_missing=True,
     ),
     ErrorCode.KEY_CONFLICT: CatalogueEntry(
         "the key was already used with a different saga or input",
         "use a new key for a new transaction",
+        field="key",
     ),
     ErrorCode.OVERLOADED: CatalogueEntry(
         "too many transactions are open or waiting for one service, so this submit started nothing",
@@ -194,7 +227,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(
-        "no transaction has this id or key", "check the id, or submit the key"
+        "no transaction has this id or key", "check the id, or submit the key", is_missing=True
     ),
     ErrorCode.NOT_READY: CatalogueEntry(
         "the shard is still recovering, or does not own this partition", "ask again", definite=False
@@ -315,22 +348,35 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.UNKNOWN_EVENT: CatalogueEntry(
         "the transaction's flow has no event with this name",
         "use one of the names in the flow's `events`",
+        field="event",
+        is_missing=True,
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
         "the flow has already accepted this event with a different body",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
     ),
+    ErrorCode.RESULTS_MISSING: CatalogueEntry(
+        "a transaction's results or value cannot be read: it aborted, they were erased or purged, "
+        "or the value does not fit this version of the flow",
+        "check `outcome.committed`, which is final, and query the services for their state",
+        is_missing=True,
+    ),
 }
 
 
-def invalid_input(message: str) -> DefiniteError:
+def entry_of(code: str) -> CatalogueEntry | None:
+    """Return the entry of a raytx code, or None for the code of a service's refusal."""
+    return CATALOGUE.get(code)  # type: ignore[call-overload,no-any-return]  # a text may be no code
+
+
+def invalid_input(message: str, field: str = "", *, is_missing: bool = False) -> DefiniteError:
     """Make an E_INVALID_INPUT error, whose message names the field and says what to do."""
-    return DefiniteError(ErrorCode.INVALID_INPUT, message)
+    return DefiniteError(ErrorCode.INVALID_INPUT, message, field=field, is_missing=is_missing)
 
 
-def config_error(message: str) -> DefiniteError:
+def config_error(message: str, field: str = "") -> DefiniteError:
     """Make an E_CONFIG error, whose message names the setting and says what to do."""
-    return DefiniteError(ErrorCode.CONFIG, message)
+    return DefiniteError(ErrorCode.CONFIG, message, field=field)
 
 
 def unreachable_error(message: str) -> IndefiniteError:

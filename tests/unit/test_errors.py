@@ -9,6 +9,7 @@ from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
+    MissingResultsError,
     OverloadedError,
     RaytxError,
 )
@@ -24,6 +25,8 @@ ERRORS = [
     IndefiniteError(ErrorCode.UNREACHABLE, "log did not answer"),
     OverloadedError("1000 transactions are open", 250),
     UsersError("E_MINE", "text"),
+    DefiniteError(ErrorCode.INVALID_INPUT, "no such query", field="name", is_missing=True),
+    MissingResultsError("its value has been erased"),
 ]
 
 
@@ -45,3 +48,36 @@ def test_exception_notes_survive_copying():
     error = DefiniteError(ErrorCode.CONFIG, "text")
     error.add_note("while reading the file")
     assert pickle.loads(pickle.dumps(error)).__notes__ == ["while reading the file"]
+
+
+@pytest.mark.parametrize(
+    ("code", "field", "is_missing"),
+    [
+        (ErrorCode.INVALID_KEY, "key", False),
+        (ErrorCode.UNKNOWN_SAGA, "saga", True),
+        (ErrorCode.UNKNOWN, "", True),
+        (ErrorCode.SERVICE_ERROR, "", False),
+        ("OUT_OF_STOCK", "", False),
+    ],
+)
+def test_the_code_and_not_the_message_implies_a_field(code, field, is_missing):
+    error = DefiniteError(code, "top_up: something is wrong")
+    assert (error.field, error.is_missing) == (field, is_missing)
+
+
+def test_a_subclass_keeps_the_field_that_it_has_set_itself():
+    class FormError(RaytxError):
+        def __init__(self, field: str) -> None:
+            self.field = field
+            super().__init__("BAD_FORM", "the form is invalid")
+
+    assert FormError("email").field == "email"
+
+
+def test_missing_results_are_a_raytx_error_that_does_not_deny_the_commit():
+    error = MissingResultsError("its value has been erased")
+    assert isinstance(error, RaytxError)
+    assert isinstance(error, KeyError)
+    assert not isinstance(error, DefiniteError)
+    assert (error.code, error.is_missing) == ("E_RESULTS_MISSING", True)
+    assert str(error) == error.args[0] == "its value has been erased"
