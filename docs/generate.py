@@ -22,7 +22,7 @@ from raytx.orchestrator.client import query_sender
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.errors import CATALOGUE
+from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY, CatalogueEntry
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
@@ -141,12 +141,31 @@ def errors_table() -> str:
     return "".join(
         f"\n## {title}\n"
         + "".join(
-            f"\n### {code.value}\n\n{_sentence(entry.meaning)} {_sentence(entry.remedy)}\n"
+            f"\n### {code.value}\n\n{_explained(entry)}\n"
             for code, entry in CATALOGUE.items()
             if entry.definite is definite
         )
         for title, definite in (("Definite errors", True), ("Indefinite errors", False))
     )
+
+
+def _explained(entry: CatalogueEntry) -> str:
+    situations = {
+        "If it aborted a transaction": entry.aborted_remedy,
+        "If parked": entry.parked_remedy,
+    }
+    advice = "\n".join(f"- {when}: {remedy}." for when, remedy in situations.items() if remedy)
+    return f"{_sentence(entry.meaning)} {_sentence(entry.remedy)}\n\n{advice}".strip()
+
+
+def parked_table() -> str:
+    """What an operator does about each code with which a step can be parked."""
+    codes: dict[str, list[str]] = {PARKED_REMEDY: ["a service's own code"]}
+    for code, entry in CATALOGUE.items():
+        if entry.parked_remedy:
+            codes.setdefault(entry.parked_remedy, []).append(f"`{code.value}`")
+    rows = [(", ".join(names), _sentence(remedy)) for remedy, names in codes.items()]
+    return _table(("Code", "Remedy"), rows)
 
 
 def refusals_table() -> str:
@@ -220,6 +239,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     },
     REFERENCE / "limits.md": {"limits": limits_table},
     REFERENCE / "errors.md": {"errors": errors_table},
+    REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
     REFERENCE / "example-shop.md": {"refusals": refusals_table},
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
     PYTHON: {

@@ -1,7 +1,7 @@
 """Every error that raytx raises; `docs/reference/errors.md` is generated from the catalogue."""
 
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 
 class RaytxError(Exception):
@@ -141,10 +141,16 @@ class ErrorCode(StrEnum):
     EVENT_CONFLICT = "E_EVENT_CONFLICT"
     SCHEDULE_HELD = "E_SCHEDULE_HELD"
     RESULTS_MISSING = "E_RESULTS_MISSING"
+    KEY_ABORTED = "E_KEY_ABORTED"
 
 
 class CatalogueEntry(NamedTuple):
-    """What a code means, and what the caller or an operator can do."""
+    """What a code means, and what the caller or an operator can do.
+
+    One code can reach a caller as an error, end a transaction, or park a step of a transaction that
+    has committed. Each of these needs its own advice. Only `aborted_remedy` may advise a new key,
+    because in the other situations the old key may have committed.
+    """
 
     meaning: str
     remedy: str
@@ -153,12 +159,30 @@ class CatalogueEntry(NamedTuple):
     # The `field` and `is_missing` of every error with this code.
     field: str = ""
     is_missing: bool = False
+    # The advice for a transaction that has aborted with this code, if it differs from `remedy`.
+    aborted_remedy: str = ""
+    # The advice for a step or transaction that is parked with this code; see `PARKED_REMEDY`.
+    parked_remedy: str = ""
 
+
+# The advice for a step that is parked with a service's own code, or with any other code that has no
+# advice of its own.
+PARKED_REMEDY: Final = (
+    "fix what the service reports, then run `raytx retry ID`; or finish the step by hand, then run "
+    "`raytx resolve ID STEP`"
+)
+_REFUSED_SEND = (
+    "the target refuses this start or signal: handle the case by hand, then run "
+    "`raytx resolve ID STEP`"
+)
+_NEW_KEY = "then submit with a new key"
 
 CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.INVALID_INPUT: CatalogueEntry(
         "the input or a request does not match its model",
-        "correct the field that the message names, and submit again",
+        "correct the field that the message names, and send the request again",
+        aborted_remedy=f"correct the field that the message names, {_NEW_KEY}",
+        parked_remedy="deploy code whose models accept the stored data, then run `raytx retry ID`",
     ),
     ErrorCode.INVALID_KEY: CatalogueEntry(
         "the idempotency key is invalid",
@@ -172,17 +196,23 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no saga with this name or version",
         "check the name, or deploy the app that defines it",
+        parked_remedy="deploy an app that has this version of the saga; it is then retried "
+        "automatically",
         field="saga",
         is_missing=True,
     ),
     ErrorCode.KEY_CONFLICT: CatalogueEntry(
         "the key was already used with a different saga or input",
-        "use a new key for a new transaction",
+        "look up the key first, because its transaction may have committed; a retry must repeat "
+        "the original saga and input, and unrelated work needs a key of its own",
+        parked_remedy=_REFUSED_SEND,
         field="key",
     ),
     ErrorCode.OVERLOADED: CatalogueEntry(
         "too many transactions are open or waiting for one service, so this submit started nothing",
         "wait `retry_after_ms`, then retry with the same key",
+        aborted_remedy=f"wait until the load has fallen, {_NEW_KEY}",
+        parked_remedy="find the slow service with `raytx top`; the step is retried automatically",
     ),
     ErrorCode.DRAINING: CatalogueEntry(
         "the deployment is about to stop, so this submit started nothing",
@@ -190,44 +220,64 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
         "a service, its provider or PostgreSQL is unavailable",
-        "wait `retry_after_ms`, then retry with the same key, or with a new key after an abort; "
-        "`raytx status` shows the cause",
+        "wait `retry_after_ms`, then retry with the same key; `raytx status` shows the cause",
+        aborted_remedy=f"fix the cause that `raytx status` shows, {_NEW_KEY}",
+        parked_remedy="fix the cause that `raytx status` shows; the step is retried automatically",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
-        "the transaction was aborted because its deadline passed",
-        "submit with a new key, and consider a longer `deadline_ms`",
+        "a transaction's deadline or a step's timeout passed, or a step of a decided transaction "
+        "has "
+        "waited for a day",
+        "find the slow step with `raytx show`",
+        aborted_remedy="submit with a new key, and consider a longer `deadline_ms`",
+        parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "
+        "automatically",
     ),
     ErrorCode.CANCELLED: CatalogueEntry(
         "the transaction was cancelled before it was decided", "no action is needed"
     ),
     ErrorCode.SERVICE_UNAVAILABLE: CatalogueEntry(
-        "the transaction was aborted because a service stayed silent or kept failing",
-        "check the service that the outcome names, then submit with a new key",
+        "a service stayed silent or kept failing",
+        "check that service with `raytx status`",
+        aborted_remedy=f"check the service that the outcome names, {_NEW_KEY}",
+        parked_remedy="fix the service; the step is retried automatically, or at once with "
+        "`raytx retry ID`",
     ),
     ErrorCode.SERVICE_ERROR: CatalogueEntry(
-        "a service's code raised an exception, and its writes were discarded. Steps are retried, "
-        "but queries are not. A flow that has waited before is parked during the retries",
-        "read the traceback in the service's log and fix the bug",
+        "a service's code raised an exception or its provider failed, and its writes were "
+        "discarded. Steps are retried, but queries are not",
+        "check the provider or fix the line that the message names",
+        aborted_remedy=f"check the provider or fix the line that the message names, {_NEW_KEY}",
+        parked_remedy="check the provider that the message names, or fix the line that it names "
+        "and run `raytx reload`; the step is retried automatically",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
         "the app's code repeatedly crashed or hung an actor for this transaction or query, so "
         "raytx stopped running it",
-        "read that actor's log, deploy a fix, and run `raytx retry` for a parked step",
+        "read that actor's log, and deploy a fix",
+        parked_remedy="its shard or service died repeatedly while running it: read that process's "
+        "log, deploy a fix, then run `raytx retry ID`",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
         "the transaction may be crashing its shard, and is being tried alone",
         "wait until it continues or is quarantined",
+        parked_remedy="its shard died while running it, so it is now retried in isolation: wait",
         definite=False,
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
         "the transaction is parked because a failover or restore of the database may have lost its "
         "decision, and it has external steps",
-        "check the external systems, then use `raytx retry` to commit it or `raytx cancel` to "
-        "abort it",
+        "wait for an operator's decision",
+        parked_remedy="a failover or restore may have lost the decision: check the external "
+        "systems, "
+        "then run `raytx retry ID` to commit, or `raytx cancel ID` to abort",
         definite=False,
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(
-        "no transaction has this id or key", "check the id, or submit the key", is_missing=True
+        "no transaction has this id or key",
+        "check the id, or submit the key",
+        parked_remedy=_REFUSED_SEND,
+        is_missing=True,
     ),
     ErrorCode.NOT_READY: CatalogueEntry(
         "the shard is still recovering, or does not own this partition", "ask again", definite=False
@@ -240,7 +290,11 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.EXPIRED: CatalogueEntry(
         "a prepare or perform is older than the retention watermark, and was not run",
-        "submit again with a new key",
+        "check the machines' clocks and `retention_ms`",
+        aborted_remedy=f"check the machines' clocks and `retention_ms`, {_NEW_KEY}",
+        parked_remedy="the service no longer knows whether it ran this step: check, finish the "
+        "step "
+        "by hand if necessary, then run `raytx resolve ID STEP`",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
         "a retried prepare has a different request than the original",
@@ -249,6 +303,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.VIOLATION: CatalogueEntry(
         "the message contradicts the ledger, so nothing was changed and the step is parked",
         "run `raytx audit`, and investigate",
+        parked_remedy="log and ledger contradict each other: stop the deployment, run `raytx "
+        "audit`, "
+        "and find out which database was changed",
     ),
     ErrorCode.UNREACHABLE: CatalogueEntry(
         "the deployment cannot be reached",
@@ -262,9 +319,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
-        "a request builder raised an exception or built more than 16 MiB. An undecided "
-        "transaction aborts; otherwise the step is parked",
+        "a request builder raised an exception or built more than 16 MiB",
         "fix the request builder",
+        parked_remedy="fix the saga's request builder and run `raytx reload`",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
         "a saga's definition is invalid", "fix the step that the message names"
@@ -291,7 +348,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.DISK_FULL: CatalogueEntry(
         "a disk is full, so new transactions are rejected while open ones finish",
-        "free some space, then retry with the same key, or with a new key after an abort",
+        "free some space, then retry with the same key",
+        aborted_remedy=f"free some space, {_NEW_KEY}",
+        parked_remedy="free some space; the step is retried automatically",
     ),
     ErrorCode.TRACE_ROW: CatalogueEntry(
         "a row of the trace cannot be parsed", "correct the row, or pass `--skip-bad`"
@@ -299,6 +358,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.PAUSED: CatalogueEntry(
         "an operator has paused the saga or one of its services, so this submit started nothing",
         "retry with the same key once it is resumed; `raytx status` shows who paused it",
+        aborted_remedy=f"wait until it is resumed, {_NEW_KEY}",
+        parked_remedy="run `raytx resume`; the step is retried automatically",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
         "only a parked step of a decided transaction can be resolved",
@@ -308,6 +369,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "the transaction was already decided differently or has ended, or the wait for this event "
         "has timed out and the flow did not wait for it again",
         "see `raytx show` for its outcome",
+        parked_remedy=_REFUSED_SEND,
     ),
     ErrorCode.STILL_OPEN: CatalogueEntry(
         "a transaction cannot be erased, because its services still need its content",
@@ -322,18 +384,21 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "use another token, or add the right to the file of `raytx serve --tokens`",
     ),
     ErrorCode.FLOW_FAILED: CatalogueEntry(
-        "a flow's function raised an unexpected exception or broke a rule. The flow is aborted, or "
-        "parked if it has waited before",
-        "fix the line that the message names and reload, or cancel the transaction",
+        "a flow's function raised an unexpected exception or broke a rule",
+        "fix the line that the message names, and run `raytx reload`",
+        parked_remedy="fix the flow's function and run `raytx reload`, or `raytx cancel ID`; its "
+        "holds stay until then",
     ),
     ErrorCode.REPLAY: CatalogueEntry(
-        "on replay, a flow asked for steps that differ from those in the log. It is aborted, or "
-        "parked if it has waited before",
+        "on replay, a flow asked for steps that differ from those in the log",
         "make the function deterministic, or restore it and deploy the change as a new version",
+        parked_remedy="the flow's function no longer matches its logged steps: restore it and run "
+        "`raytx reload`, or `raytx cancel ID`; its holds stay until then",
     ),
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
-        "the flow was aborted because an event did not arrive in time",
-        "submit with a new key, or catch `WaitTimeout` in the flow",
+        "an event did not arrive in time",
+        "catch `WaitTimeout` in the flow, or wait longer",
+        aborted_remedy="submit with a new key, if the work should still happen",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
         "a schedule has missed more than 1,000 ticks, so it starts none until an operator acts",
@@ -348,12 +413,17 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.UNKNOWN_EVENT: CatalogueEntry(
         "the transaction's flow has no event with this name",
         "use one of the names in the flow's `events`",
+        parked_remedy=_REFUSED_SEND,
         field="event",
         is_missing=True,
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
-        "the flow has already accepted this event with a different body",
+        "the flow has already accepted this event with a different body, or from another sender "
+        "than this `tx.signal`",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
+        parked_remedy="the target already has this event and item: send the event with "
+        "`raytx signal --item`, run `raytx resolve ID STEP`, and give each `tx.signal` its own "
+        "`item`",
     ),
     ErrorCode.RESULTS_MISSING: CatalogueEntry(
         "a transaction's results or value cannot be read: it aborted, they were erased or purged, "
@@ -361,12 +431,31 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "check `outcome.committed`, which is final, and query the services for their state",
         is_missing=True,
     ),
+    ErrorCode.KEY_ABORTED: CatalogueEntry(
+        "a `tx.start` started nothing, because its key belongs to a transaction that was cancelled "
+        "or aborted",
+        "see `raytx show` for that transaction",
+        parked_remedy="the child's key has aborted, so nothing was started: if the child should "
+        "still run, submit it with a key of its own; then run `raytx resolve ID STEP`",
+    ),
 }
 
 
 def entry_of(code: str) -> CatalogueEntry | None:
     """Return the entry of a raytx code, or None for the code of a service's refusal."""
     return CATALOGUE.get(code)  # type: ignore[call-overload,no-any-return]  # a text may be no code
+
+
+def aborted_remedy_of(code: str) -> str:
+    """Return the advice for a transaction that has aborted, or "" after a service's refusal."""
+    entry = entry_of(code)
+    return (entry.aborted_remedy or entry.remedy) if entry else ""
+
+
+def parked_remedy_of(code: str) -> str:
+    """Return the advice for a parked step, whose transaction may have committed."""
+    entry = entry_of(code)
+    return (entry and entry.parked_remedy) or PARKED_REMEDY
 
 
 def invalid_input(message: str, field: str = "", *, is_missing: bool = False) -> DefiniteError:

@@ -18,7 +18,7 @@ from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
@@ -126,8 +126,8 @@ def describe_loss(loss: Loss) -> Advice:
         Severity.BAD if loss.turns else Severity.WARN,
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
         f"outcomes reported to callers between {iso(loss.kept_ms)} and the failover or restore "
-        "may no longer be valid: submit their keys again, and compare with external systems "
-        "(docs/how-to/failover.md)",
+        "may no longer be valid: look up their keys and compare with external systems first, "
+        "because a lost key runs again if it is submitted (docs/how-to/failover.md)",
     )
 
 
@@ -269,10 +269,9 @@ def parked(observed: Observed) -> Iterator[Advice]:
         where = f" at {service}" if service else ""
         message = observed.backlog.parked_messages.get((service, code), "")
         example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
-        remedies = _REMEDIES_OF_SENDS if service == OWN_SERVICE else _REMEDIES
         yield warning(
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
-            f"`raytx list --parked` lists them; {remedies.get(code, _REMEDY_OF_OTHERS)}",
+            f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
         )
 
 
@@ -386,34 +385,6 @@ _REFUSAL_REMEDIES: dict[str, str] = {
     ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
     ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has space",
 }
-# What to do about a parked step, by its code.
-_REMEDIES: dict[str, str] = {
-    ErrorCode.SERVICE_UNAVAILABLE: "fix the service; the step is retried automatically",
-    ErrorCode.SERVICE_ERROR: "the service's code fails: find the traceback in its log and fix it; "
-    "the step is retried automatically",
-    ErrorCode.BUILDER_FAILED: "fix the saga's request builder and deploy it",
-    ErrorCode.UNKNOWN_SAGA: "deploy an app that has this version of the saga",
-    ErrorCode.FLOW_FAILED: "fix the flow's function and run `raytx reload`, or `raytx cancel ID`; "
-    "its holds stay until then",
-    ErrorCode.REPLAY: "the flow's function no longer matches its logged steps: restore it and run "
-    "`raytx reload`, or `raytx cancel ID`; its holds stay until then",
-    ErrorCode.QUARANTINED: "its shard or service died repeatedly while running it: read that "
-    "process's log first",
-    ErrorCode.FAILOVER: "a failover or restore may have lost the decision: check the external "
-    "systems, then `raytx retry ID` to commit, or `raytx cancel ID` to abort",
-    ErrorCode.SUSPECT: "its shard died while running it, so it is now retried in isolation: wait",
-    ErrorCode.VIOLATION: "log and ledger contradict each other: stop the deployment, run "
-    "`raytx audit`, and find out which database was changed",
-}
-# What to do about a parked start or signal, by its code.
-_REMEDIES_OF_SENDS: dict[str, str] = {
-    **dict.fromkeys(
-        (ErrorCode.KEY_CONFLICT, ErrorCode.EVENT_CONFLICT, ErrorCode.TOO_LATE, ErrorCode.UNKNOWN),
-        "the target refuses this start or signal: handle the case by hand, then "
-        "`raytx resolve ID STEP`",
-    ),
-    ErrorCode.UNKNOWN_SAGA: "deploy an app that has the saga; the step is retried automatically",
-}
 # What to do about a schedule that will not continue by itself.
 _SCHEDULE_REMEDIES: dict[str, str] = {
     ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
@@ -423,7 +394,6 @@ _SCHEDULE_REMEDIES: dict[str, str] = {
     ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
     "`raytx catch-up {name} --skip`",
 }
-_REMEDY_OF_OTHERS = "fix what the service reports; the next attempt then succeeds"
 
 
 def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, str]) -> str:

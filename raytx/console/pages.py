@@ -24,7 +24,7 @@ from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, 
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_lock_waits
 from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
-from raytx.orchestrator.errors import CATALOGUE
+from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
@@ -427,11 +427,7 @@ def _templates() -> Environment:
     templates.filters.update(
         iso=iso, duration=number_text.format_duration, number=number, plural=plural
     )
-    templates.filters.update(redact=redact, code_marked=code_marked, remedy=remedy_of)
+    templates.filters.update(redact=redact, code_marked=code_marked)
+    templates.filters.update(aborted_remedy=aborted_remedy_of, parked_remedy=parked_remedy_of)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted)
     return templates
-
-
-def remedy_of(code: str) -> str:
-    entry = CATALOGUE.get(code)  # type: ignore[call-overload]  # a text may be no code
-    return f"{entry.remedy}." if entry else ""

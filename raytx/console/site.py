@@ -13,10 +13,10 @@ from starlette.types import ASGIApp
 from raytx.console.actions import ActionPages
 from raytx.console.connection import ConsoleConnection
 from raytx.console.event_form import event_page
-from raytx.console.pages import ROUTES, Site, remedy_of
+from raytx.console.pages import ROUTES, Site
 from raytx.console.queries import Queries
 from raytx.console.security import Access, Guard, RequestRefused
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, entry_of
 from raytx.orchestrator.values.redaction import redact
 from raytx.web.hosts import WRONG_HOST
 
@@ -72,7 +72,8 @@ def _explained(error: Exception) -> tuple[int, str, str]:
         return error.status, error.problem, error.remedy
     if isinstance(error, RaytxError):
         status = _STATUS_OF.get(error.code, 400 if isinstance(error, DefiniteError) else 503)
-        return status, redact(error.message), remedy_of(error.code)
+        entry = entry_of(error.code)
+        return status, redact(error.message), f"{entry.remedy}." if entry else ""
     if isinstance(error, HTTPException):
         problem = _PROBLEMS.get(error.status_code, str(error.detail))
         return error.status_code, problem, "Start from the overview."

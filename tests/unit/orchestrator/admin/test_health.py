@@ -206,7 +206,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "unavailable or full: log waiting for room",
             "promote its standby",
         ),
-        ({"losses": [Loss(9, 1, 5, 3, is_counted=True)]}, "bad", "lost 3 decisions", "keys again"),
+        (
+            {"losses": [Loss(9, 1, 5, 3, is_counted=True)]},
+            "bad",
+            "lost 3 decisions",
+            "look up their keys",
+        ),
     ],
 )
 def test_every_rule_reports_its_problem(
