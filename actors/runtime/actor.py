@@ -577,6 +577,7 @@ class ServiceActor(Actor):
 
     def _refuse(self, error: DefiniteError) -> None:
         self._state, self._detail = "refused", str(error)
+        self._refusal = {"code": error.code, "message": error.message, "field": error.field}
         self._pending.clear()
         self._opened.set()
         log_event(

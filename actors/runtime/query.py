@@ -15,7 +15,7 @@ from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
 from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.readers import describe
+from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
 
 
@@ -33,7 +33,7 @@ class Query:
         try:
             return cast("BaseModel", codec_of(self.request).decode(payload, is_new=True))
         except ValidationError as error:
-            problem = describe(error)
+            raise misfit(self.name, error) from None
         except RecursionError:
             problem = "it is nested too deeply"
         except (msgspec.DecodeError, ValueError) as error:
@@ -154,7 +154,9 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
         if isinstance(queries, Queries) and name in queries.misfits:
             raise queries.misfits[name]
         known = f"it has {', '.join(queries)}" if queries else "it has none"
-        raise invalid_input(f"service {service!r} has no query {name!r}: {known}")
+        raise invalid_input(
+            f"service {service!r} has no query {name!r}: {known}", "name", is_missing=True
+        )
     return found
 
 

@@ -236,7 +236,13 @@ class QueryServer:
                 query.number, found.reply(state, query.request, is_typed=query.is_typed)
             )
         except DefiniteError as error:
-            return QueryReply(query.number, code=error.code, message=error.message)
+            return QueryReply(
+                query.number,
+                code=error.code,
+                message=error.message,
+                field=error.field,
+                is_missing=error.is_missing,
+            )
 
     def _too_long(self, query: QueryRequest) -> QueryReply:
         found = self._queries.get(query.query)

@@ -287,9 +287,9 @@ class Client:
         """
         key, transaction = _checked_identity(key, transaction)
         if problem := check_item(item):
-            raise invalid_input(problem)
+            raise invalid_input(problem, "item")
         if not isinstance(sender, str) or not is_encodable(sender):
-            raise invalid_input("sender: must be text")
+            raise invalid_input("sender: must be text", "sender")
         if timeout_s is not None:
             _check_timeout(timeout_s)
         name, payload = _encoded_event(event, body)
@@ -417,7 +417,8 @@ class Client:
         if not isinstance(queries, Mapping) or not 1 <= len(queries) <= SNAPSHOT_QUERIES_MAX:
             raise invalid_input(
                 f"queries: must be a dict of 1 to {SNAPSHOT_QUERIES_MAX} queries, such as "
-                '{"total": ("bank", "total", {})}'
+                '{"total": ("bank", "total", {})}',
+                "queries",
             )
         checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
         _check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
@@ -492,13 +493,13 @@ class Client:
         services, model = self.deployment.record.services, None
         if callable(service):
             if isinstance(name, str) or (name is not None and request is not None):
-                raise invalid_input("name: a handler is followed only by its request")
+                raise invalid_input("name: a handler is followed only by its request", "name")
             request = request if name is None else name
             service, name, model = query_named_by(service)
         if service not in services:
             raise unknown_name("service", str(service), services)
         if not isinstance(name, str) or not is_encodable(name):
-            raise invalid_input(f"name: {name!r} is not the name of a query")
+            raise invalid_input(f"name: {name!r} is not the name of a query", "name")
         payload = _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX)
         return SnapshotQuery(service, name, payload, model)
 
@@ -510,7 +511,8 @@ class Client:
         if not isinstance(label, str) or not is_query:
             raise invalid_input(
                 f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a label that maps to "
-                "(service, query) or (service, query, request), or to (handler, request)"
+                "(service, query) or (service, query, request), or to (handler, request)",
+                "queries",
             )
         return self._checked_query(*parts)
 
@@ -558,7 +560,7 @@ class Client:
         if traceparent is None:
             return self._current_traceparent() if self._current_traceparent is not None else ""
         if problem := problem_of(traceparent):
-            raise invalid_input(problem)
+            raise invalid_input(problem, "traceparent")
         return str(parse(traceparent))
 
     def close(self) -> None:
@@ -655,7 +657,8 @@ def _check_data(data: object) -> None:
     if not isinstance(data, str | os.PathLike):
         advice = ". Pass the app as app=..." if isinstance(data, App) else ""
         raise config_error(
-            f"data: must be a directory or a PostgreSQL URL; got {type(data).__name__}{advice}"
+            f"data: must be a directory or a PostgreSQL URL; got {type(data).__name__}{advice}",
+            "data",
         )
 
 
@@ -663,16 +666,17 @@ def _check_settings(settings: object) -> None:
     if not isinstance(settings, Settings | None):
         got = "the class" if settings is Settings else type(settings).__name__
         raise config_error(
-            f"settings: must be a Settings object, such as Settings(shards=2); got {got}"
+            f"settings: must be a Settings object, such as Settings(shards=2); got {got}",
+            "settings",
         )
 
 
 def _runs_here(directory: Path, address: str | None, *, in_process: bool | None) -> bool:
     if in_process not in (None, True, False):
-        raise config_error(f"in_process: must be True or False, got {in_process!r}")
+        raise config_error(f"in_process: must be True or False, got {in_process!r}", "in_process")
     if in_process and address:
         raise config_error(
-            "address: an in-process deployment uses no Ray cluster: omit one of them"
+            "address: an in-process deployment uses no Ray cluster: omit one of them", "address"
         )
     if in_process or is_hosted(place_at(directory)):
         return True
@@ -736,7 +740,7 @@ def _checked_wait(wait: int | timedelta) -> int:
     wait_ms = in_ms(wait)
     if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
         raise invalid_input(
-            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}"
+            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}", "wait_ms"
         )
     return wait_ms
 
@@ -744,7 +748,8 @@ def _checked_wait(wait: int | timedelta) -> int:
 def _check_timeout(timeout_s: float) -> None:
     if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
         raise invalid_input(
-            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}"
+            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
+            "timeout_s",
         )
 
 
@@ -790,7 +795,9 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
         assert key is not None
         return _checked_key(key), ""
     if not is_id(transaction):
-        raise invalid_input("transaction: an id must be 32 lower-case hexadecimal digits")
+        raise invalid_input(
+            "transaction: an id must be 32 lower-case hexadecimal digits", "transaction"
+        )
     return "", transaction
 
 

@@ -581,7 +581,7 @@ def error_of(message: OutcomeMessage) -> DefiniteError:
         return OverloadedError(message.message, message.retry_after_ms)
     if message.retry_after_ms:
         return RefusedForNowError(message.code, message.message, message.retry_after_ms)
-    return DefiniteError(message.code, message.message)
+    return DefiniteError(message.code, message.message, field=message.field)
 
 
 def waiting_of(message: OutcomeMessage) -> Waiting:

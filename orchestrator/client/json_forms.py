@@ -38,7 +38,7 @@ from raytx.orchestrator.values.json_documents import (
     with_shortest_numbers,
 )
 from raytx.orchestrator.values.plain import decode_plain, encode_in_order
-from raytx.orchestrator.values.readers import describe, encoded_reader
+from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.schemas import is_plain_in_json
 from raytx.orchestrator.wire.records import LoggedStep, StoredTransaction
@@ -176,8 +176,8 @@ def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> 
         return with_shortest_numbers(document) or document
     _check_is_object(f"event {name}", models, document)
     typos = [typo_in_event(model, document) for model in models]
-    if all(typos):
-        raise invalid_input(f"event {name}: {typos[0]}")
+    if (typo := typos[0]) and all(typos):
+        raise invalid_input(f"event {name}: {typo.text}", typo.field)
     return _read_exactly(f"event {name}", models[0], document)
 
 
@@ -196,7 +196,7 @@ def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
     try:
         return run(read, run(exact_input, model, document, read))
     except ValidationError as error:
-        raise invalid_input(f"{what}: {describe(error)}") from None
+        raise misfit(what, error) from None
 
 
 def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Saga]:

@@ -202,6 +202,7 @@ class SnapshotReader:
                 ErrorCode.TOO_LARGE,
                 f"queries: {len(attempt.replies)} of {len(queries)} were answered within "
                 f"{timeout_s:g} s: ask for fewer at once, or raise timeout_s",
+                field="queries",
             )
         raise unreachable_error(f"no snapshot within {timeout_s:g} s: {problem}")
 
@@ -259,7 +260,9 @@ def _in_snapshot(label: str, reply: QueryReply) -> Any:
 def _error_of(reply: QueryReply, prefix: str = "") -> DefiniteError:
     if reply.code == ErrorCode.OVERLOADED:
         return OverloadedError(prefix + reply.message, reply.retry_after_ms or RETRY_AFTER_MS)
-    return DefiniteError(reply.code, prefix + reply.message)
+    return DefiniteError(
+        reply.code, prefix + reply.message, field=reply.field, is_missing=reply.is_missing
+    )
 
 
 class _QueryChannel(Channel[QueryRequest, QueryReply]):

@@ -9,7 +9,7 @@ import difflib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
@@ -26,15 +26,23 @@ _COMPARED_MAX = 1_000
 Location = Sequence[int | str]
 
 
+class Typo(NamedTuple):
+    """A mistake in hand-written JSON: the member as it was written, and how to correct it."""
+
+    field: str
+    text: str
+
+
 def check_names(what: str, model: type[BaseModel], data: dict[str, Any]) -> None:
     """Refuse a misspelt top-level member, even if the model ignores unknown members."""
     if model.model_config.get("extra") != "allow":
         for name, meant in near_misses(model, data, _names(model) - data.keys()):
-            raise invalid_input(f"{what}: {correction([], name, meant)}")
+            typo = correction([], name, meant)
+            raise invalid_input(f"{what}: {typo.text}", typo.field)
 
 
-def typo_in_event(model: type[BaseModel], body: Any) -> str:
-    """Describe a misspelt member at any depth; "" if there is none.
+def typo_in_event(model: type[BaseModel], body: Any) -> Typo | None:
+    """Find a misspelt member at any depth.
 
     An event cannot be corrected once it is sent, so every unknown name that resembles a field
     counts as misspelt.
@@ -44,8 +52,8 @@ def typo_in_event(model: type[BaseModel], body: Any) -> str:
     except ValidationError as error:
         return hint(error, body)
     except Exception:  # noqa: BLE001 - from the app's validators; `Event.encode` reports it
-        return ""
-    return next(_dropped(value, body, []), "")
+        return None
+    return next(_dropped(value, body, []), None)
 
 
 def near_misses(
@@ -57,25 +65,27 @@ def near_misses(
             yield name, meant
 
 
-def correction(path: Location, name: str, meant: str) -> str:
-    return f'unknown member "{field_name([*path, name])}": write {field_name([*path, meant])}'
+def correction(path: Location, name: str, meant: str) -> Typo:
+    member = field_name([*path, name])
+    return Typo(member, f'unknown member "{member}": write {field_name([*path, meant])}')
 
 
-def hint(error: ValidationError, data: dict[str, Any]) -> str:
+def hint(error: ValidationError, data: dict[str, Any]) -> Typo | None:
     """Suggest a fix for a misspelt required member, or for a whole number written as 2.0."""
     for problem in error.errors(include_url=False, include_input=False):
         *path, name = problem["loc"] or ("",)
         beside, value = _at(data, path), _at(data, [*path, name])
         member = field_name(problem["loc"])
         if problem["type"] == "int_type" and isinstance(value, float) and value.is_integer():
-            return f"{member}: expected a whole number, write {int(value)} instead of {value}"
+            advice = f"expected a whole number, write {int(value)} instead of {value}"
+            return Typo(member, f"{member}: {advice}")
         if (
             problem["type"] == "missing"
             and isinstance(beside, dict)
             and (near := _near(str(name), islice(beside, _COMPARED_MAX), _SIMILAR))
         ):
             return correction(path, near, str(name))
-    return ""
+    return None
 
 
 def _at(value: Any, path: list[int | str]) -> Any:
@@ -87,7 +97,7 @@ def _at(value: Any, path: list[int | str]) -> Any:
     return value
 
 
-def _dropped(value: Any, given: Any, path: Location) -> Iterator[str]:
+def _dropped(value: Any, given: Any, path: Location) -> Iterator[Typo]:
     """Describe the misspelt members that validation has dropped from a JSON value."""
     if isinstance(value, RootModel):
         yield from _dropped(value.root, given, path)
@@ -101,7 +111,7 @@ def _dropped(value: Any, given: Any, path: Location) -> Iterator[str]:
             yield from _dropped(item, member, [*path, index])
 
 
-def _dropped_by_model(value: BaseModel, given: dict[str, Any], path: Location) -> Iterator[str]:
+def _dropped_by_model(value: BaseModel, given: dict[str, Any], path: Location) -> Iterator[Typo]:
     model, unset = type(value), []
     for name, field in model.model_fields.items():
         spellings = _spellings(name, field)

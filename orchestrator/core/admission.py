@@ -69,7 +69,7 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
         )
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:
-        raise invalid_input("traceparent: must be a valid W3C Trace Context header")
+        raise invalid_input("traceparent: must be a valid W3C Trace Context header", "traceparent")
     try:
         data = saga.decode_input(request.input)
     except DefiniteError:
@@ -87,7 +87,8 @@ def check_deadline(duration_ms: object) -> None:
     """
     if type(duration_ms) is not int or not 0 <= duration_ms <= DEADLINE_MS_MAX:
         raise invalid_input(
-            f"deadline_ms: must be a whole number from 1 to {DEADLINE_MS_MAX}, got {duration_ms!r}"
+            f"deadline_ms: must be a whole number from 1 to {DEADLINE_MS_MAX}, got {duration_ms!r}",
+            "deadline_ms",
         )
 
 

@@ -528,7 +528,7 @@ class Coordinator:
         try:
             saga, data, business_key, labels = admission.check(self._newest, request)
         except DefiniteError as error:
-            return rejection(caller, error.code, error.message)
+            return rejection(caller, error.code, error.message, field=error.field)
         txn = self._new_transaction(request, saga, business_key, labels, partition)
         txn.input = data
         return txn

@@ -110,8 +110,8 @@ class CoreCall:
     def ask_to_retry(self, caller: ReplyTo, why: str = NOT_THE_OWNER) -> None:
         self.answer(caller, retry_message(caller.number, why))
 
-    def reject(self, caller: ReplyTo, code: str, message: str) -> None:
-        self.answer(caller, rejection(caller, code, message))
+    def reject(self, caller: ReplyTo, code: str, message: str, field: str = "") -> None:
+        self.answer(caller, rejection(caller, code, message, field=field))
 
     def reject_key_conflict(self, caller: ReplyTo, transaction: str) -> None:
         message = (
@@ -181,7 +181,13 @@ class LogEvent(NamedTuple):
 
 
 def rejection(
-    caller: ReplyTo, code: str, message: str, retry_after_ms: int = 0, service: str = ""
+    caller: ReplyTo,
+    code: str,
+    message: str,
+    retry_after_ms: int = 0,
+    service: str = "",
+    *,
+    field: str = "",
 ) -> OutcomeMessage:
     """Build a definite refusal; `service` is the service that caused it, if any."""
     return OutcomeMessage(
@@ -193,6 +199,7 @@ def rejection(
         message,
         service,
         retry_after_ms=retry_after_ms,
+        field=field,
     )
 
 

@@ -19,7 +19,7 @@ from raytx.orchestrator.limits import (
 )
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.readers import describe, encoded_reader
+from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 
 BodyT = TypeVar("BodyT", bound=BaseModel)
@@ -72,9 +72,10 @@ class Event(Generic[BodyT]):
         run = fresh_context().run
         try:
             payload, _ = run(codec_of(self.model).encode, run(validate, given), sorts_numbers=True)
+        except ValidationError as error:
+            raise misfit(f"event {self.name}", error) from None
         except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
-            problem = describe(error) if isinstance(error, ValidationError) else clipped(str(error))
-            raise invalid_input(f"event {self.name}: {problem}") from None
+            raise invalid_input(f"event {self.name}: {clipped(str(error))}") from None
         if len(payload) > EVENT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,

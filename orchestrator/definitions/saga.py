@@ -38,7 +38,7 @@ from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
-from raytx.orchestrator.values.readers import describe, input_reader
+from raytx.orchestrator.values.readers import describe, input_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 
@@ -343,7 +343,7 @@ class Saga:
         try:
             return fresh_context().run(input_reader(self.input), data)
         except ValidationError as error:
-            raise self._misfit(error) from None
+            raise misfit(self.name, error) from None
 
     def sample(self, number: int) -> BaseModel:
         """The sample input with this number, from 0.
@@ -383,7 +383,7 @@ class Saga:
             model = run(input_reader(self.input), data)
             payload = run(codec_of(self.input).encode_validated, model, data)
         except ValidationError as error:
-            raise self._misfit(error) from None
+            raise misfit(self.name, error) from None
         except RecursionError:
             raise self._too_deep() from None
         except ValueError as error:
@@ -468,7 +468,7 @@ class Saga:
         try:
             model: BaseModel = fresh_context().run(codec_of(self.input).decode_from, data, payload)
         except ValidationError as error:
-            raise self._misfit(error) from None
+            raise misfit(self.name, error) from None
         return model
 
     def encode_again(self, payload: bytes) -> bytes:
@@ -477,9 +477,6 @@ class Saga:
             return fresh_context().run(codec_of(self.input).encode, self.decode_input(payload))[0]
         except Exception:  # noqa: BLE001 - a user's validator may raise anything
             return payload
-
-    def _misfit(self, error: ValidationError) -> DefiniteError:
-        return invalid_input(f"{self.name}: {describe(error)}")
 
     def _check_depth(self, payload: bytes) -> None:
         try:

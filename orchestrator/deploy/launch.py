@@ -2,8 +2,8 @@
 
 import os
 import uuid
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -131,9 +131,10 @@ def launches_of(place: Place, record: DeploymentRecord, app: App) -> Iterator[La
         yield Launch(shard_actor(index), Shard, spec)
 
 
-def refusal_of(name: str, detail: str) -> DefiniteError:
-    """Rebuild the error of an actor that refuses to serve, using the detail in its status."""
-    code, _, message = detail.partition(": ")
+def refusal_of(name: str, status: Mapping[str, Any]) -> DefiniteError:
+    """Rebuild the error of an actor that refuses to serve, using its status."""
+    found = status.get("refusal", {})
+    code = found.get("code")
     if code in (ErrorCode.CONFIG, ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION):
-        return DefiniteError(ErrorCode(code), f"{name}: {message}")
-    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {detail}")
+        return DefiniteError(ErrorCode(code), f"{name}: {found['message']}", field=found["field"])
+    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {status['detail']}")

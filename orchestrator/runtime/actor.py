@@ -98,6 +98,8 @@ class Actor:
         become_actor_of(deployment)
         self._settings = unpack_settings(settings)
         self._state, self._detail = "recovering", ""
+        # The code, message and field of the error for which the actor refuses to serve.
+        self._refusal: dict[str, str] = {}
         # This event is set once the actor is serving, or has refused to serve.
         self._opened = asyncio.Event()
         self._endpoint = Endpoint(methods)
@@ -126,6 +128,7 @@ class Actor:
                 "restarts": restarts,
                 "detail": self._detail if detail is None else detail,
                 "figures": self._metrics(),
+                **({"refusal": self._refusal} if self._refusal else {}),
                 **more,
             }
         )

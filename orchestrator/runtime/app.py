@@ -224,12 +224,15 @@ def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
         raise DefiniteError(
             code,
             f"app: `{what}` must be a list: write {what}=[...]; got a {type(members).__name__}",
+            field="app",
         )
     for member in members:
         if isinstance(member, type):
             name = member.__name__
             raise DefiniteError(
-                code, f"app: `{what}` contains the class {name}, not an instance: write {name}(...)"
+                code,
+                f"app: `{what}` contains the class {name}, not an instance: write {name}(...)",
+                field="app",
             )
         if not hasattr(member, part):
             text = (
@@ -237,7 +240,7 @@ def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
                 if hasattr(member, "__code__")
                 else type(member).__name__
             )
-            raise DefiniteError(code, f"app: {what} has a {text}")
+            raise DefiniteError(code, f"app: {what} has a {text}", field="app")
 
 
 def load_app(path: str) -> App:
@@ -263,14 +266,14 @@ def load_app(path: str) -> App:
     except Exception as error:
         if failed_in_app(error):
             text = f"app: {path!r} fails when it is imported: {describe_failure(error)}"
-            raise config_error(text) from error
+            raise config_error(text, "app") from error
         raise config_error(
-            f"app: {import_error_message(path, error, 'package.module:app')}"
+            f"app: {import_error_message(path, error, 'package.module:app')}", "app"
         ) from None
     finally:
         _loading.module = before
     if not isinstance(found, App):
-        raise config_error(f"app: {path!r} is a {type(found).__name__}, not a raytx.App")
+        raise config_error(f"app: {path!r} is a {type(found).__name__}, not a raytx.App", "app")
     if is_first_import:
         # The module may have called `setcontext` after it made the app.
         object.__setattr__(found, "_decimal", decimal.getcontext())
@@ -283,7 +286,8 @@ def not_importable() -> DefiniteError:
         "app: this deployment's app was defined in a notebook, a function or a script without "
         '`if __name__ == "__main__":`, so other programs cannot import it: use the program that '
         "defines the app, or move the app to the top level of a module and write its path as "
-        "package.module:attribute"
+        "package.module:attribute",
+        "app",
     )
 
 

@@ -81,7 +81,9 @@ class FieldCheck:
                 f"{module} was edited: run `raytx reload` to deploy the new code"
             )
         )
-        return invalid_input(f"{self._saga.name}: {field!r} is a field of the input in {where}")
+        return invalid_input(
+            f"{self._saga.name}: {field!r} is a field of the input in {where}", field
+        )
 
 
 def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:

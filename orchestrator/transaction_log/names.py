@@ -88,7 +88,9 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> DefiniteError:
     """The error for an unknown saga or service, with the name that was probably meant."""
     names = sorted(known)
     return invalid_input(
-        f"{kind}: there is no {name!r} in this app{did_you_mean(name, names) or listed(names)}"
+        f"{kind}: there is no {name!r} in this app{did_you_mean(name, names) or listed(names)}",
+        kind,
+        is_missing=True,
     )
 
 

@@ -201,22 +201,28 @@ def check_query(query: object) -> TransactionQuery:
         DefiniteError: E_INVALID_INPUT, naming the field.
     """
     if not isinstance(query, TransactionQuery):
-        raise invalid_input(f"query: must be a TransactionQuery; got {type(query).__name__}")
+        raise invalid_input(
+            f"query: must be a TransactionQuery; got {type(query).__name__}", "query"
+        )
     _check_limit(query.limit)
     for name, kind in _FIELD_TYPES.items():
         value = getattr(query, name)
         is_valid = isinstance(value, kind) and (kind is not str or is_encodable(value))
         if value is not None and not is_valid:
-            raise invalid_input(f"{name}: must be {kind.__name__}; got {type(value).__name__}")
+            raise invalid_input(
+                f"{name}: must be {kind.__name__}; got {type(value).__name__}", name
+            )
     if query.after and not is_id(query.after):
-        raise invalid_input("after: must be the id of a transaction, such as page[-1].transaction")
+        raise invalid_input(
+            "after: must be the id of a transaction, such as page[-1].transaction", "after"
+        )
     _conditions(query)
     return msgspec.structs.replace(query, labels=dict(_labels(query)) or None)
 
 
 def _check_limit(limit: object) -> None:
     if type(limit) is not int or not 1 <= limit <= LIMIT_MAX:
-        raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {limit!r}")
+        raise invalid_input(f"limit must be 1 to {LIMIT_MAX}; got {limit!r}", "limit")
 
 
 def lookup(
@@ -517,5 +523,7 @@ def _conditions(query: TransactionQuery) -> Conditions:
     if query.state in STATES:
         conditions.append((f"state = {STATES[query.state].value}", []))
     elif query.state and query.state != "open":
-        raise invalid_input(f"state must be one of {', '.join(STATES)}, open; got {query.state!r}")
+        raise invalid_input(
+            f"state must be one of {', '.join(STATES)}, open; got {query.state!r}", "state"
+        )
     return conditions

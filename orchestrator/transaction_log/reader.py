@@ -100,7 +100,8 @@ class LogReader:
         if len(found) > 1:
             raise invalid_input(
                 f"{field}: {text!r} matches several transactions; specify one of these ids: "
-                f"{', '.join(found)}"
+                f"{', '.join(found)}",
+                field,
             )
         if found:
             return found[0]

@@ -29,19 +29,21 @@ def checked_labels(labels: object, field: str = "labels") -> Labels:
     """
     if not isinstance(labels, Mapping):
         raise invalid_input(
-            f'{field}: must be a dict such as {{"customer": "ann"}}; got {type(labels).__name__}'
+            f'{field}: must be a dict such as {{"customer": "ann"}}; got {type(labels).__name__}',
+            field,
         )
     if len(labels) > LABELS_MAX:
-        raise invalid_input(f"{field}: at most {LABELS_MAX} labels are allowed; got {len(labels)}")
+        raise invalid_input(
+            f"{field}: at most {LABELS_MAX} labels are allowed; got {len(labels)}", field
+        )
     for name in labels:
         if not isinstance(name, str) or not _NAME.fullmatch(name):
             raise invalid_input(
                 f"{field}: {clipped(repr(name), ECHO_CHARS_MAX)} is not a valid name: use 1 to 64 "
-                "letters, digits and _ . -, beginning with a letter"
+                "letters, digits and _ . -, beginning with a letter",
+                field,
             )
-    return tuple(
-        sorted((as_text(name), _text(f"{field}: {name}", one)) for name, one in labels.items())
-    )
+    return tuple(sorted((as_text(name), _text(field, name, one)) for name, one in labels.items()))
 
 
 def parse_labels(texts: list[str], field: str) -> dict[str, str]:
@@ -50,16 +52,19 @@ def parse_labels(texts: list[str], field: str) -> dict[str, str]:
     for text in texts:
         name, equals, value = text.partition("=")
         if not equals:
-            raise invalid_input(f"{field}: write NAME=VALUE, such as customer=ann@example.org")
+            raise invalid_input(
+                f"{field}: write NAME=VALUE, such as customer=ann@example.org", field
+            )
         if found.setdefault(name, value) != value:
             raise invalid_input(
                 f"{field}: {clipped(name, ECHO_CHARS_MAX)!r} is given twice, but a transaction has "
-                "only one value for each label"
+                "only one value for each label",
+                field,
             )
     return dict(checked_labels(found, field))
 
 
-def _text(field: str, value: object) -> str:
+def _text(field: str, name: str, value: object) -> str:
     value = value.value if isinstance(value, Enum) else value
     if isinstance(value, bool):
         return "true" if value else "false"
@@ -69,14 +74,15 @@ def _text(field: str, value: object) -> str:
         value = f"{whole}.{fraction.rstrip('0')}".removesuffix(".")
     if not isinstance(value, str | int | UUID):
         raise invalid_input(
-            f"{field} must be text, an integer, a Decimal, a UUID or an enum member; got "
-            f"{type(value).__name__}"
+            f"{field}: {name} must be text, an integer, a Decimal, a UUID or an enum member; got "
+            f"{type(value).__name__}",
+            field,
         )
     text = unicodedata.normalize("NFC", as_text(value))
     if len(text) > VALUE_CHARS_MAX:
         raise invalid_input(
-            f"{field} has {len(text)} characters, but the limit is {VALUE_CHARS_MAX}"
+            f"{field}: {name} has {len(text)} characters, but the limit is {VALUE_CHARS_MAX}", field
         )
     if has_control_characters(text):
-        raise invalid_input(f"{field} must not contain control characters")
+        raise invalid_input(f"{field}: {name} must not contain control characters", field)
     return text

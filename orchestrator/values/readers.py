@@ -10,6 +10,7 @@ from pydantic import BaseModel, RootModel, ValidationError
 from pydantic_core import InitErrorDetails, SchemaValidator
 from pydantic_core.core_schema import no_info_before_validator_function
 
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, is_node, models_in, nodes, schema_of
@@ -83,6 +84,11 @@ def describe(error: ValidationError) -> str:
     parts = [f"{field_name(item['loc']) or 'input'}: {clipped(item['msg'])}" for item in shown]
     left = error.error_count() - len(parts)
     return "; ".join(parts) + (f"; and {left} more" if left else "")
+
+
+def misfit(what: str, error: ValidationError) -> DefiniteError:
+    """Make the E_INVALID_INPUT error for a value that its model rejects, with the first field."""
+    return invalid_input(f"{what}: {describe(error)}", field_name(next(_errors(error))["loc"]))
 
 
 def _reader(model: type[BaseModel], read: Callable[..., BaseModel]) -> Callable[[Any], BaseModel]:

@@ -340,6 +340,9 @@ class QueryReply(Wire, frozen=True):
     message: str = ""
     # Set with E_OVERLOADED.
     retry_after_ms: int = 0
+    # See `RaytxError`.
+    field: str = ""
+    is_missing: bool = False
 
 
 class QueryReplyBatch(Wire, frozen=True):
@@ -434,6 +437,8 @@ class OutcomeMessage(Wire, frozen=True):
     wait: FlowWait | None = None
     # With COMMITTED, whether an operator has erased the results and the value.
     is_forgotten: bool = False
+    # With REJECTED, the field that is at fault.
+    field: str = ""
 
 
 class OutcomeBatch(Wire, frozen=True):

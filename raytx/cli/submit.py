@@ -359,9 +359,9 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
         found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
         _check_input(saga, found.input)
     except ValidationError as error:
-        raise invalid_input(
-            f"{saga.name}: {spelling.hint(error, found.input) or describe(error)}"
-        ) from None
+        if typo := spelling.hint(error, found.input):
+            raise invalid_input(f"{saga.name}: {typo.text}", typo.field) from None
+        raise invalid_input(f"{saga.name}: {describe(error)}") from None
     except TypeError as error:
         # One of the app's validators raised this error. Report it as invalid input, as
         # `Saga.encode_input` does.
@@ -386,7 +386,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     meant = dict(spelling.near_misses(model, value, MEMBERS))
     for name, near in meant.items():
         if name != near:
-            raise invalid_input(spelling.correction([], name, near))
+            raise invalid_input(spelling.correction([], name, near).text)
     if meant:
         other = next((name for name in value if name not in MEMBERS), "")
         problem = (

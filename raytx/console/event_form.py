@@ -170,7 +170,7 @@ def _send(
     try:
         document = _document(fields, form)
         if fields is None and (typo := typo_in_event(event.model, document)):
-            return 400, {WHOLE: redact(typo)}
+            return 400, {WHOLE: redact(typo.text)}
         body = read_model(event.model, document)
     except ValidationError as error:
         return 400, _errors_by_field(error, fields or [])

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -33,13 +33,14 @@ from raytx.orchestrator.errors import (
     IndefiniteError,
     RaytxError,
     config_error,
+    invalid_input,
     unreachable_error,
 )
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
-from raytx.orchestrator.values.codec import describe, field_name, input_reader
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
+from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire import trace_context
 from raytx.orchestrator.wire.ids import input_fingerprint
@@ -57,7 +58,6 @@ from raytx.serve.documents import (
     as_document,
     as_page,
     encode,
-    misfit,
     problem,
 )
 from raytx.serve.openapi import ApiPages
@@ -269,23 +269,22 @@ class HttpApi:
         data = await requests.parsed(partial(_input_of, saga), body)
 
         async def submit(data: Any) -> Transaction:
-            try:
-                handle = self._client.submit(
-                    name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent
-                )
-            except DefiniteError as error:
-                raise _with_field(error, saga, data) from None
+            handle = self._client.submit(
+                name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent
+            )
             wait = _Wait(
                 wait_s, _finder(saga, key, data), name, until_applied, isinstance(saga, Flow)
             )
             return await self._outcome(handle, wait)
 
-        try:
-            found = await submit(data)
-        except DefiniteError as error:
-            if error.code != ErrorCode.KEY_CONFLICT or not (short := with_shortest_numbers(data)):
-                raise
-            found = await submit(short)
+        with _key_in_header():
+            try:
+                found = await submit(data)
+            except DefiniteError as error:
+                is_conflict = error.code == ErrorCode.KEY_CONFLICT
+                if not is_conflict or not (short := with_shortest_numbers(data)):
+                    raise
+                found = await submit(short)
         return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
     async def _look_up(self, request: Request, caller: Caller) -> Response:
@@ -342,8 +341,7 @@ class HttpApi:
                 raise RequestError(
                     HTTPStatus.SERVICE_UNAVAILABLE, error.message, code=error.code
                 ) from None
-            is_in_body = error.message.startswith(("event ", "item "))
-            raise (misfit(error) if is_in_body else error) from None
+            raise
         accepted = AcceptedEvent(transaction=transaction, event=event, item=item)
         return _answer(request, accepted, HTTPStatus.ACCEPTED)
 
@@ -356,11 +354,9 @@ class HttpApi:
             handle = self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
             await handle
         except DefiniteError as error:
-            if error.code == ErrorCode.INVALID_INPUT and error.message.startswith(
-                ("service: there is no ", f"service {service!r} has no ")
-            ):
+            if error.is_missing:
                 raise RequestError(HTTPStatus.NOT_FOUND, error.message, code=error.code) from None
-            raise misfit(error) from None
+            raise
         return _data_response(json_forms.json_answer(app, service, name, handle))
 
     async def _snapshot(self, request: Request, caller: Caller) -> Response:
@@ -515,30 +511,22 @@ def _input_of(saga: Saga, body: bytes) -> Any:
     try:
         return fresh_context().run(exact_input, saga.input, document)
     except ValidationError as error:
-        raise _misfit(f"{saga.name}: {describe(error)}", error) from None
+        raise misfit(saga.name, error) from None
     except TypeError as error:
         # One of the app's validators raised this error. Report it as invalid input, as
         # `Saga.encode_input` does.
-        raise _misfit(f"{saga.name}: TypeError: {error}") from None
+        raise invalid_input(f"{saga.name}: TypeError: {error}") from None
 
 
-def _with_field(error: DefiniteError, saga: Saga, data: Any) -> DefiniteError:
-    if error.code == ErrorCode.INVALID_KEY:
-        return RequestError(HTTPStatus.BAD_REQUEST, error.message, KEY_HEADER, error.code)
-    if error.code != ErrorCode.INVALID_INPUT or not error.message.startswith(f"{saga.name}: "):
-        return error
-    # The app's validators may raise anything.
-    with suppress(Exception):
-        try:
-            fresh_context().run(input_reader(saga.input), data)
-        except ValidationError as cause:
-            return _misfit(error.message, cause)
-    return _misfit(error.message)
-
-
-def _misfit(message: str, cause: ValidationError | None = None) -> RequestError:
-    path = cause.errors(include_url=False)[0]["loc"] if cause else ()
-    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, message, field_name(path))
+@contextmanager
+def _key_in_header() -> Iterator[None]:
+    """Blame the header for the errors of a submit's key."""
+    try:
+        yield
+    except DefiniteError as error:
+        if error.code in (ErrorCode.INVALID_KEY, ErrorCode.KEY_CONFLICT):
+            error.field = KEY_HEADER
+        raise
 
 
 def _finder(saga: Saga, key: str, data: Any) -> Find:

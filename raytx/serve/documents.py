@@ -17,8 +17,10 @@ from raytx.orchestrator.errors import (
     CATALOGUE,
     DefiniteError,
     ErrorCode,
+    IndefiniteError,
     RaytxError,
     RefusedForNowError,
+    entry_of,
 )
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
@@ -45,6 +47,7 @@ _QUOTE_REQUEST: Final = frozenset(
         ErrorCode.EVENT_CONFLICT,
         ErrorCode.TOO_LATE,
         ErrorCode.WAIT_TIMEOUT,
+        ErrorCode.RESULTS_MISSING,
     }
 )
 # The default delay for refusals that do not say when to retry.
@@ -52,8 +55,6 @@ RETRY_AFTER_MS: Final = 1_000
 KEY_HEADER: Final = "Idempotency-Key"
 ENCODING_HEADER: Final = "Content-Encoding"
 DETAIL_CHARS_MAX: Final = 2_000
-_NAMED: Final = re.compile(r"([a-z_]+): ")
-_IN_MODEL: Final = re.compile(r'(?:event )?\w+: (?:unknown member "(.+)"|([^\s:]+)): ')
 _STATUS_OF: Final = {
     ErrorCode.INVALID_INPUT: HTTPStatus.UNPROCESSABLE_ENTITY,
     ErrorCode.INVALID_KEY: HTTPStatus.BAD_REQUEST,
@@ -64,6 +65,7 @@ _STATUS_OF: Final = {
     ErrorCode.KEY_CONFLICT: HTTPStatus.CONFLICT,
     ErrorCode.EVENT_CONFLICT: HTTPStatus.CONFLICT,
     ErrorCode.TOO_LATE: HTTPStatus.GONE,
+    ErrorCode.RESULTS_MISSING: HTTPStatus.GONE,
     ErrorCode.TOO_LARGE: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     ErrorCode.OVERLOADED: HTTPStatus.TOO_MANY_REQUESTS,
     ErrorCode.DISK_FULL: HTTPStatus.SERVICE_UNAVAILABLE,
@@ -243,14 +245,8 @@ class RequestError(DefiniteError):
         super().__init__(code, message)
         self.status, self.field = status, field
 
-
-def misfit(error: DefiniteError) -> DefiniteError:
-    """Return an error that names the body field that an event's or query's model rejected."""
-    if error.code != ErrorCode.INVALID_INPUT:
-        return error
-    found = _IN_MODEL.match(error.message)
-    field = found[1] or found[2] if found else "item" if error.message.startswith("item ") else ""
-    return RequestError(HTTPStatus.UNPROCESSABLE_ENTITY, error.message, field, error.code)
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.status, self.message, self.field, self.code), self.__dict__
 
 
 async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
@@ -258,25 +254,21 @@ async def error_response(request: Request, error: RaytxError) -> Response:  # no
 
     Register this function with `exception_handlers={RaytxError: error_response}`. The response is a
     problem document (RFC 9457) with the error's code and a matching status: 404 for an unknown
-    transaction, 409 for a reused key or a conflicting event, 410 for a late event, and 429 or 503
-    with `Retry-After` if the request should be retried. The response reveals no path on the server.
+    transaction, 409 for a reused key or a conflicting event, 410 for a late event or missing
+    results, and 429 or 503 with `Retry-After` if the request should be retried. The response
+    reveals no path on the server.
     """
-    if error.code == ErrorCode.KEY_CONFLICT:
-        # Call the field "key" rather than naming the header, because the user's own app may get the
-        # key from somewhere else.
-        error = RequestError(HTTPStatus.CONFLICT, error.message, "key", error.code)
     return answer_to(error)
 
 
 def answer_to(error: RaytxError) -> Response:
-    field = _field_of(error)
-    status = _status_of(error)
+    field, status = error.field, _status_of(error)
     retry_after_ms = 0
     if isinstance(error, RefusedForNowError):
         retry_after_ms = error.retry_after_ms
     elif status == HTTPStatus.SERVICE_UNAVAILABLE:
         retry_after_ms = RETRY_AFTER_MS
-    entry = CATALOGUE.get(error.code)  # type: ignore[call-overload]  # a text may be no code
+    entry = entry_of(error.code)
     headers = {"retry-after": str(-(-retry_after_ms // 1_000))} if retry_after_ms else {}
     if status == HTTPStatus.UNAUTHORIZED:
         headers["www-authenticate"] = "Bearer"
@@ -301,18 +293,6 @@ def problem(
     return Response(encode(document), status, headers, "application/problem+json")
 
 
-def _field_of(error: RaytxError) -> str:
-    if isinstance(error, RequestError):
-        return error.field
-    if error.code == ErrorCode.KEY_CONFLICT:
-        return KEY_HEADER
-    if error.code not in CATALOGUE:
-        return ""
-    # The message may begin with the field's name, as in "key: ...".
-    named = _NAMED.match(error.message)
-    return named[1] if named else ""
-
-
 def _detail_of(error: RaytxError) -> str:
     if not reveals_server(error.code, error.message):
         return clipped(error.message, DETAIL_CHARS_MAX)
@@ -326,7 +306,7 @@ def _status_of(error: RaytxError) -> int:
     if error.code not in CATALOGUE:
         # A query refused the request.
         return HTTPStatus.UNPROCESSABLE_ENTITY
-    if isinstance(error, DefiniteError) and error.code in _STATUS_OF:
+    if not isinstance(error, IndefiniteError) and error.code in _STATUS_OF:
         return _STATUS_OF[ErrorCode(error.code)]
     if isinstance(error, DefiniteError) and not isinstance(error, RefusedForNowError):
         return HTTPStatus.INTERNAL_SERVER_ERROR

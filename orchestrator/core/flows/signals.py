@@ -86,7 +86,7 @@ class Signals:
             if is_brief and stored.begun.is_flow:
                 self.look_up(caller, request, is_brief=False)
             else:
-                self._call.reject(caller, error.code, error.message)
+                self._call.reject(caller, error.code, error.message, error.field)
             return
         sender = escape_control_characters(request.sender[:WHO_CHARS_MAX])
         record = Signalled(
@@ -149,7 +149,7 @@ class Signals:
         if records is None or not begun.is_flow:
             raise _not_a_flow(begun)
         if problem := check_item(request.item):
-            raise invalid_input(problem)
+            raise invalid_input(problem, "item")
         if len(request.body) > EVENT_BYTES_MAX:
             raise DefiniteError(
                 ErrorCode.TOO_LARGE,

@@ -204,7 +204,7 @@ class ActorGroup:
             with suppress(IndefiniteError):
                 status = msgspec.msgpack.decode(await self.call(name, "status"))
                 if status["state"] == "refused":
-                    raise refusal_of(name, str(status["detail"]))
+                    raise refusal_of(name, status)
                 if str(status["detail"]).startswith(MIGRATING):
                     self._start_until_s = self.loop.time() + START_S_MAX
         return incarnation.has_served

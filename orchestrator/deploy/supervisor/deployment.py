@@ -437,7 +437,7 @@ class Launcher:
         """
         for name, status in _ask(waiting, STATUS_S):
             if status["state"] == "refused":
-                raise _refusal(name, _describe(status))
+                raise _refusal(name, status)
             if status["state"] == "failed":
                 raise unreachable_error(f"{name} failed to start: {_describe(status)}")
             if status["state"] == "serving":
@@ -479,9 +479,10 @@ class Launcher:
         return {"runtime_env": {"env_vars": variables}}
 
 
-def _refusal(name: str, detail: str) -> DefiniteError:
-    _, _, message = detail.partition(": ")
-    return _fails_in_actor(message) if message.startswith("app: ") else refusal_of(name, detail)
+def _refusal(name: str, status: dict[str, Any]) -> DefiniteError:
+    found = status.get("refusal", {})
+    is_app = found.get("field") == "app"
+    return _fails_in_actor(found["message"]) if is_app else refusal_of(name, status)
 
 
 def _import_problem(answer: Any) -> str:
