@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -81,13 +82,13 @@ def expect(name: str, data: Path) -> None:
     (folder(name) / f"{name}.json.xz").write_bytes(lzma.compress(json.dumps(values).encode(), preset=9))
 
 
-def make_directory(scratch: Path, name: str = "gallery") -> None:
+def make_directory(scratch: Path, name: str, run_writer: Callable[[str], None], expect: Callable[[str, Path], None]) -> None:
     run_writer(str(scratch / name))
     pack(name, scratch / name)
     expect(name, unpack(name, scratch / "again"))
 
 
-def make_dump(name: str = "sql_gallery") -> None:
+def make_dump(name: str, run_writer: Callable[[str], None], expect: Callable[[str, Path], None]) -> None:
     with PostgresServer() as server:
         run_writer(f"{server.url}&schema={name}")
         record = json.loads(server.sql(f"SELECT record FROM {name}.deployment"))
@@ -108,5 +109,5 @@ if __name__ == "__main__":
         write_and_kill(sys.argv[1])
     with tempfile.TemporaryDirectory() as directory:
         os.environ["XDG_STATE_HOME"] = directory
-        make_directory(Path(directory))
-        make_dump()
+        make_directory(Path(directory), "gallery", run_writer, expect)
+        make_dump("sql_gallery", run_writer, expect)

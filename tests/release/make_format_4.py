@@ -50,11 +50,11 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def write_and_kill(data: Path, app: str, write: Callable[[Client, Path], None]) -> None:
+def write_and_kill(data: Path | str, app: str, write: Callable[[Client, Path], None]) -> None:
     client = connect(data, app=app, settings=Settings(shards=1, retention_ms=KEPT_MS))
     actors = [one["pid"] for one in client.deployment.statuses()]
     try:
-        write(client, data)
+        write(client, place_at(data).path)
     except BaseException:
         client.close()
         raise

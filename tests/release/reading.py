@@ -16,6 +16,7 @@ from loadgen.cli import cli
 DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format
 OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
 OF_2762885 = ("gallery", "sql_gallery")  # a directory of format 4 and a dump of format 5
+OF_9EE530C = ("club", "sql_club")  # a directory of format 8 and a dump of format 9
 WEBHOOK_SECRET = "whsec_" + "A" * 32
 END_S_MAX = 120
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
@@ -51,7 +52,7 @@ def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
 def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
     formats = {one: f"format_{number}" for one, number in (DIRECTORIES | {"theatre": 4, "ferry": 6, "choir": 8}).items()}
-    commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885")
+    commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885") | dict.fromkeys(OF_9EE530C, "9ee530c")
     return Path(__file__).parent / (formats | commits)[name]
 
 

@@ -1,4 +1,4 @@
-"""The routes of `raytx serve` answer as they did at commit bc56c65; `test_2762885_data.py` covers the later routes."""
+"""The routes of `raytx serve` answer as they did at commit bc56c65; the tests of later releases' data cover the later routes."""
 
 from __future__ import annotations
 
