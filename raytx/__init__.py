@@ -3,49 +3,47 @@
 from typing import TYPE_CHECKING
 
 from raytx import old_names
-from raytx.orchestrator import (
-    Abort,
-    AbortReason,
-    App,
-    Context,
-    DefiniteError,
-    ErrorCode,
-    Event,
-    FaultSettings,
-    Flow,
-    IndefiniteError,
-    InvariantViolation,
-    LedgerRow,
-    MissingResultsError,
-    OverloadedError,
-    RaytxError,
-    ReceivedEvent,
-    RefusedForNowError,
-    RetryPolicy,
-    RollbackOrder,
-    Saga,
-    Schedule,
-    ServiceAudit,
-    Settings,
-    Step,
-    StepFailed,
-    Tx,
-    WaitTimeout,
-)
 
 if TYPE_CHECKING:
     from raytx.actors.http_service import HttpService
     from raytx.actors.service import Call, NotYet, Refused, SerializableService, Service, State
     from raytx.actors.sql_service import SqlService
     from raytx.orchestrator import (
+        Abort,
+        AbortReason,
         AnswerHandle,
+        App,
         Client,
+        Context,
+        DefiniteError,
+        ErrorCode,
+        Event,
+        FaultSettings,
+        Flow,
         Handle,
+        IndefiniteError,
+        InvariantViolation,
+        LedgerRow,
+        MissingResultsError,
         Outcome,
         OutcomeKind,
+        OverloadedError,
         QueryHandle,
+        RaytxError,
+        ReceivedEvent,
+        RefusedForNowError,
+        RetryPolicy,
+        RollbackOrder,
+        Saga,
+        Schedule,
+        ServiceAudit,
+        Settings,
         Snapshot,
+        Step,
+        StepFailed,
+        Tx,
         Waiting,
+        WaitTimeout,
         connect,
     )
     from raytx.orchestrator.admin.operator import Operator
@@ -103,23 +101,9 @@ __all__ = [
 
 old_names.install()
 
-# These names are imported on first use, because importing them takes most of a second and commands
-# such as `raytx list` do not need them.
+# Names are imported on first use, because pytest imports this package for its plugin in every
+# project. The public names that are not listed here come from `raytx.orchestrator`.
 _LATER = {
-    **dict.fromkeys(
-        (
-            "Client",
-            "AnswerHandle",
-            "Handle",
-            "Outcome",
-            "OutcomeKind",
-            "QueryHandle",
-            "Snapshot",
-            "Waiting",
-            "connect",
-        ),
-        "raytx.orchestrator",
-    ),
     **dict.fromkeys(
         ("Call", "NotYet", "Refused", "SerializableService", "Service", "State"),
         "raytx.actors.service",
@@ -135,6 +119,15 @@ _LATER = {
 def __getattr__(name: str) -> object:
     from importlib import import_module  # noqa: PLC0415 - not a public name of this package
 
-    if name in _LATER:
-        return getattr(import_module(_LATER[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name == "orchestrator":
+        return import_module("raytx.orchestrator")
+    if name == "__version__":
+        return import_module("raytx.orchestrator.version").VERSION
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    globals()[name] = getattr(import_module(_LATER.get(name, "raytx.orchestrator")), name)
+    return globals()[name]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -15,6 +15,7 @@ import msgspec
 from raytx.orchestrator.storage.tables import (
     FLOW_RECORD_COLUMNS,
     LABEL_COLUMNS,
+    LAST_VERSION,
     LEDGER_COLUMNS,
     LOCK_COLUMNS,
     LOG_KIND,
@@ -71,6 +72,7 @@ _META: Final = (
     "schedules",
     "pauses_version",
     "retention",
+    LAST_VERSION,
     STATE_MIGRATIONS,
     PURGED,
     *("erasure", "compacting_erasure", "finished_erasure", "erased_to"),

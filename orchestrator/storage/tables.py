@@ -64,6 +64,8 @@ OPEN_STATES: Final = (0, 5)
 PURGED: Final = "purged"
 # This meta value of a service lists the names of its applied state migrations, as JSON.
 STATE_MIGRATIONS: Final = "state_migrations"
+# The meta value of the log that has the version of raytx that last ran it.
+LAST_VERSION: Final = "raytx_version"
 # This meta value of the log has one pair for each recent failover or restart: the history that
 # began then, and the sequence of the last record before that history.
 CUTS: Final = "cuts"

@@ -17,6 +17,7 @@ from raytx.orchestrator.rpc.batching import count_that_fits
 from raytx.orchestrator.storage.log_rows import TimeIndex
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
+    LAST_VERSION,
     LogChanges,
     LogMemory,
     LogTables,
@@ -30,6 +31,7 @@ from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasur
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.watermark import Watermark
+from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Position
@@ -313,6 +315,7 @@ class LogStore:
         with self._writing() as changes:
             self._watermark.advance(now_ms)
             self._schedules.deploy(request.schedules, now_ms)
+            changes.meta.append((LAST_VERSION, VERSION))
             restarts = self._count_take(request, changes)
             owners = self._new_owners(request)
             changes.owners = [(partition, *owner) for partition, owner in owners.items()]

@@ -10,6 +10,7 @@ from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
 from raytx.doctor.machine import Machine, examine
+from raytx.doctor.stored_data import examine_data
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -43,6 +44,7 @@ def doctor(
         examine(Machine(data), with_ray=ray and not address, with_files=not place.is_shared)
     )
     findings += examine_database(data)
+    findings += examine_data(place)
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

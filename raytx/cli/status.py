@@ -20,6 +20,7 @@ from raytx.orchestrator.admin.waits import lock_wait_lines, lock_waiters
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import METRICS
@@ -45,7 +46,10 @@ def status(
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
     advice = [*advise(observed), *code_advice(changed, in_process=record.in_process)]
+    version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
+        "version": version and version.raytx,
+        "data_format": version and version.data_format,
         "deployment": output.deployment_json(record, place.data),
         "healthy": is_healthy(observed, advice),
         "open": None if observed.unreadable else observed.backlog.open,
@@ -64,6 +68,7 @@ def status(
     }
     text = Group(
         output.deployment_text(record, place.data),
+        Text(f"version     {version.describe() if version else 'unknown'}"),
         "",
         output.actors_table(actors),
         "",

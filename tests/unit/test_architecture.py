@@ -61,6 +61,7 @@ PURE_OWN = frozenset(
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
     "old_names",
+    "orchestrator.version",
     "orchestrator.errors",
     "orchestrator.limits",
     "orchestrator.values",

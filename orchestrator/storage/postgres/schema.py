@@ -211,6 +211,8 @@ CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn);
 """,
         service="",
     ),
+    # Format 11 changes no table, but earlier releases would ignore its new fields.
+    Migration(log="", service=""),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
 

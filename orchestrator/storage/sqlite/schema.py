@@ -151,6 +151,8 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _FLOW_TABLES,
     _WAKES_BY_SAGA,
     _LABELS,
+    # Format 10 changes no table, but earlier releases would ignore its new fields.
+    statements(),
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
@@ -185,7 +187,8 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     PRIMARY KEY (txn, step)
 ) WITHOUT ROWID"""
     ),
-    # Format 8 changes no table of a service, but earlier releases would misread its rows.
+    # Formats 8 and 10 change no table of a service, but earlier releases would misread its data.
+    statements(),
     statements(),
 )
 
