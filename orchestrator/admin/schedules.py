@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from raytx.orchestrator.errors import ErrorCode, invalid_input
+from raytx.orchestrator.runtime.cron import tick_text
 from raytx.orchestrator.telemetry.event_log import iso
 
 
@@ -23,6 +25,11 @@ class ScheduleReport(NamedTuple):
     code: str
     message: str
 
+    @property
+    def next_tick(self) -> str:
+        """The next tick's time as its key has it."""
+        return tick_text(self.next_ms)
+
     def describe(self) -> str:
         following = f"next tick {iso(self.next_ms)}" if self.next_ms else "next tick unknown"
         last = (
@@ -38,6 +45,28 @@ def schedule_reports(statuses: Sequence[Mapping[str, Any]]) -> list[ScheduleRepo
         for status in statuses
         for state in status.get("schedule_states") or ()
     ]
+
+
+def stuck_tick(statuses: Sequence[Mapping[str, Any]], schedule: str, tick: str) -> int:
+    """Return the time of the tick at which a schedule is stuck, given as its time or its key.
+
+    The operator names the tick, so that a repeated command cannot drop a second one.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if the schedule is not stuck at this tick.
+    """
+    report = next((one for one in schedule_reports(statuses) if one.name == schedule), None)
+    if report is None:
+        raise invalid_input(f"schedule: there is no {schedule!r}; `raytx status` lists them")
+    if not report.code:
+        problem = "it is not stuck at any tick"
+    elif report.code == ErrorCode.SCHEDULE_HELD:
+        problem = "it is held until you confirm the clock: run the command without this option"
+    elif tick not in (report.next_tick, f"{schedule}/{report.next_tick}"):
+        problem = f"it is stuck at {report.next_tick}"
+    else:
+        return report.next_ms
+    raise invalid_input(f"skip_tick: schedule {schedule} cannot drop {tick!r}, because {problem}")
 
 
 def _report(state: Mapping[str, Any], running: Mapping[str, Any]) -> ScheduleReport:

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
+from functools import cached_property
 from typing import Any, Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
-from cronsim import CronSim, CronSimError
 
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.runtime.cron import Cron, CronError, tick_text
 from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError, thread_limit
 from raytx.orchestrator.user_code import describe_failure, fresh_context, location_of
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MS = timedelta(milliseconds=1)
-_FIELDS = ("minute", "hour", "day of month", "month", "day of week")
-_RANGES = ("0-59", "0-23", "1-31", "1-12 or JAN-DEC", "0-7 or SUN-SAT")
 _POLICIES = ("all", "last", "none")
 
 
@@ -27,8 +23,8 @@ _POLICIES = ("all", "last", "none")
 class Schedule:
     """Starts one transaction at each tick of a cron expression, with the key `NAME/UTC-TIME`.
 
-    A tick at a fixed time of day runs once on the days when clocks change. A tick does not wait for
-    the previous tick's transaction.
+    Each tick at a fixed time of day runs once on the days when clocks change. A tick does not wait
+    for the previous tick's transaction.
 
     Args:
         name: lower-case letters, digits and _.
@@ -77,14 +73,10 @@ class Schedule:
 
     def ticks_after(self, after_ms: int) -> Iterator[int]:
         """Yield the times of the ticks after a time, in Unix ms."""
-        for tick in CronSim(self.cron, self._local(after_ms)):
-            # When clocks change, the library may return a past time, or the same time twice.
-            if (at_ms := (tick - _EPOCH) // _MS) > after_ms:
-                after_ms = at_ms
-                yield at_ms
+        return self._cron.ticks_after(after_ms)
 
     def key_of(self, tick_ms: int) -> str:
-        return f"{self.name}/{_EPOCH + tick_ms * _MS:%Y-%m-%dT%H:%M:%SZ}"
+        return f"{self.name}/{tick_text(tick_ms)}"
 
     def encode_input(self, saga: Saga, tick_ms: int) -> bytes:
         """Build and encode the input of a tick.
@@ -94,7 +86,7 @@ class Schedule:
         """
 
         def build() -> bytes:
-            return saga.encode_input(self.input(self._local(tick_ms)))
+            return saga.encode_input(self.input(self._cron.local_time(tick_ms)))
 
         try:
             payload: bytes = thread_limit().call(fresh_context().run, build)
@@ -108,8 +100,9 @@ class Schedule:
             return payload
         raise invalid_input(clipped(f"its `input` function {problem}"))
 
-    def _local(self, at_ms: int) -> datetime:
-        return (_EPOCH + at_ms * _MS).astimezone(ZoneInfo(self.zone))
+    @cached_property
+    def _cron(self) -> Cron:
+        return Cron.parse(self.cron, self.zone)
 
     def _check_zone(self) -> None:
         zone: object = self.zone
@@ -123,20 +116,10 @@ class Schedule:
             ) from None
 
     def _check_cron(self) -> None:
-        if not isinstance(self.cron, str) or len(self.cron.split()) != len(_FIELDS):
-            raise self._error(
-                f'`cron` must have five fields ({", ".join(_FIELDS)}), such as "0 2 * * *"; got '
-                f"{self.cron!r}"
-            )
         try:
-            first = next(self.ticks_after(0), None)
-        except (CronSimError, ValueError) as error:
-            fields = ", ".join(map("{} ({})".format, _FIELDS, _RANGES))
-            raise self._error(
-                f"`cron` is not valid: {error} in {self.cron!r}; the fields are {fields}"
-            ) from None
-        if first is None:
-            raise self._error(f"`cron` matches no date: {self.cron!r}")
+            Cron.parse(self.cron, self.zone)
+        except CronError as error:
+            raise self._error(f"`cron` {error}; got {self.cron!r}") from None
 
     def _error(self, message: str) -> DefiniteError:
         return DefiniteError(ErrorCode.SAGA_DEFINITION, f"schedule {self.name!r}: {message}")

@@ -375,7 +375,9 @@ class Shard(Actor):
     def _metrics(self) -> dict[str, Any]:
         if self._state != "serving":
             return self._meter.snapshot(None, None, {}, self._restarts)
-        return self._meter.snapshot(self._core, self._appender, self._services, self._restarts)
+        return self._meter.snapshot(
+            self._core, self._appender, self._services, self._restarts, self._schedulers
+        )
 
     def _apply(self, effects: Effects) -> None:
         if self._spans is not None:

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.counters import OTHER, Histogram
+from raytx.orchestrator.shard.scheduler import Scheduler
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from raytx.orchestrator.core.coordinator import Coordinator
     from raytx.orchestrator.core.effects import LogEvent
@@ -67,6 +68,7 @@ class ShardMeter:
         appender: Appender | None,
         services: Mapping[str, Outstanding],
         restarts: int,
+        schedulers: Sequence[Scheduler] = (),
     ) -> dict[str, Any]:
         """Return all metrics, or only the process's metrics while recovery is under way."""
         figures = MetricsSnapshot(self.since_ms)
@@ -82,6 +84,7 @@ class ShardMeter:
         _services(figures, core, services)
         _locks(figures, core)
         figures.value("wakes", core.wakes)
+        figures.value("stuck_schedules", sum(bool(one.code) for one in schedulers))
         self._events(figures)
         figures.value("append_queue", appender.waiting)
         figures.histogram("append_records", appender.appended)

@@ -14,15 +14,19 @@ from typing import Any
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RemoteLog, call_until_answered
+from raytx.orchestrator.runtime.cron import MINUTE_MS, tick_text
 from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.shard.relay import Relay, is_temporary
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.transaction_log.undone_work import DAY_MS
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
 from raytx.orchestrator.wire.records import ScheduleMove, ScheduleState
 
 # More missed ticks than this hold the schedule, because the clock may be wrong.
 MISSED_MAX = 1_000
+# So does a tick that is later than this, which is just less than a clock that is wrong by a month.
+LATE_DAYS_MAX = 27
 # A tick counts as missed once it is this late.
 LATE_MS = 60_000
 # How often the wall clock is read, since it may be adjusted, and how often a tick is retried.
@@ -52,8 +56,8 @@ class Scheduler:
         self._log, self._relay, self._wall_ms = log, relay, wall_ms
         self.next_ms = 0
         self.code = self.message = ""
-        # When to call a failed `input` function again, by the event loop's clock.
-        self._input_retry_at_s, self._input_pause_s = 0.0, 0.0
+        # The tick whose `input` failed, and when to try it again, by the event loop's clock.
+        self._failed_ms, self._input_retry_at_s, self._input_pause_s = 0, 0.0, 0.0
 
     def report(self) -> dict[str, Any]:
         """Return the schedule's entry in the shard's status."""
@@ -67,35 +71,73 @@ class Scheduler:
 
     async def run(self) -> None:
         while state := await self._move():
+            if self._is_ahead(state):
+                await self._return_to_present(state)
+                continue
             self.next_ms = next(self._schedule.ticks_after(state.through_ms), 0)
             if not self.next_ms:
                 return
             if self.next_ms > self._wall_ms():
-                # An operator may have skipped a tick whose input could not be built.
-                self._input_retry_at_s = 0.0
                 self._note("", "")
-                while (left_ms := self.next_ms - self._wall_ms()) > 0:  # noqa: ASYNC110 - the clock may be set
-                    await asyncio.sleep(min(left_ms / 1_000, CHECK_S))
+                await self._wait_for_tick(state)
             elif not await self._catch_up(state):
                 await asyncio.sleep(CHECK_S)
+
+    async def _wait_for_tick(self, state: ScheduleState) -> None:
+        while (left_ms := self.next_ms - self._wall_ms()) > 0 and not self._is_ahead(state):  # noqa: ASYNC110 - the clock may be set
+            await asyncio.sleep(min(left_ms / 1_000, CHECK_S))
+
+    def _is_ahead(self, state: ScheduleState) -> bool:
+        """Whether the log counts a tick as done that is still in the future."""
+        wall_ms = self._wall_ms()
+        if state.through_ms <= wall_ms + LATE_MS:
+            return False
+        return any(at <= state.through_ms for at in islice(self._schedule.ticks_after(wall_ms), 1))
+
+    async def _return_to_present(self, state: ScheduleState) -> None:
+        """Take back ticks that a wrong clock has skipped, or else ask an operator.
+
+        The clock that is wrong may be the present one. That does no harm to a schedule that drops
+        missed ticks, but any other would later start ticks that it had passed for good reason.
+        """
+        if self._schedule.missed == "none" and state.tick_ms < state.through_ms:
+            state = await self._move(rewinds=True) or state
+        if self._is_ahead(state):
+            self.next_ms = next(self._schedule.ticks_after(self._wall_ms()), 0)
+            self._note(
+                ErrorCode.SCHEDULE_HELD,
+                f"it has already reached {tick_text(state.through_ms)}, so the clock was ahead or "
+                "is now behind",
+            )
+            await asyncio.sleep(CHECK_S)
 
     async def _catch_up(self, state: ScheduleState) -> bool:
         """Start or skip the ticks that are due; return False if that has to be tried again."""
         schedule, wall_ms = self._schedule, self._wall_ms()
         unconfirmed = self._due(max(state.through_ms, state.confirmed_ms), wall_ms)
-        if len(unconfirmed) > MISSED_MAX:
-            self._note(ErrorCode.SCHEDULE_HELD, f"more than {MISSED_MAX:,} ticks were missed")
+        if doubt := self._doubt_about(unconfirmed, wall_ms):
+            self._note(ErrorCode.SCHEDULE_HELD, doubt)
             return False
         if schedule.missed == "all":
             due = self._due(state.through_ms, wall_ms) if state.confirmed_ms else unconfirmed
         else:
             due = self._latest(state.through_ms, wall_ms)
+            if due and self.next_ms < due[0]:
+                await self._move(due[0] - 1)
         for tick_ms in due:
             if schedule.missed == "none" and wall_ms - tick_ms > LATE_MS:
                 await self._move(tick_ms)
             elif not await self._start(tick_ms):
                 return False
         return True
+
+    def _doubt_about(self, due: list[int], wall_ms: int) -> str:
+        """Say why an operator must confirm the clock before these ticks are handled, if so."""
+        if len(due) > MISSED_MAX:
+            return f"more than {MISSED_MAX:,} ticks were missed"
+        if due and self._schedule.missed != "none" and wall_ms - due[0] > LATE_DAYS_MAX * DAY_MS:
+            return f"a tick is {(wall_ms - due[0]) // DAY_MS:,} days late; the clock may be ahead"
+        return ""
 
     async def _start(self, tick_ms: int) -> bool:
         schedule, self.next_ms = self._schedule, tick_ms
@@ -119,16 +161,17 @@ class Scheduler:
 
     def _input_of(self, tick_ms: int) -> bytes | None:
         now_s = asyncio.get_running_loop().time()
-        if now_s < self._input_retry_at_s:
+        if tick_ms != self._failed_ms:
+            self._input_pause_s = 0.0
+        elif now_s < self._input_retry_at_s:
             return None
         try:
             payload = self._schedule.encode_input(self._saga, tick_ms)
         except DefiniteError as error:
             self._input_pause_s = max(2 * self._input_pause_s, INPUT_RETRY_S_MIN)
-            self._input_retry_at_s = now_s + self._input_pause_s
+            self._failed_ms, self._input_retry_at_s = tick_ms, now_s + self._input_pause_s
             self._note(error.code, error.message)
             return None
-        self._input_pause_s = 0.0
         return payload
 
     def _due(self, after_ms: int, wall_ms: int) -> list[int]:
@@ -136,17 +179,19 @@ class Scheduler:
         return list(islice(due, MISSED_MAX + 1))
 
     def _latest(self, after_ms: int, wall_ms: int) -> list[int]:
-        """Return the latest due tick, without enumerating all ticks of a long outage."""
+        """Return the latest due tick and those that it meets, without listing a long outage."""
         window_ms = LATE_MS
         while True:
-            since_ms = max(after_ms, wall_ms - window_ms)
+            since_ms = max(after_ms, wall_ms - wall_ms % MINUTE_MS - window_ms - 1)
             due = list(takewhile(wall_ms.__ge__, self._schedule.ticks_after(since_ms)))
             if due or since_ms == after_ms:
-                return due[-1:]
+                return [at_ms for at_ms in due if at_ms // MINUTE_MS == due[-1] // MINUTE_MS]
             window_ms *= 2
 
-    async def _move(self, through_ms: int = 0, transaction: str = "") -> ScheduleState | None:
-        move = ScheduleMove(self._schedule.name, through_ms, transaction)
+    async def _move(
+        self, through_ms: int = 0, transaction: str = "", *, rewinds: bool = False
+    ) -> ScheduleState | None:
+        move = ScheduleMove(self._schedule.name, through_ms, transaction, rewinds=rewinds)
         return await call_until_answered(lambda: self._log.move_schedule(move))
 
     def _note(self, code: str, message: str, level: str = "ERROR") -> None:

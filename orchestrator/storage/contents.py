@@ -70,6 +70,7 @@ _META: Final = (
     "last_record",
     "watermark_ms",
     "schedules",
+    "undone",
     "pauses_version",
     "retention",
     LAST_VERSION,

@@ -9,6 +9,25 @@ groups:
         annotations:
           summary: "{{ $value }} transactions are parked ({{ $labels.deployment }})"
           description: "A step failed for longer than its budget, or contradicts its ledger, or a flow's function failed after a wait. `raytx list --parked` says which and why."
+      - alert: RaytxAbortedWithoutCaller
+        expr: max by (deployment) (ray_raytx_aborted_without_caller) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} started or scheduled transactions aborted in the last 24 hours ({{ $labels.deployment }})"
+          description: "No caller retries them. `raytx status` names their sagas and codes."
+      - alert: RaytxTicksSkipped
+        expr: max by (deployment) (ray_raytx_skipped_ticks) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} ticks were skipped in the last 24 hours ({{ $labels.deployment }})"
+          description: "`raytx status` names the schedules."
+      - alert: RaytxScheduleStuck
+        expr: max by (deployment) (ray_raytx_stuck_schedules) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} schedules cannot start their next tick ({{ $labels.deployment }})"
+          description: "`raytx status` says why, and what to do."
       - alert: RaytxActorNotServing
         expr: max by (deployment, actor) (ray_raytx_serving) == 0
         for: 1m

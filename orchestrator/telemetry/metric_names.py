@@ -75,6 +75,7 @@ _SHARD = (
     _gauge("append_queue", "Records waiting for a shard's next append"),
     _histogram("append_records", "Records per append"),
     _histogram("append_ms", "Time until an append is durable, including retries"),
+    _gauge("stuck_schedules", "Schedules that cannot start their next tick"),
     _gauge("partitions", "Partitions that a shard holds"),
 )
 _LOG = (
@@ -86,6 +87,12 @@ _LOG = (
     _gauge("sleeping", "Flows that wait for an event or a timer", "saga"),
     _gauge("parked", "Transactions with a parked step"),
     _gauge("parked_steps", "Parked steps", "code"),
+    _gauge(
+        "aborted_without_caller",
+        "Started or scheduled transactions that aborted with an `E_` code in the last 24 hours, "
+        "other than by a cancel",
+    ),
+    _gauge("skipped_ticks", "Ticks that schedules skipped in the last 24 hours"),
     _gauge("database_away", "1 while the log waits for PostgreSQL, else 0"),
     _gauge(
         "database_losses", "Failovers and restores in the last 24 hours that may have lost commits"

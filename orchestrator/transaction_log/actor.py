@@ -273,6 +273,7 @@ class TransactionLog(Actor):
     async def status(self) -> bytes:
         """Return the log's part of `raytx status`, even if the actor is not serving."""
         serving = self._state == "serving"
+        undone = self._store.undone.recent(self._process.wall_ms()) if serving else []
         return self._status(
             "log",
             epoch=self._store.tables.epoch if serving else 0,
@@ -281,6 +282,7 @@ class TransactionLog(Actor):
             schedule_states=[*map(msgspec.structs.asdict, self._store.schedules)]
             if serving
             else [],
+            undone=[*map(msgspec.structs.asdict, undone)],
         )
 
     def _waiting_for(self) -> str:
@@ -312,6 +314,9 @@ class TransactionLog(Actor):
         metrics.value("log_records", writer.records.sum)
         metrics.histogram("log_commit_records", writer.records)
         metrics.histogram("commit_ms", store.tables.commit_ms)
+        undone = store.undone.recent(self._process.wall_ms(), days=1)
+        metrics.value("aborted_without_caller", sum(one.count for one in undone if one.code))
+        metrics.value("skipped_ticks", sum(one.count for one in undone if not one.code))
         parked = store.parked_codes()
         metrics.value("parked", len(parked))
         for code, count in Counter(code for codes in parked for code in codes).items():

@@ -1,16 +1,20 @@
 """How far each schedule has got, stored as a meta value of the log.
 
 The state changes in the same write transaction as the tick's Begun record. It outlives that record,
-so a tick never starts twice, even after its key has expired.
+so a tick never starts twice, even after its key has expired. A schedule goes back only after a
+clock that was ahead, and only over ticks whose keys cannot have expired.
 """
 
 from collections.abc import Mapping
+from itertools import islice, takewhile
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.runtime.cron import Cron, tick_text
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
+from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, Undone, UndoneWork
 from raytx.orchestrator.wire.messages import Tick
 from raytx.orchestrator.wire.records import Decided, ScheduleMove, ScheduleState
 
@@ -25,7 +29,8 @@ class ScheduleStates:
         undecided: the schedule of each last tick whose transaction is undecided, by transaction.
     """
 
-    def __init__(self, tables: LogTables) -> None:
+    def __init__(self, tables: LogTables, undone: UndoneWork) -> None:
+        self._undone = undone
         stored = tables.meta(_NAME)
         try:
             states = msgspec.msgpack.decode(stored, type=list[ScheduleState]) if stored else []
@@ -42,6 +47,7 @@ class ScheduleStates:
         for name, rule in rules.items():
             state = self.by_name.get(name) or ScheduleState(name, rule, now_ms)
             if state.rule != rule:
+                self._count_skipped(state, now_ms, now_ms)
                 state = replace(state, rule=rule, through_ms=max(state.through_ms, now_ms))
             found[name] = state
         if found != self.by_name:
@@ -51,8 +57,21 @@ class ScheduleStates:
         state = self.by_name.get(tick.schedule)
         return state is not None and tick.at_ms > state.through_ms
 
+    def handle(self, move: ScheduleMove, now_ms: int, watermark_ms: int) -> None:
+        """Carry out the request of a scheduler or an operator for a deployed schedule."""
+        state = self.by_name[move.name]
+        # Only an operator takes a schedule back over ticks that have started.
+        back_ms = max(now_ms, watermark_ms, 0 if move.act else state.tick_ms)
+        if move.rewinds and back_ms < state.through_ms:
+            state = replace(state, through_ms=back_ms, confirmed_ms=min(state.confirmed_ms, now_ms))
+            self._set(self.by_name | {state.name: state})
+            self._undone.take_back_skips(state.name, back_ms)
+        if not move.transaction:
+            self._count_skipped(state, move.through_ms, now_ms)
+        self.move(move)
+
     def move(self, move: ScheduleMove) -> None:
-        """Advance a schedule; a schedule never moves backwards."""
+        """Advance a schedule, unless it is further already."""
         before = state = self.by_name.get(move.name)
         if state is None:
             return
@@ -77,6 +96,13 @@ class ScheduleStates:
         if self.by_name is not self._saved:
             changes.meta.append((_NAME, msgspec.msgpack.encode(list(self.by_name.values()))))
             self._saved = self.by_name
+
+    def _count_skipped(self, state: ScheduleState, through_ms: int, now_ms: int) -> None:
+        if through_ms <= state.through_ms:
+            return
+        ticks = Cron.of_rule(state.rule).ticks_after(state.through_ms)
+        if skipped := list(islice(takewhile(through_ms.__ge__, ticks), COUNTED_MAX)):
+            self._undone.add([Undone(state.name, "", len(skipped), now_ms, tick_text(skipped[-1]))])
 
     def _set(self, states: dict[str, ScheduleState]) -> None:
         self.by_name = states

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_ro
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
+from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
@@ -99,6 +100,7 @@ class LogStore:
         self._watermark: Watermark
         self._sleepers: SleeperCounts
         self._schedules: ScheduleStates
+        self.undone: UndoneWork
         self.last_record = 0
         # No sleeper is due before this time.
         self._first_wake_ms: float
@@ -234,7 +236,7 @@ class LogStore:
         return self._on_reserved_space(lambda: self._change_pause(act, now_ms))
 
     def move_schedule(self, move: ScheduleMove, now_ms: int) -> ScheduleState | None:
-        """Durably advance a schedule, and return its state; None if it is not deployed."""
+        """Durably move a schedule, and return its state; None if it is not deployed."""
         if move.name in self._schedules.by_name and move != ScheduleMove(move.name):
             self._on_reserved_space(lambda: self._move_schedule(move, now_ms))
         return self._schedules.by_name.get(move.name)
@@ -294,6 +296,12 @@ class LogStore:
             batch.finish()
             self._sleepers.update(changes, known.stored)
             self._save_sequences(requests, changes)
+            if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
+                self.undone.add(
+                    Undone(one.saga, failed[one.transaction], 1, now_ms, one.transaction)
+                    for one in self._begun_records(failed.keys(), requests)
+                    if one.origin is not None
+                )
         self.last_record = batch.last_record
         if changes.slept or changes.due:
             times_ms = [row[-1] for row in changes.slept] + [row[0] for row in changes.due]
@@ -310,6 +318,20 @@ class LogStore:
             )
             for answers, is_fresh in zip(results, fresh, strict=True)
         ]
+
+    def _begun_records(
+        self, transactions: Collection[str], requests: Sequence[AppendRequest]
+    ) -> Iterator[Begun]:
+        """Find the Begun records of transactions, in the requests or else in the tables."""
+        records = (item.record for request in requests for item in request.records)
+        new = {one.transaction: one for one in records if isinstance(one, Begun)}
+        yield from (new[txn] for txn in transactions if txn in new)
+        ids = [txn for txn in transactions if txn not in new]
+        sizes = self.tables.sizes(ids)
+        while ids:
+            count = count_that_fits(ids, sizes.__getitem__, REPLY_BYTES_MAX)
+            yield from (one.begun for one in self.tables.stored(ids[:count]))
+            del ids[:count]
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
         with self._writing() as changes:
@@ -374,6 +396,7 @@ class LogStore:
             self._watermark.save(changes)
             self._sleepers.save(changes)
             self._schedules.save(changes)
+            self.undone.save(changes)
             self.tables.write(changes)
             self.tables.commit()
         except SupersededError:
@@ -403,7 +426,8 @@ class LogStore:
         self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
         self._sleepers = SleeperCounts(self.tables)
-        self._schedules = ScheduleStates(self.tables)
+        self.undone = UndoneWork(self.tables)
+        self._schedules = ScheduleStates(self.tables, self.undone)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
 
@@ -426,7 +450,7 @@ class LogStore:
 
     def _move_schedule(self, move: ScheduleMove, now_ms: int) -> None:
         with self._writing() as changes:
-            self._schedules.move(move)
+            self._schedules.handle(move, now_ms, self._watermark.ms)
             # The tick may have joined a transaction that was already decided.
             for stored in self.tables.stored([move.transaction]) if move.transaction else ():
                 if stored.decided is not None:

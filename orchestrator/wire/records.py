@@ -585,6 +585,8 @@ class ScheduleMove(Wire, frozen=True):
     confirmed_ms: int = 0
     # Set if an operator makes the request.
     act: Act | None = None
+    # Whether a schedule that is ahead of the log's clock first returns to the present.
+    rewinds: bool = False
 
 
 class TakeReply(Wire, frozen=True):

@@ -8,6 +8,9 @@ tests:
       - {series: 'ray_raytx_serving{actor="log",WorkerId="a"}', values: '1x80'}
       - {series: 'ray_raytx_serving{actor="shard-0",WorkerId="b"}', values: '1x80'}
       - {series: 'ray_raytx_parked{actor="log",WorkerId="a"}', values: '0x80'}
+      - {series: 'ray_raytx_aborted_without_caller{actor="log"}', values: '0x80'}
+      - {series: 'ray_raytx_skipped_ticks{actor="log"}', values: '0x80'}
+      - {series: 'ray_raytx_stuck_schedules{actor="shard-0"}', values: '0x80'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="b"}', values: '0x80'}
       - {series: 'ray_raytx_in_doubt{actor="service-payment",service="payment"}', values: '0x80'}
       - {series: 'ray_raytx_disk_free_bytes{actor="log"}', values: '5e10x80'}
@@ -25,6 +28,9 @@ tests:
       - {series: 'ray_raytx_transactions_total{actor="shard-0",saga="order",outcome="aborted",code="E_WAIT_TIMEOUT"}', values: '0+500x80'}
     alert_rule_test:
       - {eval_time: 19m, alertname: RaytxParked}
+      - {eval_time: 19m, alertname: RaytxAbortedWithoutCaller}
+      - {eval_time: 19m, alertname: RaytxTicksSkipped}
+      - {eval_time: 19m, alertname: RaytxScheduleStuck}
       - {eval_time: 19m, alertname: RaytxActorNotServing}
       - {eval_time: 19m, alertname: RaytxSilent}
       - {eval_time: 19m, alertname: RaytxRestarting}
@@ -44,6 +50,9 @@ tests:
     input_series:
       - {series: 'ray_raytx_serving{actor="shard-0",WorkerId="b"}', values: '0x80'}
       - {series: 'ray_raytx_parked{actor="log",WorkerId="a"}', values: '2x80'}
+      - {series: 'ray_raytx_aborted_without_caller{actor="log"}', values: '1x80'}
+      - {series: 'ray_raytx_skipped_ticks{actor="log"}', values: '1x80'}
+      - {series: 'ray_raytx_stuck_schedules{actor="shard-0"}', values: '1x80'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="b"}', values: '0x20'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="c"}', values: '_x20 4x60'}
       - {series: 'ray_raytx_in_doubt{actor="service-payment",service="payment"}', values: '7x80'}
@@ -69,6 +78,9 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="RaytxParked"}', value: 1}
+          - {labels: '{alertname="RaytxAbortedWithoutCaller"}', value: 1}
+          - {labels: '{alertname="RaytxTicksSkipped"}', value: 1}
+          - {labels: '{alertname="RaytxScheduleStuck"}', value: 1}
           - {labels: '{alertname="RaytxActorNotServing"}', value: 1}
           - {labels: '{alertname="RaytxSilent"}', value: 1}
           - {labels: '{alertname="RaytxRestarting"}', value: 1}

@@ -73,7 +73,9 @@ def test_a_copy_repeats_no_start_and_no_tick(tmp_path, postgres_url):
         if number:
             assert copy(places[number - 1], data, "--app", market.PATH)[0] == 0
         with closing(LogStore(place_at(data).open_log("run"), "run", 10**9)) as log:
-            request = TakeRequest(1, 0, str(number), [7], 1, "run", schedules={"daily": "rule"})
+            request = TakeRequest(
+                1, 0, str(number), [7], 1, "run", schedules={"daily": "0 2 * * * UTC"}
+            )
             (epoch,) = log.take(request, BEGAN_MS + number).epochs
             again = EpochRecord(epoch, replace(child, transaction=CHILD[:-1] + "f", key="expired"))
             (reply,) = log.append([AppendRequest(1, 0, str(number), 1, [again])], BEGAN_MS)

@@ -9,7 +9,7 @@ import pytest
 from raytx import App, DefiniteError, Schedule
 from raytx.orchestrator.shard import scheduler
 from raytx.orchestrator.wire.messages import ActKind, Tick
-from raytx.orchestrator.wire.records import Begun, ScheduleMove, encode
+from raytx.orchestrator.wire.records import Act, Begun, ScheduleMove, encode
 from raytx.testing import given
 from raytx.testing.simulation.horizon import schedule_states
 from raytx.testing.simulation.starts import missing_ticks
@@ -36,6 +36,11 @@ def days_started(cluster: Driven) -> list[int]:
 
 def report_of(cluster: Driven) -> dict:
     return cluster.roles["shard-0"].actor._schedulers[0].report()
+
+
+def confirm_clock(cluster: Driven) -> None:
+    act = Act("", ActKind.RESUME, "ann", "", cluster.wall_ms, schedule="nightly")
+    move(cluster, confirmed_ms=cluster.wall_ms, act=act, rewinds=True)
 
 
 def move(cluster: Driven, **fields) -> None:
@@ -151,6 +156,88 @@ def test_too_many_missed_ticks_hold_the_schedule(remedy, days, monkeypatch) -> N
         assert days_started(cluster) == [*days, 2 if remedy == "clock" else 8]
 
 
+@pytest.mark.parametrize("missed", ["all", "last", "none"])
+@pytest.mark.parametrize("cron", ["0 2 * * *", "0 2 2 * *"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_clock_that_was_a_year_ahead_changes_nothing(missed, cron, restarts) -> None:
+    with driven(app_of(schedule_of(cron, missed=missed)), NOON, LATER) as cluster:
+        set_clock = cluster.restart if restarts else cluster.jump
+        set_clock(365 * DAY)
+        assert report_of(cluster)["code"] == ("" if missed == "none" else "E_SCHEDULE_HELD")
+        set_clock(-365 * DAY)
+        assert (days_started(cluster), report_of(cluster)["code"]) == ([], "")
+        cluster.jump(14 * HOUR)
+        assert [one.key for one in cluster.begun("booking")] == ["nightly/2030-01-02T02:00:00Z"]
+        assert cluster.roles["log"].actor._store.undone.recent(in_ms(NOON), days=400) == []
+
+
+@pytest.mark.parametrize(("missed", "early"), [("all", [2, 3, 4]), ("last", [4])])
+def test_a_schedule_that_ran_ahead_asks_and_then_repeats_no_tick(missed, early) -> None:
+    with driven(app_of(schedule_of(missed=missed)), NOON, LATER) as cluster:
+        cluster.jump(3 * DAY)
+        cluster.jump(-3 * DAY)
+        report = report_of(cluster)
+        assert (days_started(cluster), report["code"]) == (early, "E_SCHEDULE_HELD")
+        assert "already reached 2030-01-04T02:00:00Z" in report["message"]
+        assert cluster.roles["shard-0"].actor._metrics()["metrics"]["stuck_schedules"][0]["value"]
+        confirm_clock(cluster)
+        assert report_of(cluster)["code"] == ""
+        for _ in range(4):
+            cluster.jump(DAY)
+        assert sorted(days_started(cluster)) == [2, 3, 4, 5]
+
+
+def test_a_schedule_that_was_deployed_under_a_wrong_clock_returns_when_confirmed() -> None:
+    with driven(app_of(schedule_of()), NOON + 365 * DAY, LATER) as cluster:
+        cluster.restart(after=-365 * DAY)
+        assert report_of(cluster)["code"] == "E_SCHEDULE_HELD"
+        confirm_clock(cluster)
+        cluster.jump(DAY)
+        assert [one.key for one in cluster.begun("booking")] == ["nightly/2030-01-02T02:00:00Z"]
+
+
+def test_a_clock_that_was_behind_starts_no_tick_from_before_the_deploy() -> None:
+    with driven(app_of(schedule_of()), NOON, LATER) as cluster:
+        for step in (-5 * DAY, DAY, 4 * DAY, DAY):
+            cluster.jump(step)
+        assert days_started(cluster) == [2]
+
+
+def test_a_schedule_never_returns_to_ticks_whose_keys_may_have_expired() -> None:
+    with driven(app_of(schedule_of()), NOON, LATER, retention_ms=in_ms(DAY)) as cluster:
+        for day in range(1, 9):
+            cluster.skip_to(in_ms(NOON + day * DAY))
+            cluster.run_for()
+        assert cluster.log.contents.watermark_ms > in_ms(NOON + 4 * DAY)
+        cluster.jump(-8 * DAY)
+        confirm_clock(cluster)
+        assert schedule_states(cluster.log.contents)[0].through_ms > in_ms(NOON + 4 * DAY)
+        for _ in range(9):
+            cluster.jump(DAY)
+        assert days_started(cluster) == list(range(2, 11))
+
+
+@pytest.mark.parametrize("missed", ["all", "last", "none"])
+def test_ticks_that_meet_when_the_clocks_go_forward_both_run(missed: str) -> None:
+    both = schedule_of(
+        "15,45 1 * * *",
+        zone="Europe/London",
+        missed=missed,
+        input=lambda at: Entry(name=f"{at:%H:%M}"),
+    )
+    with driven(app_of(both), datetime(2030, 3, 31, tzinfo=UTC), LATER) as cluster:
+        cluster.jump(HOUR)
+        assert cluster.stores.read_state("ledger") == {"01:15": 1, "01:45": 1, "total": 2}
+
+
+def test_the_ticks_behind_a_dropped_tick_start_at_once() -> None:
+    app = app_of(schedule_of(input=lambda at: Entry(name=str(1 // (at.day - 2)))))
+    with driven(app, NOON, LATER) as cluster:
+        cluster.jump(3 * DAY)
+        move(cluster, through_ms=report_of(cluster)["next_ms"])
+        assert (days_started(cluster), report_of(cluster)["code"]) == ([3, 4], "")
+
+
 @pytest.mark.parametrize("change", ["expression", "removal"])
 def test_a_changed_or_restored_schedule_begins_with_its_first_future_tick(change: str) -> None:
     app = app_of(schedule_of())
@@ -214,11 +301,6 @@ def test_a_hanging_input_function_is_interrupted_and_rarely_retried() -> None:
         ({"cron": "0 2 * *"}, "`cron` must have five fields"),
         ({"cron": "0 0 2 * * *"}, "`cron` must have five fields"),
         ({"cron": None}, "`cron` must have five fields"),
-        ({"cron": "0 24 * * *"}, "`cron` is not valid: Bad hour"),
-        ({"cron": "*/0 * * * *"}, "`cron` is not valid: Bad minute"),
-        ({"cron": "0 0 30 2 *"}, "`cron` is not valid: Bad day-of-month"),
-        ({"cron": "0 24 * * *"}, "minute (0-59), hour (0-23), day of month (1-31)"),
-        ({"cron": "0 2 * * Monday"}, "day of week (0-7 or SUN-SAT)"),
         ({"zone": ZoneInfo("Europe/London")}, "pass its name instead: 'Europe/London'"),
         ({"zone": "London"}, "`zone` must be an IANA time zone"),
         ({"zone": "Europe"}, "`zone` must be an IANA time zone"),

@@ -1,0 +1,46 @@
+"""Describes the recent work that was left undone without a caller hearing of it."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS, Undone
+
+
+def undone_work(statuses: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yield what happened and what to do, for each saga and code, and for each schedule."""
+    groups: defaultdict[tuple[str, str], list[Undone]] = defaultdict(list)
+    for status in statuses:
+        for fields in status.get("undone") or ():
+            one = Undone(**fields)
+            groups[one.name, one.code].append(one)
+    for _, entries in sorted(groups.items()):
+        yield _aborted(entries) if entries[0].code else _skipped(entries)
+
+
+def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
+    last, count = entries[-1], sum(one.count for one in entries)
+    what = (
+        f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
+        f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
+    )
+    return what, (
+        f"nothing retries these: `raytx list --saga {last.name} --code {last.code}` lists them, "
+        f"and `raytx show {last.example}` has the latest one's input and cause. Their keys have "
+        "aborted for good, so submit the work that is still wanted under new keys"
+    )
+
+
+def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
+    last, count = entries[-1], sum(one.count for one in entries)
+    at_least = "at least " if count >= COUNTED_MAX else ""
+    what = (
+        f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "
+        f"days, including that of {last.example}"
+    )
+    return what, (
+        "an operator, a change of the schedule or its `missed` policy dropped them: submit the "
+        "work that is still wanted"
+    )

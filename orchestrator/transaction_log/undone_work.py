@@ -1,0 +1,87 @@
+"""The recent work that was left undone and that no caller hears of, stored as a meta value.
+
+That is every skipped tick, and every started transaction or tick that aborted with an `E_` code.
+The value changes in the same write transaction as the decision or the schedule.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.tables import LogChanges, LogTables
+
+HOUR_MS: Final = 3_600_000
+DAY_MS: Final = 24 * HOUR_MS
+KEPT_DAYS: Final = 7
+# The number of skipped ticks that are counted at once, since counting blocks the log.
+COUNTED_MAX: Final = 1_000
+_NAME: Final = "undone"
+
+
+class Undone(msgspec.Struct, frozen=True, array_like=True):
+    """The aborts of one saga with one code, or the skipped ticks of one schedule, in one hour."""
+
+    # The saga or the schedule.
+    name: str
+    # Empty for skipped ticks.
+    code: str
+    count: int
+    # When the log stored the latest one, in Unix ms.
+    at_ms: int
+    # The id of the latest transaction, or the time of the latest tick that was counted.
+    example: str
+
+
+def is_failure(code: str) -> bool:
+    """Whether an abort with this code is one that neither the app nor a person has chosen."""
+    return code.startswith("E_") and code != ErrorCode.CANCELLED
+
+
+class UndoneWork:
+    """The entries of the last `KEPT_DAYS`, which must be reloaded after a failed write."""
+
+    def __init__(self, tables: LogTables) -> None:
+        stored = tables.meta(_NAME)
+        try:
+            self._entries = msgspec.msgpack.decode(stored, type=list[Undone]) if stored else []
+        except (msgspec.MsgspecError, TypeError) as error:
+            raise tables.damaged(
+                f"it is damaged: its meta value {_NAME!r} is unreadable: {error}"
+            ) from error
+        self._saved = self._entries
+
+    def recent(self, now_ms: int, days: int = KEPT_DAYS) -> list[Undone]:
+        """Return the entries, oldest first; safe to call from any thread."""
+        # An entry from a clock that was far ahead must not be reported for years.
+        return [one for one in self._entries if abs(now_ms - one.at_ms) < days * DAY_MS]
+
+    def add(self, added: Iterable[Undone]) -> None:
+        merged = None
+        for one in added:
+            if merged is None:
+                oldest_ms = one.at_ms - KEPT_DAYS * DAY_MS
+                merged = {_group(kept): kept for kept in self._entries if kept.at_ms > oldest_ms}
+            before = merged.pop(_group(one), None)
+            count = one.count + (before.count if before else 0)
+            merged[_group(one)] = msgspec.structs.replace(one, count=count)
+        if merged is not None:
+            self._entries = list(merged.values())
+
+    def take_back_skips(self, schedule: str, after_ms: int) -> None:
+        """Forget the ticks that were skipped after a time to which the schedule has returned."""
+        self._entries = [
+            one
+            for one in self._entries
+            if one.code or one.name != schedule or one.at_ms <= after_ms
+        ]
+
+    def save(self, changes: LogChanges) -> None:
+        if self._entries is not self._saved:
+            changes.meta.append((_NAME, msgspec.msgpack.encode(self._entries)))
+            self._saved = self._entries
+
+
+def _group(entry: Undone) -> tuple[str, str, int]:
+    return entry.name, entry.code, entry.at_ms // HOUR_MS

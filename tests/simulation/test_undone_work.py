@@ -1,0 +1,93 @@
+"""The log remembers the aborts and the skipped ticks that no caller hears of."""
+
+from datetime import timedelta
+
+import msgspec
+import pytest
+
+from raytx import Abort, App, Event, Flow, Tx
+from raytx.orchestrator.admin.undone_work import undone_work
+from simulation.club import Entry
+from simulation.club_cluster import driven
+from simulation.test_schedules import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
+
+reply = Event("reply", Entry)
+
+
+async def ask(tx: Tx, entry: Entry) -> None:
+    if entry.name == "unwilling":
+        raise Abort("NOT_WANTED")
+    await tx.wait(reply, timeout=timedelta(hours=1))
+
+
+async def ask_all(tx: Tx, _: Entry) -> None:
+    for name in ("ann", "bob", "unwilling", "cancelled"):
+        tx.start(question, Entry(name=name), key=name)
+
+
+question = Flow(name="question", input=Entry, run=ask, services=[], events=[reply])
+survey = Flow(name="survey", input=Entry, run=ask_all, services=[])
+
+
+def log_status(cluster) -> dict:
+    loop, tasks = cluster.client.loop, []
+    status = cluster.roles["log"].actor.status()
+    cluster.run_as(cluster.client, loop.run, lambda: tasks.append(loop.create_task(status)))
+    cluster.run_for(10)
+    return msgspec.msgpack.decode(tasks[0].result())
+
+
+def findings(cluster) -> list[str]:
+    return [what for what, _ in undone_work([log_status(cluster)])]
+
+
+def gauge(cluster, name: str) -> int:
+    (series,) = log_status(cluster)["figures"]["metrics"][name]
+    return series["value"]
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_failures_without_a_caller_are_reported_for_a_week_despite_restarts(on_disk) -> None:
+    once = schedule_of("30 12 1 1 *", saga=question)
+    app = App(services=[], sagas=[question, survey], schedules=[once])
+    with driven(app, NOON, NOON + DAY, on_disk=on_disk) as cluster:
+        cluster.submit("survey", Entry(name="all"), "survey")
+        cluster.submit("question", Entry(name="with a caller"), "with a caller")
+        cluster.run_for()
+        cluster.cancel("cancelled")
+        cluster.jump(HOUR / 2)
+        assert (findings(cluster), gauge(cluster, "aborted_without_caller")) == ([], 0)
+        cluster.restart(after=HOUR * 0.6)
+        cluster.jump(HOUR)
+        cluster.restart(after=12 * HOUR)
+        assert cluster.stored("with a caller").decided.code == "E_WAIT_TIMEOUT"
+        ((what, do),) = undone_work([log_status(cluster)])
+        assert "3 started or scheduled transactions of question aborted with E_WAIT_TIMEOUT" in what
+        assert cluster.stored("nightly/2030-01-01T12:30:00Z").begun.transaction in do
+        assert gauge(cluster, "aborted_without_caller") == 3
+        cluster.jump(DAY)
+        assert (findings(cluster), gauge(cluster, "aborted_without_caller")) == ([what], 0)
+        cluster.jump(6 * DAY)
+        assert findings(cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("cause", "count"), [("all", 0), ("last", 2), ("none", 3), ("operator", 3), ("new rule", 3)]
+)
+def test_skipped_ticks_are_counted(cause: str, count: int) -> None:
+    missed = cause if cause in ("last", "none") else "all"
+    with driven(app_of(schedule_of(missed=missed)), NOON, LATER) as cluster:
+        if cause == "operator":
+            cluster.pause("booking")
+        elif cause == "new rule":
+            cluster.horizon.schedules[0] = schedule_of("0 3 * * *")
+        cluster.restart(after=3 * DAY)
+        if cause == "operator":
+            move(cluster, through_ms=cluster.wall_ms)
+        cluster.restart()
+        expected = (
+            f"schedule nightly skipped {count} ticks in the last 7 days, including that of "
+            f"2030-01-0{count + 1}T02:00:00Z"
+        )
+        assert findings(cluster) == ([expected] if count else [])
+        assert gauge(cluster, "skipped_ticks") == count
