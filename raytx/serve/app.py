@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -59,6 +59,8 @@ from raytx.serve.documents import (
     as_page,
     encode,
     problem,
+    without_content,
+    without_details,
 )
 from raytx.serve.openapi import ApiPages
 from raytx.serve.tokens import Caller, Right, Token, check_rights
@@ -79,6 +81,10 @@ ANSWER_S_MAX: Final = 10.0
 ONGOING_REQUESTS_MAX = 1_000
 # The sender that is recorded for events that arrive without a named token.
 SENDER: Final = "HTTP API"
+# The messages of these errors may name a transaction's id, saga, events or reason for aborting.
+_DESCRIBE_TRANSACTION: Final = frozenset(
+    {ErrorCode.TOO_LATE, ErrorCode.UNKNOWN_EVENT, ErrorCode.UNKNOWN_SAGA, ErrorCode.KEY_CONFLICT}
+)
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
 
@@ -277,14 +283,13 @@ class HttpApi:
             )
             return await self._outcome(handle, wait)
 
-        with _key_in_header():
-            try:
-                found = await submit(data)
-            except DefiniteError as error:
-                is_conflict = error.code == ErrorCode.KEY_CONFLICT
-                if not is_conflict or not (short := with_shortest_numbers(data)):
-                    raise
-                found = await submit(short)
+        try:
+            found = await _in_either_spelling(submit, data)
+        except DefiniteError as refusal:
+            if refusal.code not in (ErrorCode.INVALID_KEY, ErrorCode.KEY_CONFLICT):
+                raise
+            error = await self._as_seen_by(caller, {"key": key}, refusal)
+            raise DefiniteError(error.code, error.message, field=KEY_HEADER) from None
         return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
     async def _look_up(self, request: Request, caller: Caller) -> Response:
@@ -309,6 +314,8 @@ class HttpApi:
         handle = self._client.cancel(**identity)
         # The client keeps sending the cancel after this request has returned OPEN.
         found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
+        if not await self._may_look_up(caller, {"transaction": found.transaction}):
+            found = without_content(found, identity.get("key"))
         return _answer(request, found, HTTPStatus.OK)
 
     async def _signal(self, request: Request, caller: Caller) -> Response:
@@ -334,14 +341,15 @@ class HttpApi:
                 sender=caller.token.name if caller.token else SENDER,
                 timeout_s=ANSWER_S_MAX,
             )
-        except DefiniteError as error:
+        except DefiniteError as refusal:
+            error = await self._as_seen_by(caller, identity, refusal)
             if error.code == ErrorCode.UNKNOWN_SAGA:
                 # The request is valid but the flow's version is not deployed, so a retry may
                 # succeed.
                 raise RequestError(
                     HTTPStatus.SERVICE_UNAVAILABLE, error.message, code=error.code
                 ) from None
-            raise
+            raise error from None
         accepted = AcceptedEvent(transaction=transaction, event=event, item=item)
         return _answer(request, accepted, HTTPStatus.ACCEPTED)
 
@@ -394,6 +402,23 @@ class HttpApi:
         # A key that was cancelled before it was submitted has no saga and no content.
         if stored.begun.saga:
             caller.require(right, stored.begun.saga, "a transaction of this saga")
+
+    async def _may_look_up(self, caller: Caller, identity: Mapping[str, str]) -> bool:
+        if caller.has_all("look_up") or not caller.has_any("look_up"):
+            return caller.has_all("look_up")
+        try:
+            stored = await self._read_log(partial(_find, identity))
+        except IndefiniteError:
+            # The request has been answered, so a log that cannot be read must not make it fail.
+            return False
+        return stored is not None and caller.has("look_up", stored.begun.saga)
+
+    async def _as_seen_by(
+        self, caller: Caller, identity: Mapping[str, str], error: DefiniteError
+    ) -> DefiniteError:
+        if error.code not in _DESCRIBE_TRANSACTION or await self._may_look_up(caller, identity):
+            return error
+        return without_details(error)
 
     async def _outcome(self, handle: Handle, wait: _Wait, *, gives_up: bool = True) -> Transaction:
         """Wait for the outcome. If the wait times out, return OPEN once the transaction is durable.
@@ -518,15 +543,16 @@ def _input_of(saga: Saga, body: bytes) -> Any:
         raise invalid_input(f"{saga.name}: TypeError: {error}") from None
 
 
-@contextmanager
-def _key_in_header() -> Iterator[None]:
-    """Blame the header for the errors of a submit's key."""
+async def _in_either_spelling(
+    submit: Callable[[Any], Awaitable[Transaction]], data: Any
+) -> Transaction:
+    """Submit the data, or its shortened numbers if an earlier release bound the key to those."""
     try:
-        yield
+        return await submit(data)
     except DefiniteError as error:
-        if error.code in (ErrorCode.INVALID_KEY, ErrorCode.KEY_CONFLICT):
-            error.field = KEY_HEADER
-        raise
+        if error.code != ErrorCode.KEY_CONFLICT or not (short := with_shortest_numbers(data)):
+            raise
+        return await submit(short)
 
 
 def _finder(saga: Saga, key: str, data: Any) -> Find:

@@ -218,6 +218,22 @@ def as_document(
     return Transaction(key=key or None, **fields)
 
 
+def without_content(found: Transaction, key: str | None) -> Transaction:
+    """Reduce the answer to a cancel to whether it worked, for a caller who may not look up."""
+    return Transaction(
+        transaction=found.transaction,
+        status=found.status,
+        key=key,
+        code=found.code if found.code == ErrorCode.CANCELLED else "",
+        applied=found.applied,
+    )
+
+
+def without_details(error: DefiniteError) -> DefiniteError:
+    """Replace a message that describes a transaction, for a caller who may not look it up."""
+    return DefiniteError(error.code, CATALOGUE[ErrorCode(error.code)].meaning, field=error.field)
+
+
 def reveals_server(code: str, message: str) -> bool:
     """Return whether a raytx message may contain a server path, URL or source line."""
     if code not in CATALOGUE:

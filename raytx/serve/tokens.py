@@ -43,7 +43,8 @@ class Token:
         submit: the sagas that callers may submit.
         look_up: the sagas whose transactions callers may look up by id or key.
         search: the sagas whose transactions callers may list.
-        cancel: the sagas whose transactions callers may cancel.
+        cancel: the sagas whose transactions callers may cancel. Without `look_up`, the answer
+            has the status, but no results and no reason for an earlier abort.
         events: the events that callers may send, to any flow that has such an event.
         queries: the queries that callers may run, also in snapshots, as "service.query" or
             "service.*".
@@ -90,19 +91,25 @@ class Caller:
     def has_all(self, right: Right) -> bool:
         return self.token is None or ALL in getattr(self.token, right)
 
+    def has_any(self, right: Right) -> bool:
+        return self.token is None or bool(getattr(self.token, right))
+
+    def has(self, right: Right, name: str) -> bool:
+        if self.token is None:
+            return True
+        names = getattr(self.token, right)
+        of_service = right == "queries" and f"{name.partition('.')[0]}.{ALL}" in names
+        return ALL in names or name in names or of_service
+
     def require_any(self, right: Right) -> None:
         """Refuse a caller who has this right for no name at all."""
-        if self.token is not None and not getattr(self.token, right):
+        if not self.has_any(right):
             kind = right if right in ("events", "queries") else "transactions"
             raise self.forbidden(right, f"any {kind}")
 
     def require(self, right: Right, name: str, shown: str = "") -> None:
         """Refuse a caller who lacks this right for a name; `shown` replaces the name in errors."""
-        if self.token is None:
-            return
-        names = getattr(self.token, right)
-        of_service = right == "queries" and f"{name.partition('.')[0]}.{ALL}" in names
-        if not (ALL in names or name in names or of_service):
+        if not self.has(right, name):
             raise self.forbidden(right, shown or repr(clipped(name, ECHO_CHARS_MAX)))
 
     def forbidden(self, right: Right, what: str) -> RequestError:

@@ -141,3 +141,47 @@ def test_every_webhook_needs_its_own_secret_or_the_common_one() -> None:
         _signers(app, urls, {"place": own})
     with pytest.raises(DefiniteError, match="E_UNKNOWN_SAGA"):
         _signers(app, urls, {"plase": own, "*": own})
+
+
+BRIEF = {"transaction", "status", "key", "applied"}
+
+
+def told_by(answer) -> set[str]:
+    assert answer.status_code == 200
+    return {name for name, value in answer.json().items() if value}
+
+
+@pytest.mark.parametrize("look_up", [[], ["place"]])
+async def test_a_late_cancel_shows_no_results_without_the_right_to_look_up(as_token, look_up):
+    first = await as_token(ADMIN).post(TRANSFER, json={}, headers=KEY)
+    http = as_token(cancel=["*"], look_up=look_up)
+    by_key = await http.post("/v1/transactions/cancel?key=k")
+    assert by_key.json()["status"] == "COMMITTED"
+    assert told_by(by_key) <= BRIEF
+    assert told_by(await http.post(f"{first.headers['location']}/cancel")) <= BRIEF - {"key"}
+    allowed = as_token(cancel=["*"], look_up=["transfer"])
+    answer = await allowed.post("/v1/transactions/cancel?key=k")
+    assert answer.json()["results"] == first.json()["results"] != {}
+
+
+async def test_a_cancel_that_works_says_so_without_the_right_to_look_up(as_token) -> None:
+    await as_token(ADMIN).post(PLACE, json={}, headers=KEY)
+    answer = await as_token(cancel=["place"]).post("/v1/transactions/cancel?key=k")
+    assert (answer.json()["status"], answer.json()["code"]) == ("ABORTED", "E_CANCELLED")
+    assert told_by(answer) <= {*BRIEF, "code"}
+
+
+async def test_refusals_describe_a_transaction_only_with_the_right_to_look_up(as_token) -> None:
+    admin = as_token(ADMIN)
+    flow = (await admin.post(PLACE, json={}, headers=KEY)).json()["transaction"]
+    await admin.post("/v1/transactions/cancel?key=k")
+    await admin.post(TRANSFER, json={}, headers={"Idempotency-Key": "own"})
+    for path, body, status, detail in (
+        (BY_KEY, YES, 410, "aborted with E_CANCELLED"),
+        ("/v1/transactions/events/approval?key=own", YES, 404, "transfer"),
+        (TRANSFER, {}, 409, flow),
+    ):
+        for look_up in ([], ["place", "transfer"]):
+            http = as_token(submit=["transfer"], events=["*"], look_up=look_up)
+            answer = await http.post(path, json=body, headers=KEY)
+            assert (answer.status_code, detail in answer.text) == (status, bool(look_up))
