@@ -175,4 +175,7 @@ def _lines(copy: ScratchStore, values: JsonValues) -> Iterator[str]:
     # Escape all non-ASCII characters, because some readers treat U+2028 as the end of a line.
     encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
     for key, stored in copy.stream("SELECT key, value FROM state ORDER BY key"):
-        yield encode({"key": key, "value": values.of(decode_value(stored), key)}) + "\n"
+        yield (
+            encode({"key": values.of_key(key), "value": values.of(decode_value(stored), key)})
+            + "\n"
+        )

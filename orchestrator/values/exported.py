@@ -3,7 +3,6 @@
 import base64
 import json
 import math
-import re
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -11,12 +10,11 @@ from typing import Any, Final
 
 from pydantic_core import to_jsonable_python
 
-from raytx.orchestrator.values.redaction import REDACTED, is_secret_name
+from raytx.orchestrator.values.redaction import CARD_TOKEN, REDACTED, is_secret_name
 from raytx.orchestrator.values.value_types import Secret
 
 # Readers round larger integers as soon as a column also contains a fraction.
 EXACT_INT_MAX: Final = 2**53
-_CARD_TOKEN: Final = re.compile(r"tok_[A-Za-z0-9_\-]+")
 
 
 class JsonValues:
@@ -44,7 +42,22 @@ class JsonValues:
             return sorted(map(self.of, value), key=json.dumps)
         if isinstance(value, Secret):
             return self.of(value.get_secret_value())
-        return self.of(value.value) if isinstance(value, Enum) else _scalar(value)
+        return self.of(value.value) if isinstance(value, Enum) else self._of_scalar(value)
+
+    def of_key(self, key: str) -> str:
+        """Convert a key of the state. A redacted key gets a number, so that it stays unique."""
+        shown = self._of_text(key)
+        return key if shown == key else f"{shown}#{self.redacted}"
+
+    def _of_scalar(self, value: Any) -> Any:
+        return self._of_text(value) if isinstance(value, str) else _scalar(value)
+
+    def _of_text(self, text: str) -> str:
+        if self._reveals:
+            return text
+        shown, count = CARD_TOKEN.subn(REDACTED, text)
+        self.redacted += count
+        return shown
 
     def _of_map(self, value: dict[Any, Any]) -> Any:
         pairs = [
@@ -57,9 +70,7 @@ class JsonValues:
 
 
 def _is_secret(value: Any, name: str) -> bool:
-    if isinstance(value, Secret) or (name and is_secret_name(name) and value not in ("", None)):
-        return True
-    return isinstance(value, str) and _CARD_TOKEN.fullmatch(value) is not None
+    return isinstance(value, Secret) or (is_secret_name(name) and value not in ("", None))
 
 
 def _scalar(value: Any) -> Any:
@@ -73,4 +84,4 @@ def _scalar(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, timedelta):
         return to_jsonable_python(value)
-    return value if value is None or isinstance(value, str) else str(value)
+    return None if value is None else str(value)

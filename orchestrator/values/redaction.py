@@ -23,7 +23,7 @@ _SECRET_KEYS = frozenset(
 _SECRET_SUFFIXES = ("_token", "_secret", "_password", "_api_key")
 # Only integers with 14 or more digits count as card numbers, because Unix milliseconds have 13.
 _CARD_DIGITS_INT_MIN = 10**13
-_TOKEN = re.compile(r"(?<![A-Za-z0-9])tok_[A-Za-z0-9_\-]+")
+CARD_TOKEN = re.compile(r"(?<![A-Za-z0-9])tok_[A-Za-z0-9_\-]+")
 _BEARER = re.compile(r"(?i)\b(bearer|basic) +[A-Za-z0-9._~+/=\-]{4,}")
 _ASSIGNED = re.compile(
     r"(?i)\b((?:\w*_)?(?:authorization|password|passwd|secret|token|api_key|card_number|cvv)[\"']?\s*[=:]\s*)"
@@ -88,5 +88,5 @@ def _redact_text(text: str) -> str:
     # futile search through the rest of the text.
     head, end, tail = text.rpartition(_REPORTED_END)
     text = _REPORTED.sub(f"input_value={REDACTED}", head + end) + tail
-    text = _BEARER.sub(rf"\1 {REDACTED}", _TOKEN.sub(REDACTED, text))
+    text = _BEARER.sub(rf"\1 {REDACTED}", CARD_TOKEN.sub(REDACTED, text))
     return _CARD.sub(REDACTED, _ASSIGNED.sub(rf"\g<1>{REDACTED}", text))

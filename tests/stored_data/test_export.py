@@ -147,6 +147,19 @@ def test_values_become_json_without_loss(value, expected) -> None:
     assert JsonValues(reveal_secrets=False).of(value) == expected
 
 
+@pytest.mark.parametrize("data", ["sqlite"], indirect=True)
+def test_tokens_in_keys_are_redacted_and_no_entry_is_lost(client, tmp_path) -> None:
+    keys = ["card/tok_a1/ann", "tok_b2", "tok_c3"]
+    for key in keys:
+        visit(client, key, "register")
+    place = client.deployment.place
+    hidden = exported(place, tmp_path / "hidden")
+    shown = exported(place, tmp_path / "shown", reveal_secrets=True)
+    assert all(any(key in one for entries in shown.values() for one in entries) for key in keys)
+    assert "tok_" not in json.dumps(hidden)
+    assert list(map(len, hidden.values())) == list(map(len, shown.values()))
+
+
 def test_secrets_are_redacted_and_counted_unless_they_are_wanted() -> None:
     value = {"pin": SecretStr("1234"), "password": "hunter2", "cards": ["tok_visa"]}
     hidden = JsonValues(reveal_secrets=False)
