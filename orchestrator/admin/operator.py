@@ -191,7 +191,7 @@ class Operator:
             dry_run: return the selected transactions without changing them.
             compact: whether to rebuild every SQLite database afterwards, even if nothing matches,
                 so that no file keeps deleted content. Writes to a database wait while it is
-                rebuilt.
+                rebuilt. On PostgreSQL, the planner's statistics are renewed instead.
             progress: called with a description of the stage, the work done and the total.
 
         Raises:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shlex
 import tempfile
 import time
 from abc import ABC, abstractmethod
@@ -332,6 +333,9 @@ class Place(ABC):
         """The losses caused by failovers and restores, oldest first."""
         return []
 
+    def renew_statistics(self) -> None:  # noqa: B027 - for engines that keep samples of the data
+        """Replace the samples of stored content that the database keeps for planning queries."""
+
     def check_location(self) -> list[str]:
         """Return warnings about the location, or raise an error if it is unsafe for new stores."""
         return []
@@ -365,7 +369,7 @@ class Place(ABC):
 
         `passed_on` is a file descriptor from `DirectoryLock.pass_on` that already holds the lock.
         """
-        return DirectoryLock(self.path / "lock", passed_on)
+        return DirectoryLock(self.path / "lock", passed_on, self.data if self.is_shared else "")
 
     def is_taken(self) -> bool:
         """Whether a process holds the lock in order to run, start or clean up a deployment."""
@@ -426,9 +430,12 @@ class Place(ABC):
 
 
 class DirectoryLock:
-    """The flock on a data directory, held until `release` or until the process exits."""
+    """The flock on a data directory, held until `release` or until the process exits.
 
-    def __init__(self, path: Path, passed_on: int | None = None) -> None:
+    `url` is the database's URL, if the directory only stands for a database on this machine.
+    """
+
+    def __init__(self, path: Path, passed_on: int | None = None, url: str = "") -> None:
         if passed_on is not None:
             os.set_inheritable(passed_on, False)
             self._fd = passed_on
@@ -436,7 +443,7 @@ class DirectoryLock:
         with directory_errors(path.parent), contextlib.ExitStack() as undo:
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             undo.callback(os.close, self._fd)
-            self._acquire(path.parent)
+            self._acquire(url or path.parent, "schema" if url else "directory")
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, msgspec.json.encode(this_process()), 0)
             undo.pop_all()
@@ -450,7 +457,7 @@ class DirectoryLock:
         os.set_inheritable(fd, True)
         return fd
 
-    def _acquire(self, directory: Path) -> None:
+    def _acquire(self, data: Path | str, kind: str) -> None:
         until_s = time.monotonic() + LOOK_S_MAX
         while not try_lock(self._fd):
             if time.monotonic() >= until_s:
@@ -458,9 +465,9 @@ class DirectoryLock:
                 who = f"process {holder.pid}" if holder else "another process"
                 raise DefiniteError(
                     ErrorCode.DATA_DIR_IN_USE,
-                    f"a deployment is already running on {directory} ({who}): use it, stop it "
-                    f"(`raytx down --data {directory}`, or end the program that started it), or "
-                    "choose another directory",
+                    f"a deployment is already running on {data} ({who}): use it, stop it "
+                    f"(`raytx down --data {shlex.quote(str(data))}`, or end the program that "
+                    f"started it), or choose another {kind}",
                 )
             time.sleep(LOOK_S_MAX / 10)
 

@@ -1,4 +1,4 @@
-"""Completes stored erasures: erases the ledgers, and then compacts every database.
+"""Completes stored erasures: erases the ledgers, and then compacts or analyzes every database.
 
 The log's actor runs this work, so that an erasure finishes even if the operator's process exits.
 Every step can be repeated, and is repeated until it succeeds.
@@ -55,8 +55,8 @@ class Eraser:
     async def _complete(self, part: Remaining) -> None:
         if part.transactions:
             await self._at_all_services("erasing", EraseRequest(part.transactions))
-        elif part.compacts and not part.last_act and not self._place.is_shared:
-            await self._compact(part.number)
+        elif part.compacts and not part.last_act:
+            await (self._analyze() if self._place.is_shared else self._compact(part.number))
         await self._in_log(lambda store: store.erasures.complete(part))
         if not part.last_act:
             self.progress = ErasureProgress(part.number)
@@ -67,6 +67,13 @@ class Eraser:
         await self._at_all_services("compacting", EraseRequest([], number, *retention))
         compact = partial(self._writer.call, lambda store: store.erasures.tables.compact(number))
         await self._repeat("compacting", _LOG, compact)
+
+    async def _analyze(self) -> None:
+        async def attempt() -> str:
+            await asyncio.to_thread(self._place.renew_statistics)
+            return ""
+
+        await self._repeat("analyzing", "the tables", attempt)
 
     async def _at_all_services(self, action: str, request: EraseRequest) -> None:
         services: dict[str, bool] = {}

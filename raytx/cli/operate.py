@@ -167,7 +167,7 @@ def forget(
     dry_run: DryRun = False,
     yes: Yes = False,
     compact: Annotated[
-        bool, typer.Option(help="Rebuild the SQLite databases, so that no file keeps the content.")
+        bool, typer.Option(help="Rebuild the SQLite databases, or renew PostgreSQL's statistics.")
     ] = True,
     reason: Reason = "",
     acting: Acting,

@@ -25,6 +25,7 @@ from raytx import (
 )
 from raytx.cli.main import cli
 from raytx.orchestrator.admin.timeline import timeline
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
 from raytx.orchestrator.storage.tables import StoreError
@@ -96,6 +97,31 @@ def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
     assert [(one.who, one.reason) for one in acts] == [("dpo", "ticket 7")] * 5
     assert forget(client, ["walk ann"]) == [("done", "")]
     assert len(Operator(client).acts()) == 7
+
+
+@pytest.mark.parametrize("data", ["postgres"], indirect=True)
+@pytest.mark.parametrize("others", [[], [BOB]], ids=["emptied", "shared"])
+def test_the_statistics_of_postgres_keep_no_sample(client, data, others) -> None:
+    for email in (ANN, *others):
+        history(client, email)
+        visit(client, email, "register")
+    with borrowed(client.deployment.place.url) as connection:
+
+        def samples() -> list[tuple[str, str]]:
+            return connection.rows(
+                "SELECT tablename::text, attname::text FROM pg_stats "
+                "WHERE schemaname = current_schema() "
+                "AND concat(most_common_vals::text, histogram_bounds::text) ~ ?",
+                [f"{ANN}|{ANN.encode().hex()}"],
+            )
+
+        connection.script("ANALYZE")
+        assert {"label", "data", "request"} <= {column for _, column in samples()}
+        visit(client, ANN, "remove")
+        settle(client)
+        forget(client)
+        assert samples() == []
+    assert_audit_passes(client.deployment.place)
 
 
 @on_sqlite

@@ -39,6 +39,7 @@ from raytx.orchestrator.storage.postgres.snapshot import (
     borrowed,
     snapshots_of_all,
 )
+from raytx.orchestrator.storage.postgres.statistics import renew_statistics
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.storage.tables import (
@@ -233,6 +234,10 @@ class PostgresPlace(Place):
     def losses(self) -> list[Loss]:
         with borrowed(self.url) as connection:
             return read_losses(connection)
+
+    def renew_statistics(self) -> None:
+        with borrowed(self.url) as connection:
+            renew_statistics(connection)
 
 
 def _manifest_of(catalog: Mapping[str, StoreEntry]) -> Manifest:
