@@ -72,15 +72,15 @@ class MissingResultsError(RaytxError, KeyError):
     This error is not a `DefiniteError`, because the transaction may well have committed.
     """
 
-    def __init__(self, message: str) -> None:
-        super().__init__(ErrorCode.RESULTS_MISSING, message)
-        self.args = (message,)
+    def __init__(self, message: object = "", *args: object) -> None:
+        super().__init__(ErrorCode.RESULTS_MISSING, str(message))
+        self.args = (message, *args)
 
     def __str__(self) -> str:
         return self.message
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.message,), self.__dict__
+        return type(self), self.args, self.__dict__
 
 
 class InvariantViolation(BaseException):

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable
-from importlib.metadata import version
 from pathlib import Path
 from typing import Annotated
 
@@ -24,6 +23,7 @@ from raytx.cli.top import top
 from raytx.cli.transactions import audit, list_transactions, watch
 from raytx.cli.web import console, serve
 from raytx.orchestrator.telemetry.event_log import redact_user_lines
+from raytx.orchestrator.version import VERSION
 
 __all__ = ["build_cli", "parse_settings"]
 
@@ -65,7 +65,7 @@ def build_cli(default_app: str) -> typer.Typer:
 
 def _print_version(given: bool) -> None:  # noqa: FBT001 - typer calls it
     if given:
-        typer.echo(f"raytx {version('raytx')}")
+        typer.echo(f"raytx {VERSION}")
         raise typer.Exit
 
 
