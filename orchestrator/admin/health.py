@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.waits import lock_waiters
@@ -275,6 +276,20 @@ def parked(observed: Observed) -> Iterator[Advice]:
         )
 
 
+def failing(observed: Observed) -> Iterator[Advice]:
+    steps_of: defaultdict[tuple[str, str], list[Failing]] = defaultdict(list)
+    for one in failing_in(observed.actors):
+        steps_of[one.service, one.code].append(one)
+    for (service, code), steps in sorted(steps_of.items()):
+        worst = max(steps, key=lambda one: one.attempts)
+        yield warning(
+            f"{plural(len(steps), 'step')} of decided transactions failing at {service}: {code} "
+            f"({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
+            f"`raytx show {worst.transaction}` has the details; the steps are retried "
+            "automatically, and parked if they keep failing",
+        )
+
+
 def crowded(observed: Observed) -> Iterator[Advice]:
     for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
         yield warning(
@@ -368,6 +383,7 @@ RULES = (
     refusals,
     recovering,
     parked,
+    failing,
     crowded,
     schedules,
     in_doubt,

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -26,6 +27,7 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, LockedStep
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
@@ -185,7 +187,7 @@ class Timeline(msgspec.Struct, frozen=True):
     """A transaction with its secrets redacted; times are Unix ms, or 0 for "not yet".
 
     `code`, `message`, `service`, `step` and `attempts` describe an abort. `waiting` lists the steps
-    whose service answered `NotYet`, and `notes` lists data that could not be read.
+    whose service answered `NotYet`, and `notes` lists data that is unreadable or may be lost.
     """
 
     transaction: str
@@ -222,6 +224,8 @@ class Timeline(msgspec.Struct, frozen=True):
     schedule: str = ""
     start_ms: int = 0
     labels: dict[str, str] = {}
+    # The steps that keep failing but are not parked yet; known only while the deployment runs.
+    failing: list[Failing] = []
 
     @property
     def wait(self) -> FlowWait | None:
@@ -240,6 +244,7 @@ class Timeline(msgspec.Struct, frozen=True):
             for one in self.waiting
         ]
         plain["lock_waits"] = [one._asdict() for one in self.lock_waits]
+        plain["failing"] = [one._asdict() for one in self.failing]
         if self.flow is not None:
             plain["flow"]["wait"] = wait_json(self.flow.wait)
             for stage, view in zip(plain["flow"]["stages"], self.flow.stages, strict=True):
@@ -271,7 +276,8 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
             except DefiniteError as error:
                 notes.append(f"the ledger of {name} cannot be read: {error}")
         log = stack.enter_context(open_log(place))
-        return join_timeline(app, log, ledgers, transaction, notes)
+        found = join_timeline(app, log, ledgers, transaction, notes)
+    return replace(found, notes=found.notes + _notes_on_losses(found, place.losses()))
 
 
 def join_timeline(
@@ -325,11 +331,30 @@ def join_timeline(
     )
 
 
-def with_lock_waits(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
+def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
+    """Add the lock waits and the failing steps, which only the running actors know."""
     waiters = [] if view.ended_ms else lock_waiters(statuses)
     own = [one for one in waiters if one.transaction == view.transaction]
     caused = [one for one in waiters if one.holder == view.transaction]
-    return replace(view, lock_waits=own + caused[:LOCKS_SHOWN_MAX])
+    failing = {one.step: one for one in failing_in(statuses) if one.transaction == view.transaction}
+    steps = [
+        replace(step, attempts=one.attempts, code=one.code, message=one.message)
+        if (one := failing.get(step.step))
+        else step
+        for step in view.steps
+    ]
+    lock_waits = own + caused[:LOCKS_SHOWN_MAX]
+    return replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
+
+
+def _notes_on_losses(view: Timeline, losses: Iterable[Loss]) -> list[str]:
+    """Name each failover or restore that may have lost a part of this transaction."""
+    return [
+        f"a failover or restore at {iso(loss.at_ms)} may have lost what this transaction did after "
+        f"{iso(loss.kept_ms)}, such as an event or a decision (docs/how-to/failover.md)"
+        for loss in losses
+        if view.began_ms <= loss.kept_ms and not 0 < view.ended_ms <= loss.kept_ms
+    ]
 
 
 def tracebacks_of(found: Timeline, logs: Path) -> list[Traceback]:

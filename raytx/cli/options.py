@@ -17,7 +17,7 @@ from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.orchestrator.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
-from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
@@ -26,6 +26,7 @@ from raytx.orchestrator.values.labels import parse_labels
 
 DATA_DEFAULT = Path("raytx-data")
 SECONDS_MAX = 86_400.0
+_STATUS_S = 2.0
 
 
 def parse_data(text: str | Path) -> Path:
@@ -217,3 +218,12 @@ def actor_statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
         return deployment.statuses(timeout_s)
     finally:
         deployment.stop()
+
+
+def statuses_if_running(place: Place) -> list[dict[str, Any]]:
+    """Return the actors' statuses for a command that also works without a running deployment."""
+    try:
+        return actor_statuses(place.path, _STATUS_S) if place.running() else []
+    except RaytxError as error:
+        print_note(f"lock waits and failing steps are unknown: {error.message}")
+        return []

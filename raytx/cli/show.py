@@ -3,7 +3,6 @@
 import json
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import typer
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -17,8 +16,8 @@ from raytx.cli.options import (
     Data,
     Json,
     TransactionId,
-    actor_statuses,
     app_path,
+    statuses_if_running,
 )
 from raytx.cli.output import ReasonLines, print_result
 from raytx.orchestrator.admin.deployed import app_or_outline, existing
@@ -36,17 +35,14 @@ from raytx.orchestrator.admin.timeline import (
     timeline,
     times_of,
     tracebacks_of,
-    with_lock_waits,
+    with_live_state,
 )
 from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
-from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import FlowWait
 
-_STATUS_S = 2.0
 _VALUE_CHARS_MAX = 1_000
 BAR_MIN, BAR_MAX = 16, 64
 # The total width of all columns other than the names and the bar.
@@ -75,15 +71,15 @@ def show(
     """Show the timeline of one transaction, and the traceback if a service's code raised.
 
     For a flow, the command also shows the waits, the events received and the returned value. The
-    deployment need not be running, but lock waits are shown only while it runs.
+    deployment need not be running, but lock waits and failing steps are shown only while it runs.
 
     Example: raytx show 01a20528b877ed0000000100000003e2
     """
     place = existing(data)
     deployed = app_or_outline(place, app_path(place, app, str(context.obj)))
     found = timeline(place.path, deployed, transaction)
-    if deployed.serializable and not found.ended_ms and not found.wait:
-        found = with_lock_waits(found, _statuses(place))
+    if (deployed.serializable or found.decision) and not found.ended_ms and not found.wait:
+        found = with_live_state(found, statuses_if_running(place))
     failed = tracebacks_of(found, place.path / "logs")
     plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
     texts = [Text(f"\n{_raised_by(one)}:\n{one.text}") for one in failed]
@@ -130,6 +126,8 @@ def _heading(view: Timeline, now_ms: int) -> Text:
     for one in view.parked:
         where = f"step {one.step} " if one.step else ""
         heading.append(f"\nparked: {where}{one.code}: {redact(one.message)}", style="bold yellow")
+    for step in view.failing:
+        heading.append(f"\nfailing: {step.describe()}", style="yellow")
     for one in view.waiting:
         waited = format_duration(max(now_ms - one.at_ms, 0))
         heading.append(
@@ -208,15 +206,6 @@ def _one_line(value: object) -> str:
 
 def _raised_by(one: Traceback) -> str:
     return f"step {one.step}, attempt {one.attempt}" if one.step else "the flow's function"
-
-
-def _statuses(place: Place) -> list[dict[str, Any]]:
-
-    try:
-        return actor_statuses(place.path, _STATUS_S) if place.running() else []
-    except RaytxError as error:
-        output.print_note(f"lock waits are unknown: {error.message}")
-        return []
 
 
 def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
@@ -305,8 +294,16 @@ class Waterfall:
             (one.transaction, one.step) == (self._view.transaction, step.step)
             for one in self._view.lock_waits
         )
-        mark = "parked" if is_parked else "waiting" if waits else "abandoned" * step.abandoned
-        state = " ".join(filter(None, (step.state or ("" if waits else "-"), step.code, mark)))
+        fails = any(one.step == step.step for one in self._view.failing)
+        marks = {
+            "parked": is_parked,
+            "waiting": waits,
+            "failing": fails,
+            "abandoned": step.abandoned,
+        }
+        mark = next((name for name, applies in marks.items() if applies), "")
+        row = step.state or ("" if waits or fails else "-")
+        state = " ".join(filter(None, (row, step.code, mark)))
         return [self._after(voted_ms), self._after(done_ms), str(step.attempts or ""), state]
 
     def _wait_details(self, stage: StageView) -> list[str]:

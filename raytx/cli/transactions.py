@@ -3,7 +3,7 @@
 import contextlib
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -14,15 +14,26 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Filters, Json, app_path, option
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    Data,
+    Filters,
+    Json,
+    app_path,
+    option,
+    statuses_if_running,
+)
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, print_result, styled_state
 from raytx.orchestrator.admin.audit import audit as run_audit
 from raytx.orchestrator.admin.deployed import existing, import_app, open_log
+from raytx.orchestrator.admin.failing_steps import failing_in
 from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
 from raytx.orchestrator.admin.waits import awaited, wait_json
 from raytx.orchestrator.limits import escape_control_characters
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import (
     correct_names,
@@ -34,6 +45,8 @@ from raytx.orchestrator.transaction_log.reader import Change, LogFollower, Trans
 from raytx.orchestrator.values.redaction import redact
 
 WIDE = 130
+# A transaction normally ends within this time after its decision.
+_FINISHING_MS = 1_000
 # The minimum terminal width at which each column is shown.
 _WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100, "until": 100}
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
@@ -70,7 +83,8 @@ def list_transactions(
             print_note(unknown_label(query, log, lambda: deployed_app(place)))
     plain = [_summary_json(one) for one in found]
     table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
-    shown = Group(table, *_parked_messages(found)) if found else "no matching transactions"
+    reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
+    shown = Group(table, *reasons) if found else "no matching transactions"
     print_result({"transactions": plain}, shown, as_json=as_json)
 
 
@@ -101,10 +115,30 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
 
 def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:
     """List each distinct reason for parking once, since the messages are too long for a column."""
+    steps = [step for one in found for step in one.parked_steps if step.message]
+    return _by_message((step.transaction, step.message) for step in steps)
+
+
+def _failing_messages(place: Place, found: Sequence[TransactionSummary]) -> list[Text]:
+    """Ask the shards why the decided transactions that are not parked have not ended yet."""
+    decided_before_ms = time.time_ns() // 1_000_000 - _FINISHING_MS
+    late = {
+        one.transaction
+        for one in found
+        if 0 < one.decided_ms < decided_before_ms and not (one.ended_ms or one.parked)
+    }
+    return _by_message(
+        (one.transaction, f"{one.service}/{one.step} is failing: {one.code}: {one.message}")
+        for one in (failing_in(statuses_if_running(place)) if late else ())
+        if one.transaction in late
+    )
+
+
+def _by_message(messages: Iterable[tuple[str, str]]) -> list[Text]:
     by_message: dict[str, list[str]] = {}
-    for step in (step for one in found for step in one.parked_steps if step.message):
-        message = escape_control_characters(redact(step.message))
-        by_message.setdefault(message, []).append(step.transaction[: output.ID_CHARS])
+    for transaction, text in messages:
+        message = escape_control_characters(redact(text))
+        by_message.setdefault(message, []).append(transaction[: output.ID_CHARS])
     return [
         Text(first + f" and {len(others)} more" * bool(others) + f": {message}")
         for message, (first, *others) in by_message.items()

@@ -22,7 +22,7 @@ from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Observed
 from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, zone_of
 from raytx.orchestrator.admin.schedules import schedule_reports
-from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_lock_waits
+from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_live_state
 from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.telemetry.event_log import iso
@@ -50,6 +50,7 @@ _PAGES = {
     "full_disk": "/shards",
     "parked": "/parked",
     "overdue": "/transactions?state=preparing&sleeping=no",
+    "failing": "/transactions?state=open&sleeping=no",
     "unfinished": "/transactions?state=open&sleeping=no",
     "paused": "/acts",
 }
@@ -177,7 +178,7 @@ def transaction(site: Site, request: Request) -> Response:
     return site.render(
         request,
         "transaction.html",
-        found=with_lock_waits(found, site.statuses),
+        found=with_live_state(found, site.statuses),
         event_names=list(flow.by_event) if flow else [],
         tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
         picture=picture(found, site.now_ms()),

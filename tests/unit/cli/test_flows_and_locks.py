@@ -23,7 +23,7 @@ from raytx.orchestrator.admin.timeline import (
     join_timeline,
     lanes,
     timeline,
-    with_lock_waits,
+    with_live_state,
 )
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
@@ -175,7 +175,7 @@ def test_show_lists_held_keys_and_who_waits_for_whom(data: Path) -> None:
         lock_wait(other, KEY, AWAKE, 2),
         lock_wait(TIMER, "b", PARKED, 3),
     ]
-    found = with_lock_waits(found, [wallet(*waits)])
+    found = with_live_state(found, [wallet(*waits)])
     text = drawn(render(found))
     assert re.search(f'blocked: {AWAKE} step charge .* key "a" at wallet, held by {PARKED}', text)
     assert re.search(f"blocking: {other} .* {re.escape(SHOWN_KEY)}", text)

@@ -27,6 +27,8 @@ from raytx.orchestrator.wire.records import Pause
 NOW_MS = 1_000_000
 LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
 
+FAILING = {"transaction": "a", "step": "mail", "service": "post", "attempts": 14, "code": "BOUNCED"}
+
 
 def actor(name: str = "service-payment", state: str = "serving", **more: Any) -> dict[str, Any]:
     return {"name": name, "role": name, "state": state, "restarts": 0, "detail": "", **more}
@@ -147,6 +149,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "warn",
             "4 decided but not finished, the oldest for 90 s",
             "raytx show",
+        ),
+        (
+            {"actors": [actor("shard-0", failing=[FAILING | {"message": "answered 503"}])]},
+            "warn",
+            "1 step of decided transactions failing at post: BOUNCED (answered 503)",
+            "raytx show a",
         ),
         (
             {
