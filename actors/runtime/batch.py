@@ -750,7 +750,11 @@ def _held_back(command: Command, provider: Provider) -> Reply:
     if command.attempt > 1 and provider.is_down():
         return ledger.answer(command, Status.NO, ErrorCode.UNAVAILABLE, problem)
     return ledger.answer(
-        command, Status.NOT_YET, "", problem, retry_after_ms=provider.retry_after_ms
+        command,
+        Status.NOT_YET,
+        ErrorCode.UNAVAILABLE,
+        problem,
+        retry_after_ms=provider.retry_after_ms,
     )
 
 

@@ -35,7 +35,7 @@ class Attempts:
         # answering `NotYet`.
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
-            note_wait(txn, progress, reply.message, self._call.wall_ms)
+            note_wait(txn, progress, reply, self._call.wall_ms)
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:

@@ -202,6 +202,8 @@ class Coordinator:
         for identity in self._timers.due(now_ms):
             txn = self._open.by_id.get(identity)
             if txn is not None and txn.armed_ms <= now_ms:
+                if txn.fault is not None and txn.fault.retry_ms <= now_ms:
+                    self._recovery.retry_held(txn)
                 self._protocol.on_due(txn)
         self._recovery.tick()
         self._sleepers.tick()
@@ -485,8 +487,9 @@ class Coordinator:
             if request.origin is None:
                 admitted.callers.append(caller)
             else:
+                fingerprint = admitted.begun.fingerprint
                 admitted.subscribers.append(
-                    Subscriber(caller, admitted.begun.fingerprint, until_accepted=True)
+                    Subscriber(caller, fingerprint, until_accepted=True, origin=request.origin)
                 )
             self._call.append(admitted.begun)
         elif admitted.status is OutcomeStatus.RETRY or admitted.code == ErrorCode.INVALID_KEY:
@@ -565,7 +568,7 @@ class Coordinator:
 
     def _overload_for_children(self, saga: str) -> Overload | None:
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
-            return Overload("", f"{count} transactions of {saga} are waiting on NotYet")
+            return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
         return self._protocol.service_limits.find_overload(
             self._needs.get(saga, admission.NO_NEEDS).operations,
             self._waiting_max,
@@ -804,4 +807,5 @@ class Coordinator:
 
 def _submitter(caller: ReplyTo, request: SubmitRequest) -> Subscriber:
     fingerprint = input_fingerprint(request.saga, request.input)
-    return Subscriber(caller, fingerprint, until_accepted=request.origin is not None)
+    origin = request.origin
+    return Subscriber(caller, fingerprint, until_accepted=origin is not None, origin=origin)

@@ -89,7 +89,7 @@ class Counts:
     """The transactions that a shard decided and ended since its process began.
 
     Attributes:
-        decided: ms from submit, or from a flow's last wake, to decision, by (saga, code); the code
+        decided: ms from submit, or from the last wake, to decision, by (saga, code); the code
             of a commit is empty.
         ended: ms from decision to end, by (saga, code).
     """

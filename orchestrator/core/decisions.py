@@ -1,8 +1,11 @@
 """Proposes a transaction's decision, applies the stored decision, or parks the transaction.
 
-An undecided transaction is held (parked as a whole) if aborting it would do harm. There are two
-such cases: a flow that has slept hits a fault in the app's code, or the log may have lost the
-transaction's decision.
+An undecided transaction is held (parked as a whole) if aborting it would do harm. There are three
+such cases:
+
+- The log may have lost the transaction's decision.
+- The app's code fails, and the transaction has slept or has no caller.
+- A service is unavailable, and the transaction has no caller.
 """
 
 from __future__ import annotations
@@ -17,19 +20,26 @@ from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent
-from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, durable_event
+from raytx.orchestrator.core.transaction import (
+    NEVER_MS,
+    Fault,
+    StepProgress,
+    Transaction,
+    durable_event,
+)
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Decided, Decision, FlowEnd, Parked
 
-# A flow that has slept is parked if a handler still raises after this many attempts, which take a
-# few seconds.
+# See `hold_if_failing`. These attempts take a few seconds.
 FAULT_ATTEMPTS = 8
-# The parked flow is then retried with exponential backoff.
+# A parked transaction is retried with exponential backoff.
 FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
 # The codes of a step that failed without having been refused.
 STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
+# The codes of a step that failed because its service, its provider or its disk was unavailable.
+_OUTAGES = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE, ErrorCode.DISK_FULL)
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _HELD = RunState.HELD
 _ABORT = Decision.ABORT
@@ -74,13 +84,13 @@ class Decisions:
     ) -> None:
         """Propose ABORT, unless a decision is already stored or on its way to the log.
 
-        `progress` is the step that caused the abort, if one did. A flow that has slept may be
-        parked instead; see `_is_parked_by`.
+        `progress` is the step that caused the abort, if one did. If that step got no vote, the
+        transaction may be parked instead.
         """
         if txn.deciding is not None or txn.decided is not None:
             return
-        if progress and code in STEP_TIMEOUTS and _is_parked_by(txn, progress):
-            self.hold_for_service(txn, progress, progress.error_message or message)
+        if progress and _is_parked_by(txn, progress, code):
+            self.hold_for_outage(txn, progress, message)
             return
         step = progress.step if progress else None
         attempts = progress.tries if progress else 0
@@ -108,11 +118,8 @@ class Decisions:
         # If this process did not propose the decision, an earlier incarnation has already counted
         # the decision.
         if txn.deciding is not None:
-            wakes = txn.flow.records.wakes if txn.flow else None
-            began_ms = wakes[-1].at_ms if wakes else txn.begun.began_ms
-            self._finishing.counts.decide(
-                txn.begun.saga, decided.code, self._call.wall_ms - began_ms
-            )
+            awake_ms = self._call.wall_ms - (txn.woken_ms or txn.begun.began_ms)
+            self._finishing.counts.decide(txn.begun.saga, decided.code, awake_ms)
         txn.deciding = None
         txn.decided = decided
         if txn.execution is not None:
@@ -126,7 +133,7 @@ class Decisions:
         if decided.decision is _ABORT or txn.flow is not None:
             txn.stop_preparing()
             txn.plan_finish(decided)
-            self.unmark_flow(txn)
+        self.clear_fault(txn)
         if decided.decision is _ABORT:
             self._delivery.log(
                 txn,
@@ -142,46 +149,49 @@ class Decisions:
             self._attempts.review_waits(txn)
         self._finishing.finish(txn)
 
-    def on_fault(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
-        """Handle a fault in the app's code: abort the transaction, or park a flow that has slept.
+    def on_fault(
+        self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
+    ) -> None:
+        """Handle a fault in the app's code: abort the transaction, or park it with its holds.
 
-        A flow that has slept is parked and keeps its holds, so that a bad release cannot abort
-        flows that have been running for weeks.
+        Parking keeps a bad release from aborting flows that have been running for weeks, or work
+        that nobody would submit again.
         """
-        if txn.flow is None or not parks_on_fault(txn):
-            self.decide_abort(txn, code, message)
+        if not txn.parks_on_fault:
+            self.decide_abort(txn, code, message, progress)
             return
         txn.stop_preparing()
-        txn.deadline_ms, txn.flow.is_marked = NEVER_MS, True
-        self._hold(txn, code, message, service)
+        txn.deadline_ms, txn.fault = NEVER_MS, txn.fault or Fault()
+        self._hold(txn, code, message, progress.step.service if progress else "")
 
     def hold_if_failing(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Park a flow that has slept if the step's handler keeps raising; return True if parked.
+        """Park the transaction if the step's handler keeps raising; return True if parked.
 
-        A step with its own attempt limit is allowed to reach that limit, since the flow may have a
+        A step with its own attempt limit is allowed to reach that limit, since a flow may have a
         fallback.
         """
-        if progress.error_code != ErrorCode.SERVICE_ERROR or not _is_parked_by(txn, progress):
+        is_raising = progress.error_code == ErrorCode.SERVICE_ERROR
+        if not (is_raising and txn.parks_on_fault and holds_up(txn, progress)):
             return False
-        assert txn.flow is not None
         has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
-        # If the same step fails again during a retry, park the flow at once to release its locks.
-        attempts_min = 1 if progress.step.name in txn.flow.attempts else FAULT_ATTEMPTS
-        if has_limit or progress.attempt - progress.polls < attempts_min:
+        # If the same step fails again during a retry, park at once to release the locks.
+        is_again = txn.fault is not None and progress.step.name in txn.fault.attempts
+        if has_limit or progress.attempt - progress.polls < (1 if is_again else FAULT_ATTEMPTS):
             return False
         self.hold_for_service(txn, progress, progress.error_message)
         return True
 
     def hold_for_service(self, txn: Transaction, progress: StepProgress, why: str) -> None:
-        """Park a flow whose step cannot run, and keep retrying in case the error is transient."""
-        step, flow = progress.step, txn.flow
-        assert flow is not None
-        message = clipped(f"step {step.name!r} failed at {step.service}: {why}")
-        self.on_fault(txn, ErrorCode.SERVICE_ERROR, message, step.service)
-        flow.retries, flow.attempts[step.name] = flow.retries + 1, progress.attempt
-        pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(flow.retries, txn.id)
-        flow.due_ms = self._call.now_ms + pause_ms
-        self._delivery.arm(txn, flow.due_ms)
+        """Park a transaction whose step a service's code cannot run."""
+        message = f"step {progress.step.name!r} failed at {progress.step.service}: {why}"
+        self._hold_and_retry(txn, progress, ErrorCode.SERVICE_ERROR, message)
+
+    def hold_for_outage(self, txn: Transaction, progress: StepProgress, message: str) -> None:
+        """Park a transaction whose step has not got a vote in time."""
+        if progress.error_code == ErrorCode.SERVICE_ERROR:
+            self.hold_for_service(txn, progress, progress.error_message)
+        else:
+            self._hold_and_retry(txn, progress, ErrorCode.SERVICE_UNAVAILABLE, message)
 
     def hold_lost_decision(self, txn: Transaction, detail: str = "") -> None:
         """Park an undecided transaction whose decision the log may have lost."""
@@ -200,15 +210,25 @@ class Decisions:
         txn.start_over()
         self._open.update_slot(txn)
 
-    def unmark_flow(self, txn: Transaction) -> None:
-        """Clear the log's mark on a parked flow once the flow is decided or about to sleep.
+    def clear_fault(self, txn: Transaction) -> None:
+        """Clear the log's mark on a parked transaction once it is decided or about to sleep.
 
-        The mark must stay until then, because recovery would apply the old deadline to an unmarked
-        flow.
+        The mark must stay until then, because recovery would otherwise apply the old deadline.
         """
-        if txn.flow is not None and txn.flow.is_marked:
-            txn.flow.is_marked = False
+        if txn.fault is not None:
+            txn.fault = None
             self._call.append(Parked.unpark(txn.id, WHOLE_TRANSACTION, self._call.wall_ms))
+
+    def _hold_and_retry(
+        self, txn: Transaction, progress: StepProgress, code: str, message: str
+    ) -> None:
+        self.on_fault(txn, code, clipped(message), progress)
+        fault = txn.fault
+        assert fault is not None
+        fault.retries, fault.attempts[progress.step.name] = fault.retries + 1, progress.attempt
+        pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(fault.retries, txn.id)
+        fault.retry_ms = self._call.now_ms + pause_ms
+        self._delivery.arm(txn, fault.retry_ms)
 
     def _hold(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
         """Park an undecided transaction until it is retried or cancelled."""
@@ -216,7 +236,7 @@ class Decisions:
         for progress in txn.steps.values():
             progress.waits = False
             if progress.phase is Phase.SENT:
-                # The flow can no longer receive this step's vote.
+                # The transaction can no longer receive this step's vote.
                 txn.move_step(progress, StepEvent.FAIL)
             if progress.awaits_service or progress.awaits_outside:
                 self._service_limits.stop_waiting(progress)
@@ -244,26 +264,27 @@ def _end_of_abort(txn: Transaction) -> FlowEnd | None:
     return replace(end, answers=[one for one in end.answers if one.step not in locking])
 
 
-def parks_on_fault(txn: Transaction) -> bool:
-    """Whether a fault in the app's code parks this transaction instead of aborting it."""
-    return txn.flow is not None and txn.flow.has_slept and not txn.decision_may_be_lost
+def holds_up(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether a step keeps its transaction from continuing.
 
-
-def _is_parked_by(txn: Transaction, progress: StepProgress) -> bool:
-    """Whether a step that gets no vote parks its flow instead of aborting it.
-
-    The flow is parked if the step's handler raised on the last attempt. While the flow is being
-    retried after a fault, a timeout also parks it, because deploying the fix may take the service
-    down.
+    The rollback of an abandoned step does so only if an unsent step is waiting for it.
     """
-    flow = txn.flow
-    if flow is None or not parks_on_fault(txn):
+    if progress.phase < Phase.FINISHING or txn.flow is None:
+        return True
+    return any(one and one.phase is Phase.WAITING for one in map(txn.steps.get, txn.flow.answers))
+
+
+def _is_parked_by(txn: Transaction, progress: StepProgress, code: str) -> bool:
+    """Whether a step that has failed with this code parks its transaction instead of aborting it.
+
+    An outage parks a transaction that has no caller. A step that reaches its own limit parks the
+    transaction if the handler raised on the last attempt. It also does so during a retry after a
+    fault, because deploying the fix may take the service down.
+    """
+    if not txn.parks_on_fault or not holds_up(txn, progress):
         return False
-    if progress.phase >= Phase.FINISHING:
-        # The flow has abandoned this step, so the step's rollback matters only if an unsent step is
-        # waiting for that rollback.
-        awaited = map(txn.steps.get, flow.answers)
-        if not any(one and one.phase is Phase.WAITING for one in awaited):
-            return False
-    has_polled = progress.polls > flow.attempts.get(progress.step.name, 0)
-    return progress.error_code == ErrorCode.SERVICE_ERROR or (flow.is_marked and not has_polled)
+    if txn.has_no_caller and code in _OUTAGES:
+        return True
+    polls_before = txn.fault.attempts.get(progress.step.name, 0) if txn.fault else -1
+    is_raising = progress.error_code == ErrorCode.SERVICE_ERROR
+    return code in STEP_TIMEOUTS and (is_raising or progress.polls <= polls_before)

@@ -73,7 +73,7 @@ class Delivery:
                 False,
                 progress.execution,
                 caution,
-                txn.flow is not None and txn.flow.has_slept,
+                txn.woken_ms > 0 or txn.begun.origin is not None,
                 progress.position,
                 is_speculative,
                 restarts,

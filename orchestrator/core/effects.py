@@ -21,7 +21,9 @@ from raytx.orchestrator.wire.messages import (
     Command,
     OutcomeMessage,
     OutcomeStatus,
+    Parent,
     SignalRequest,
+    Tick,
 )
 from raytx.orchestrator.wire.records import DueRequest, Record
 
@@ -144,6 +146,8 @@ class Subscriber(NamedTuple):
     cancel: bool = False
     # If true, the caller waits only until the transaction is durable.
     until_accepted: bool = False
+    # The step or tick that wants to start the transaction.
+    origin: Parent | Tick | None = None
 
     def fits(self, fingerprint: bytes) -> bool:
         """Whether the caller's fingerprint matches the given one. An empty one always matches."""

@@ -157,6 +157,8 @@ class Finishing:
                 # A step that an earlier incarnation parked has no due time, so this condition does
                 # not skip such a step.
                 continue
+            if progress.error_code == ErrorCode.KEY_ABORTED:
+                continue
             unknown = unknown_results(txn, step)
             if not unknown:
                 self.perform(txn, progress)
@@ -252,6 +254,11 @@ class Finishing:
             self._park(
                 txn, progress, ErrorCode.TIMEOUT, f"the step has waited for a day: {reply.message}"
             )
+        if reply.code == ErrorCode.KEY_ABORTED:
+            # Only an operator may retry this start. Once the key has expired, a retry would revive
+            # a transaction that was cancelled on purpose.
+            progress.due_ms = NEVER_MS
+            return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
             delay_ms = policy.backoff_ms_max

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import StepProgress, Transaction, Wait
+from raytx.orchestrator.wire.messages import Reply
 from raytx.orchestrator.wire.records import Parked, StoredTransaction
 
 # A wait is recorded only after it has lasted this long, because a shorter wait is not worth two log
@@ -21,11 +22,18 @@ NO_REASON = "no reason given"
 _ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
 
 
-def note_wait(txn: Transaction, progress: StepProgress, reason: str, wall_ms: int) -> None:
+def note_wait(txn: Transaction, progress: StepProgress, reply: Reply, wall_ms: int) -> None:
     """Record that the step's latest attempt was answered with `NotYet`."""
     progress.waits = True
     progress.polls += 1
-    txn.waits.setdefault(progress.step.name, Wait(wall_ms)).reason = reason or NO_REASON
+    wait = txn.waits.setdefault(progress.step.name, Wait(wall_ms))
+    wait.reason, wait.is_outage = reply.message or NO_REASON, bool(reply.code)
+
+
+def polls_since_ms(txn: Transaction, progress: StepProgress) -> int | None:
+    """Return since when (Unix ms) the app's handler has answered `NotYet`; None if it has not."""
+    wait = txn.waits.get(progress.step.name) if progress.waits else None
+    return None if wait is None or wait.is_outage else wait.since_ms
 
 
 def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.sends import OWN_SERVICE
@@ -22,7 +22,8 @@ class OpenTransactions:
     slots. Such parents reserve up to `reserved_max` slots instead, which clients cannot use.
 
     Attributes:
-        waiting: ids of the waiting transactions, by saga, except for parents.
+        waiting: ids of the transactions that wait on `NotYet`, or that are parked and have no
+            caller, by saga. Parents are not included.
         parents: ids of the parents that wait, by saga.
         parent_count: the number of those parents.
         reserved: how many slots those parents have reserved; the length includes these slots.
@@ -59,7 +60,7 @@ class OpenTransactions:
         """Recompute whether a transaction takes a whole slot or is idle."""
         is_open, saga = txn.id in self.by_id, txn.begun.saga
         is_parent = is_open and _waits_to_send(txn)
-        is_waiting = is_open and not is_parent and txn.is_waiting
+        is_waiting = is_open and not is_parent and (txn.is_waiting or _waits_for_retry(txn))
         if is_parent or is_waiting or (is_open and txn.is_parked):
             self._idle.add(txn.id)
         else:
@@ -101,6 +102,11 @@ def _waits_to_send(txn: Transaction) -> bool:
     left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
     others = [one for one in left if one.step.service != OWN_SERVICE]
     return len(others) < len(left) and all(one.waits or one.parked for one in others)
+
+
+def _waits_for_retry(txn: Transaction) -> bool:
+    """Whether the transaction is of the kind that piles up as long as an outage lasts."""
+    return txn.run_state is RunState.HELD and txn.has_no_caller
 
 
 def _set_member(

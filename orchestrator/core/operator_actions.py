@@ -165,7 +165,7 @@ class OperatorActions:
         for progress in list(txn.steps.values()):
             if progress.parked and progress.phase is Phase.WAITING:
                 # `perform_ready` then treats the step as if it had never been parked.
-                progress.due_ms = NEVER_MS
+                progress.due_ms, progress.error_code = NEVER_MS, ""
             elif progress.phase in (Phase.SENT, Phase.FINISHING) and (
                 progress.parked or progress.due_ms != NEVER_MS
             ):

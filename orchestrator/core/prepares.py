@@ -14,7 +14,7 @@ from typing import Protocol
 
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.chains import is_conclusive
-from raytx.orchestrator.core.decisions import Decisions, parks_on_fault
+from raytx.orchestrator.core.decisions import Decisions, holds_up
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import (
@@ -24,6 +24,7 @@ from raytx.orchestrator.core.executions import (
     execution_of,
 )
 from raytx.orchestrator.core.flows.progress import StagedStep
+from raytx.orchestrator.core.not_yet import polls_since_ms
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
@@ -32,9 +33,9 @@ from raytx.orchestrator.core.transaction import (
     build_request,
     is_ready,
 )
-from raytx.orchestrator.definitions.saga import BuilderError, Step
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_BYTES_MAX, clipped
+from raytx.orchestrator.limits import FLOW_BYTES_MAX, LOCK_MS_MAX, clipped
 from raytx.orchestrator.wire.messages import Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd, StepAnswer, TransactionState
 
@@ -96,6 +97,11 @@ class Prepares:
         if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
+        if txn.fault and (before := txn.fault.attempts.get(step.name, 0)) > progress.attempt:
+            # Attempt numbers keep increasing, but the earlier attempts do not count towards a
+            # limit.
+            progress.attempt = progress.answered_attempt = progress.polls = before
+            progress.first_sent_ms = self._call.now_ms
         if isinstance(step, StagedStep):
             progress.request = step.request
         else:
@@ -160,26 +166,30 @@ class Prepares:
             message += f"; last: {progress.error_code}: {progress.error_message}"
         self._fail_step(txn, progress, ErrorCode.TIMEOUT, clipped(message))
 
-    def abort_at_deadline(self, txn: Transaction) -> None:
-        """Abort a transaction whose deadline has passed, or that has held locks for too long."""
+    def on_deadline(self, txn: Transaction) -> None:
+        """Abort a transaction whose deadline has passed, or that has held locks for too long.
+
+        A transaction without a caller is given more time or is parked instead, unless it has polled
+        on `NotYet` until a deadline that its saga sets explicitly.
+        """
         # Find the steps that were sent or are being held back.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
         # Blame the timeout on an abandoned step's rollback only if a prepare was waiting for that
         # rollback.
         pending = [p for p in pending if p.phase is not Phase.FINISHING] or pending
-        if self._call.now_ms < txn.deadline_ms:
-            why = describe_hold(txn)
-        elif failing := next((p for p in pending if p.error_code), None):
-            self._decisions.decide_abort(
-                txn, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(failing), failing
-            )
-            return
+        code, message, blamed = _timeout_of(txn, pending, self._call.now_ms)
+        is_intended = (
+            any(polls_since_ms(txn, p) for p in pending) and txn.saga and txn.saga.has_own_deadline
+        )
+        if is_intended or not (txn.has_no_caller and txn.parks_on_fault):
+            self._decisions.decide_abort(txn, code, message, blamed)
+        elif blamed is not None and self._is_stuck(txn, pending):
+            self._decisions.hold_for_outage(txn, blamed, message)
         else:
-            why = f"not decided within {txn.duration_ms} ms"
-        # No step is pending if the saga is not deployed.
-        first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
-        waits = f" while {_waited_for(txn, first)}" if first else ""
-        self._decisions.decide_abort(txn, ErrorCode.TIMEOUT, why + waits, first)
+            now_ms = self._call.now_ms
+            txn.deadline_ms = now_ms + txn.duration_ms
+            if txn.execution is not None and txn.execution.expires_ms <= now_ms:
+                txn.execution.expires_ms = now_ms + LOCK_MS_MAX
 
     def on_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is Status.WORKING:
@@ -217,6 +227,24 @@ class Prepares:
         else:
             self.proceed(txn)
 
+    def _is_stuck(self, txn: Transaction, pending: list[StepProgress]) -> bool:
+        """Whether a late transaction should give up its slot and its locks by being parked.
+
+        A pause, or a day of `NotYet`, is no sign of trouble. A flow that waits for the log cannot
+        be parked, because a retry would propose its stage a second time.
+        """
+        if (txn.flow and txn.flow.staging is not None) or not holds_up(txn, pending[0]):
+            return False
+        if txn.execution is not None and txn.execution.expires_ms <= self._call.now_ms:
+            return True
+        day_ago_ms = self._call.wall_ms - DEADLINE_MS_MAX
+        return any(
+            since_ms <= day_ago_ms
+            if (since_ms := polls_since_ms(txn, one))
+            else one.step.service not in self._delivery.paused
+            for one in pending
+        )
+
     def _commit_saga(self, txn: Transaction) -> None:
         assert txn.saga is not None
         decided = Decided(
@@ -233,11 +261,11 @@ class Prepares:
         self, txn: Transaction, progress: StepProgress, error: BuilderError
     ) -> None:
         message = self._attempts.log_builder_error(txn, progress, error)
-        self._decisions.decide_abort(txn, ErrorCode.BUILDER_FAILED, message, progress)
+        self._decisions.on_fault(txn, ErrorCode.BUILDER_FAILED, message, progress)
 
     def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
         for step in steps:
-            if txn.deciding is not None or (txn.execution and txn.execution.conclusion):
+            if not txn.may_prepare or (txn.execution and txn.execution.conclusion):
                 return
             progress = txn.steps[step.name]
             if progress.phase is _WAITING and progress.due_ms == NEVER_MS and is_ready(txn, step):
@@ -261,7 +289,7 @@ class Prepares:
         entry after a refusal.
         """
         txn.move_step(progress, StepEvent.FAIL)
-        if code in _MISFITS and parks_on_fault(txn):
+        if code in _MISFITS and txn.parks_on_fault:
             self._decisions.hold_for_service(txn, progress, f"{code}: {message}")
             return
         if txn.flow is None or progress.step.service in self._serializable:
@@ -285,6 +313,22 @@ class Prepares:
             return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
         self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
+
+
+def _timeout_of(
+    txn: Transaction, pending: list[StepProgress], now_ms: int
+) -> tuple[ErrorCode, str, StepProgress | None]:
+    """Explain why a transaction is late, and return the step to blame."""
+    if now_ms < txn.deadline_ms:
+        why = describe_hold(txn)
+    elif failing := next((p for p in pending if p.error_code), None):
+        return ErrorCode.SERVICE_UNAVAILABLE, _unavailable(failing), failing
+    else:
+        why = f"not decided within {txn.duration_ms} ms"
+    # No step is pending if the saga is not deployed.
+    first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
+    waits = f" while {_waited_for(txn, first)}" if first else ""
+    return ErrorCode.TIMEOUT, why + waits, first
 
 
 def _unavailable(progress: StepProgress) -> str:

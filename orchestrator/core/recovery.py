@@ -47,7 +47,7 @@ from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.not_yet import is_confirmed, restore_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent, Trust
-from raytx.orchestrator.core.transaction import Transaction, outcome_of
+from raytx.orchestrator.core.transaction import Fault, Transaction, outcome_of
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, steps_of
@@ -55,8 +55,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.notes import members_of
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of, input_fingerprint, partition_of
+from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import (
-    WAKE_DEADLINE_MS,
     WHOLE_TRANSACTION,
     Begun,
     Decided,
@@ -75,13 +75,14 @@ BATCH_MAX = 128
 # limit for at most `ACTIVE_MS`.
 ACTIVE_MAX = 4_096
 ACTIVE_MS = 1_000
-# A flow parked with one of these codes runs again after a restart, in case a fix was deployed.
+# After a restart, a transaction parked with one of these codes runs again, in case of a fix.
 _FAULTS = (
     ErrorCode.FLOW_FAILED,
     ErrorCode.REPLAY,
-    ErrorCode.UNKNOWN_SAGA,
     ErrorCode.INVALID_INPUT,
     ErrorCode.SERVICE_ERROR,
+    ErrorCode.SERVICE_UNAVAILABLE,
+    ErrorCode.BUILDER_FAILED,
 )
 
 
@@ -147,7 +148,7 @@ class Recovery:
         """Add callers that wait for the outcome, and propose ABORT if one of them cancels."""
         for subscriber in subscribers:
             if subscriber.until_accepted:
-                self._call.accept(subscriber.caller, txn.id)
+                self._accept(subscriber, txn.begun, txn.decided)
                 continue
             if subscriber.caller not in txn.callers:
                 txn.callers.append(subscriber.caller)
@@ -169,7 +170,7 @@ class Recovery:
         txn.deadline_ms = self._call.now_ms + txn.duration_ms
         stored = StoredTransaction(txn.begun, TransactionState.PREPARING)
         txn.move_run(RunEvent.QUEUE)
-        if txn.trust is Trust.QUARANTINED and txn.flow is not None and txn.flow.has_slept:
+        if txn.trust is Trust.QUARANTINED and (txn.woken_ms or txn.has_no_caller):
             txn.trust = Trust.SUSPECT
             self._request_trial(txn, stored)
         else:
@@ -275,16 +276,27 @@ class Recovery:
             if not is_meant:
                 self._call.reject_key_conflict(subscriber.caller, stored.begun.transaction)
             elif subscriber.until_accepted:
-                self._call.accept(subscriber.caller, stored.begun.transaction)
+                self._accept(subscriber, stored.begun, stored.decided)
             else:
                 found.append(subscriber)
         return found
+
+    def _accept(self, subscriber: Subscriber, begun: Begun, decided: Decided | None) -> None:
+        """Confirm that a transaction is durable, unless a `Tx.start` has found it aborted."""
+        parent, starter = subscriber.origin, begun.origin
+        is_aborted = decided is not None and decided.decision is Decision.ABORT
+        if decided and is_aborted and isinstance(parent, Parent) and not parent.is_same(starter):
+            why = f"the key belongs to transaction {begun.transaction}, which has aborted"
+            message = f"nothing was started: {why} with {decided.code}"
+            self._call.reject(subscriber.caller, ErrorCode.KEY_ABORTED, message)
+        else:
+            self._call.accept(subscriber.caller, begun.transaction)
 
     def _release(self, txn: Transaction) -> bool:
         if txn.run_state is not RunState.HELD:
             return False
         self._protocol.decisions.start_over(txn)
-        if txn.flow is None or not txn.flow.is_marked:
+        if txn.fault is None:
             self._unmark(txn)
         return True
 
@@ -313,10 +325,9 @@ class Recovery:
     def _end_trial(self, txn: Transaction) -> None:
         # If the flow was parked during its trial, the parking mark has replaced the trial's mark.
         if self._is_open(txn) and txn.run_state is not RunState.HELD:
-            if txn.flow is not None and txn.flow.is_marked:
-                # Keep the flow marked, because recovery would otherwise apply the deadline of the
-                # flow's last wake.
-                code, why = ErrorCode.FLOW_FAILED, "the flow is running again after a fault"
+            if txn.fault is not None:
+                # Keep the mark; see `Decisions.clear_fault`.
+                code, why = ErrorCode.FLOW_FAILED, "the transaction is running again after a fault"
                 self._call.append(
                     Parked.park(
                         txn.id, WHOLE_TRANSACTION, self._call.wall_ms, code=code, message=why
@@ -403,10 +414,12 @@ class Recovery:
         flow = FlowProgress(stored.flow) if stored.flow else None
         txn = Transaction(begun, saga, self._open.epochs[partition_of(begun.transaction)], flow)
         txn.move_run(RunEvent.QUEUE)
-        left_ms = _deadline_of(stored, self._call.wall_ms) - self._call.wall_ms
-        txn.deadline_ms = now_ms + min(max(left_ms, 0), txn.duration_ms)
-        if flow is not None:
-            flow.is_marked = _mark_of(stored) in _FAULTS
+        wakes = stored.flow.wakes if stored.flow else None
+        txn.woken_ms = wakes[-1].at_ms if wakes else stored.woken_ms
+        txn.deadline_ms = now_ms + _time_left_ms(txn, stored, self._call.wall_ms)
+        mark = _mark_of(stored)
+        if mark in _FAULTS or (flow is not None and mark == ErrorCode.UNKNOWN_SAGA):
+            txn.fault = Fault()
         if stored.decided is not None:
             txn.plan_finish(stored.decided)
             for sent in stored.flow.sent if stored.flow else ():
@@ -418,9 +431,7 @@ class Recovery:
                 txn.resolve(txn.steps[resolved.step])
         if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
             txn.reopen_for_results()
-        for parked in stored.parked:
-            if parked.step in txn.steps:
-                txn.steps[parked.step].parked = txn.may_be_parked = True
+        _restore_parked_steps(txn, stored)
         return txn
 
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
@@ -438,7 +449,9 @@ class Recovery:
             self._unmark(txn)
         if stored.decided is not None:
             self._protocol.decisions.on_decided(txn, stored.decided)
-        elif txn.trust is Trust.QUARANTINED and not (txn.cancelled and txn.flow):
+        elif txn.trust is Trust.QUARANTINED and not (
+            txn.cancelled and (txn.flow or txn.has_no_caller)
+        ):
             self._protocol.decisions.on_fault(
                 txn, ErrorCode.QUARANTINED, "its shard crashed whenever it was resumed"
             )
@@ -470,7 +483,7 @@ class Recovery:
         """Park a transaction until its saga version is deployed."""
         txn.decided = decided
         if txn.flow is not None:
-            txn.flow.is_marked = True
+            txn.fault = txn.fault or Fault()
         self._mark(
             txn,
             ErrorCode.UNKNOWN_SAGA,
@@ -592,6 +605,14 @@ class RecoveryQueue:
         return self._next_ms if self._waiting else None
 
 
+def _restore_parked_steps(txn: Transaction, stored: StoredTransaction) -> None:
+    for parked in stored.parked:
+        if (progress := txn.steps.get(parked.step)) is not None:
+            progress.parked = txn.may_be_parked = True
+            # This code keeps the step from being sent again.
+            progress.error_code = parked.code if parked.code == ErrorCode.KEY_ABORTED else ""
+
+
 def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
     """Whether the shard must decode the transaction's input and build requests for it."""
     if txn.saga is None or txn.trust is Trust.QUARANTINED:
@@ -608,17 +629,17 @@ def _mark_of(stored: StoredTransaction) -> str:
     return next((p.code for p in stored.parked if p.step == WHOLE_TRANSACTION), "")
 
 
-def _deadline_of(stored: StoredTransaction, wall_ms: int) -> int:
-    """Return the transaction's deadline in Unix ms.
+def _time_left_ms(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> int:
+    """Return how much time a restored transaction has for its decision.
 
-    A flow gets a new deadline at each wake. If such a flow is parked, its deadline counts from now
-    instead. The deadline of a delayed saga counts from its wake.
+    The time counts from the latest wake. It starts afresh for a transaction that has slept and is
+    parked, and for one without a caller whose deadline passed while no shard was running it.
     """
-    if stored.woken_ms:
-        return stored.woken_ms + stored.begun.duration_ms
-    if stored.flow is None or not stored.flow.wakes:
-        return stored.begun.deadline_ms
-    return (wall_ms if _mark_of(stored) else stored.flow.wakes[-1].at_ms) + WAKE_DEADLINE_MS
+    deadline_ms = txn.woken_ms + txn.duration_ms if txn.woken_ms else stored.begun.deadline_ms
+    left_ms = min(max(deadline_ms - wall_ms, 0), txn.duration_ms)
+    if (txn.woken_ms and _mark_of(stored)) or (txn.has_no_caller and not left_ms):
+        return txn.duration_ms
+    return left_ms
 
 
 def _order(pending: PendingRecovery) -> tuple[bool, int]:

@@ -44,7 +44,7 @@ class RunState(IntEnum):
     # The transaction is running again, and any of its prepares may have been sent before.
     RESUMED = 3
     # The transaction is parked until it is retried or cancelled. Either the log may have lost its
-    # decision, or the transaction is a flow that has slept and then hit a fault in the app's code.
+    # decision, or `Transaction.parks_on_fault` applies.
     HELD = 4
 
 
@@ -61,6 +61,7 @@ RUN_TRANSITIONS: dict[tuple[RunState, RunEvent], RunState] = {
     (RunState.NEW, RunEvent.QUEUE): RunState.QUEUED,
     (RunState.QUEUED, RunEvent.RESUME): RunState.RESUMED,
     (RunState.QUEUED, RunEvent.HOLD): RunState.HELD,
+    (RunState.RUNNING, RunEvent.HOLD): RunState.HELD,
     (RunState.RESUMED, RunEvent.HOLD): RunState.HELD,
     # A transaction that is no longer parked is queued for its retry or trial.
     (RunState.RESUMED, RunEvent.QUEUE): RunState.QUEUED,

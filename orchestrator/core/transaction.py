@@ -68,7 +68,7 @@ _PREPARING, _WAITING, _VOTED, _DONE = (
     Phase.DONE,
 )
 _PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
-_QUEUED, _FINISHING = RunState.QUEUED, Phase.FINISHING
+_QUEUED, _HELD, _FINISHING = RunState.QUEUED, RunState.HELD, Phase.FINISHING
 # Indexed by decision.
 _EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
 
@@ -108,6 +108,10 @@ class Transaction(msgspec.Struct, eq=False):
     # The deadline, on the shard's clock.
     deadline_ms: int = 0
     armed_ms: int = NEVER_MS
+    # When the transaction last woke, in Unix ms; 0 if it has never slept.
+    woken_ms: int = 0
+    # Set from a fault that parks the transaction until its decision or next sleep.
+    fault: Fault | None = None
     cancelled: bool = False
     # While this is false, `is_parked` is known to be false and need not be computed.
     may_be_parked: bool = False
@@ -205,6 +209,8 @@ class Transaction(msgspec.Struct, eq=False):
         self.move_run(RunEvent.RELEASE)
         self.deciding, self.results = None, {}
         self._reset_steps()
+        if self.fault is not None:
+            self.fault.retry_ms = NEVER_MS
 
     def check(self) -> None:
         """Raise `InvariantViolation` unless the counters and states agree with the steps.
@@ -236,8 +242,8 @@ class Transaction(msgspec.Struct, eq=False):
             "a held transaction awaits no vote",
         )
         yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
-        is_marked = any(progress.parked for progress in self.steps.values())
-        yield self.may_be_parked or not is_marked, "may_be_parked covers every parked step"
+        has_parked_step = any(progress.parked for progress in self.steps.values())
+        yield self.may_be_parked or not has_parked_step, "may_be_parked covers every parked step"
         if decided is not None or self.is_finish_planned:
             return
         finishing = {name for name, one in self.steps.items() if one.phase >= _FINISHING}
@@ -351,6 +357,21 @@ class Transaction(msgspec.Struct, eq=False):
         return self.deciding is None and self.decided is None
 
     @property
+    def may_prepare(self) -> bool:
+        """Whether the transaction is neither parked nor about to be decided."""
+        return self.deciding is None and self.run_state is not _HELD
+
+    @property
+    def has_no_caller(self) -> bool:
+        """Whether a flow or a schedule started the transaction, so that nobody would retry it."""
+        return self.begun.origin is not None
+
+    @property
+    def parks_on_fault(self) -> bool:
+        """Whether a fault in the app's code parks the transaction instead of aborting it."""
+        return bool(self.woken_ms or self.begun.origin) and not self.decision_may_be_lost
+
+    @property
     def is_finished(self) -> bool:
         """Whether every step is acknowledged or resolved."""
         return not self.unfinished or (
@@ -372,7 +393,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def duration_ms(self) -> int:
         """The time allowed for reaching a decision; it restarts whenever a flow wakes."""
-        return WAKE_DEADLINE_MS if self.flow and self.flow.has_slept else self.begun.duration_ms
+        return WAKE_DEADLINE_MS if self.flow and self.woken_ms else self.begun.duration_ms
 
     @property
     def expires_ms(self) -> int:
@@ -521,6 +542,16 @@ class StepProgress(msgspec.Struct, eq=False):
         return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
 
 
+class Fault(msgspec.Struct, eq=False):
+    """The retries of a transaction that the log records as parked by a fault."""
+
+    # When to retry automatically, on the shard's clock.
+    retry_ms: int = NEVER_MS
+    retries: int = 0
+    # The number of attempts that each failing step had made before the latest retry.
+    attempts: dict[str, int] = {}
+
+
 class AwaitedLock(NamedTuple):
     """The lock that a step is waiting for, and the start of the wait in Unix ms."""
 
@@ -612,6 +643,8 @@ class Wait(msgspec.Struct, eq=False):
     recorded_reason: str = ""
     # None if the wait still has to be recorded.
     recorded_ms: int | None = None
+    # Whether the latest `NotYet` came from a provider's circuit breaker, and not from the app.
+    is_outage: bool = False
 
 
 def _counted(steps: Collection[StepProgress]) -> tuple[int, int, int, int]:

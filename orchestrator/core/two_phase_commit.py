@@ -77,7 +77,7 @@ class TwoPhaseCommit:
             self._delivery.arm(txn, min(txn.deadline_ms, self._call.now_ms + FIRST_TIMER_MS))
             return
         for step in txn.saga.roots:
-            if txn.deciding is None:
+            if txn.may_prepare:
                 self.prepares.send(txn, txn.steps[step.name])
         # Arm the deadline after sending the prepares. Their timers are usually due earlier, in
         # which case the deadline needs no timer of its own yet.
@@ -113,7 +113,7 @@ class TwoPhaseCommit:
             and txn.deciding is None
             and now_ms >= txn.expires_ms
         ):
-            self.prepares.abort_at_deadline(txn)
+            self.prepares.on_deadline(txn)
         # Iterate over a copy, because a flow that gives up on a step may add other steps.
         for progress in list(txn.steps.values()):
             # No step is due while a decision is on its way.
@@ -160,6 +160,7 @@ class TwoPhaseCommit:
         due_ms = min((min(p.due_ms, p.timeout_ms) for p in txn.steps.values()), default=NEVER_MS)
         if txn.state is TransactionState.PREPARING and txn.deciding is None:
             due_ms = min(due_ms, txn.expires_ms, (txn.flow and txn.flow.due_ms) or NEVER_MS)
+            due_ms = min(due_ms, txn.fault.retry_ms) if txn.fault else due_ms
         self._delivery.arm(txn, due_ms)
 
     def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:

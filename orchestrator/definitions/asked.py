@@ -121,12 +121,12 @@ class Asked:
         "gathers",
         "has_branch_contexts",
         "has_log",
-        "has_waited",
         "is_closing_branches",
         "is_replaying",
         "is_running",
         "key",
         "now_ms",
+        "parks_on_fault",
         "performs",
         "sagas",
         "steps",
@@ -164,7 +164,7 @@ class Asked:
         self.is_closing_branches = False
         # Whether the log has stages that the function has not reached yet.
         self.is_replaying = False
-        self.has_waited = False
+        self.parks_on_fault = False
         self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
         self._misuses = 0
@@ -378,7 +378,7 @@ class Asked:
     def _encoded(self, target: Target, request: Any) -> bytes:
         try:
             payload = encode_request(request, (target.request,))
-            if self.has_waited and not self.is_replaying:
+            if self.parks_on_fault and not self.is_replaying:
                 # Validate the request here. A refusal by the service would abort the flow, whereas
                 # a bad release must only park the flow.
                 target.request.decode(payload)

@@ -266,6 +266,8 @@ class Saga:
     labels: Callable[[Any], Mapping[str, LabelValue | None]] | None = None
     rollback_order: RollbackOrder = RollbackOrder.PARALLEL
     example: Callable[[int], Any] | None = None
+    # Whether `deadline_ms` was given explicitly.
+    has_own_deadline: bool = field(init=False)
     # Whether the model allows inputs that are nested to any depth.
     open_ended: bool = field(init=False)
     by_name: Mapping[str, Step] = field(init=False)
@@ -298,6 +300,8 @@ class Saga:
                 f"saga {self.name!r}: `name` must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"
             )
+        # Compare by identity, because an explicit deadline may equal the default.
+        self._set(has_own_deadline=self.deadline_ms is not DEADLINE_MS_DEFAULT)
         self._set(deadline_ms=in_ms(self.deadline_ms))
         _check_numbers(self)
         _check_parts(self)

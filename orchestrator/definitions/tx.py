@@ -302,7 +302,8 @@ class Tx:
             saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
             input: the saga's input, as a model or plain data.
             key: the new transaction's key. If the key is in use with the same input, nothing new is
-                started. With another input, the step is parked with E_KEY_CONFLICT.
+                started. With another input, the step is parked with E_KEY_CONFLICT. If the key's
+                transaction was cancelled or has aborted, the step is parked with E_KEY_ABORTED.
             at: when to run the first step, at most 400 days after `now`. Until then the new
                 transaction sleeps, and can be cancelled.
         """
@@ -321,7 +322,9 @@ class Tx:
             event: an event of the other flow.
             body: the event's body, as a model or plain data.
             key: the key of the other flow.
-            item: distinguishes events with the same name.
+            item: distinguishes events with the same name. A flow accepts one event for each name
+                and item, so give each signal its own item, such as `tx.transaction`. A further
+                signal is parked with E_EVENT_CONFLICT, even if its body is equal.
         """
         asked = self._asked.checked()
         if not isinstance(event, Event):

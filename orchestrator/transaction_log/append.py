@@ -9,8 +9,10 @@ The rules are applied in memory, without accessing the store:
 - A flow's stages are stored once, in order, and before its decision.
 - Only a Woken record ends a wait. When the log stores that record, it chooses between the event and
   the timeout.
-- Of several events with the same name and item, the first wins.
+- Of several events with the same name and item, the first wins. Only a client's event can be a
+  repeat of the first, because a step takes effect once.
 - An event that was sent after a wait's timeout never satisfies that wait.
+- After a receive has found no event, none is accepted until the flow waits again.
 - A parent's step or a schedule's tick takes effect once, and a step only while its parent is open.
 - Later records of a batch see the earlier ones.
 """
@@ -501,15 +503,14 @@ class AppendBatch:
         transaction, flow = self._open.get(txn), self._flows.get(txn)
         first = None if flow is None else flow.event(record.event, record.item)
         if first is not None and first.body != ERASED:
-            return STORED if same_content(first.body, record.body) else CONFLICT
+            is_repeat = record.origin is None and same_content(first.body, record.body)
+            return STORED if is_repeat else CONFLICT
         if transaction is None:
             return self._not_open(txn)
         if flow is None or transaction.decided is not None:
             return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
-        if _is_late(flow, record):
-            # The event is late. Unless the flow is asleep in a different wait, the flow may still
-            # wait for this event again.
-            return BETWEEN_WAITS if flow.wait is None or _awaits(flow.wait, record) else REFUSED
+        if (untimely := _untimely(flow, record)) is not None:
+            return untimely
         if not self._admitting or not _has_room_for(flow, record):
             return TOO_LARGE if self._admitting else FULL
         self._store_flow_record(transaction, record)
@@ -671,6 +672,14 @@ def _awaits(wait: FlowWait | None, event: Signalled) -> bool:
     return (wait.event, wait.item) == (event.event, event.item)
 
 
+def _untimely(flow: FlowRecords, event: Signalled) -> AppendResult | None:
+    """Return the answer to an event that the flow may never take; None for any other event."""
+    if _is_late(flow, event):
+        # Unless the flow is asleep in a different wait, it may still wait for this event again.
+        return BETWEEN_WAITS if flow.wait is None or _awaits(flow.wait, event) else REFUSED
+    return BETWEEN_WAITS if _may_be_left_behind(flow, event) else None
+
+
 def _is_late(flow: FlowRecords, event: Signalled) -> bool:
     """Whether an event was sent after the flow's latest wait for that event had timed out."""
     if flow.wait is not None and event.event in flow.wait.any_of:
@@ -680,6 +689,24 @@ def _is_late(flow: FlowRecords, event: Signalled) -> bool:
     return any(
         _awaits(flow.stages[wake.stage].wait, event) for wake in flow.wakes if not wake.by_event
     )
+
+
+def _may_be_left_behind(flow: FlowRecords, event: Signalled) -> bool:
+    """Whether the flow has found its inbox empty of such events, and may end without another look.
+
+    That holds until the flow's next wait. A receive of other events with a timeout of zero does not
+    count as a wait, because a flow may check several inboxes in a row before it ends.
+    """
+    wakes = {woken.stage: woken for woken in flow.wakes}
+    for stage in reversed(flow.stages):
+        if (wait := stage.wait) is None:
+            continue
+        if event.event in wait.any_of:
+            woken = wakes.get(stage.number)
+            return not woken.by_event if woken else event.at_ms > wait.until_ms
+        if not wait.any_of or wait.until_ms > wait.since_ms + 1:
+            return False
+    return False
 
 
 def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:

@@ -206,6 +206,11 @@ class Parent(Wire, frozen=True, tag="parent"):
     # The step's position in the parent's trace; empty if the parent is not traced.
     traceparent: str = ""
 
+    def is_same(self, other: Parent | Tick | None) -> bool:
+        """Whether the other origin is this step, in whichever trace."""
+        step = self.transaction, self.step
+        return isinstance(other, Parent) and (other.transaction, other.step) == step
+
 
 class Tick(Wire, frozen=True, tag="tick"):
     """The tick of a schedule that starts a transaction."""

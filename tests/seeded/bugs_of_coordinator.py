@@ -126,7 +126,7 @@ BEFORE_THE_DECISION: Final = (
         (
             Edit(f"{_PROTOCOL}.on_due", "txn.deciding is None and ", ""),
             Edit(
-                f"{_PREPARES}.abort_at_deadline",
+                f"{_PREPARES}.on_deadline",
                 "pending = [p for p in txn",
                 "if txn.deciding is not None:\n"
                 "        self._decisions.on_decided(txn, Decided(txn.id, Decision.ABORT, 0))\n"

@@ -183,7 +183,7 @@ FLOWS: Final = (
         "8 of flows",
         "trade",
         f"{_CORE}.decisions:Decisions.on_fault",
-        "not parks_on_fault(txn)",
+        "not txn.parks_on_fault",
         "True",
     ),
 )

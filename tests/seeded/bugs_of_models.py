@@ -122,17 +122,13 @@ BY_SCHEDULE: Final = (
         "another body of an event is accepted",
         "first_event_wins",
         "trade",
-        Edit(
-            f"{_APPEND}:AppendBatch._store_event",
-            "if same_content(first.body, record.body) else",
-            "if True else",
-        ),
+        Edit(f"{_APPEND}:AppendBatch._store_event", "if is_repeat else", "if True else"),
     ),
     _bug(
         "an event is accepted after its timeout",
         "timeout_closes",
         "trade",
-        Edit(f"{_APPEND}:AppendBatch._store_event", "if _is_late(flow, record):", "if False:"),
+        Edit(f"{_APPEND}:_untimely", "if _is_late(flow, event):", "if False:"),
     ),
     _bug(
         "a step is rolled back before a stage abandons it",

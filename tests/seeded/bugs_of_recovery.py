@@ -85,7 +85,7 @@ RECOVERY: Final = (
         (
             Edit(
                 f"{_RECOVERY}._transaction_of",
-                "now_ms + min(max(left_ms, 0), txn.duration_ms)",
+                "now_ms + _time_left_ms(txn, stored, self._call.wall_ms)",
                 "now_ms + begun.duration_ms",
             ),
         ),

@@ -95,13 +95,13 @@ def test_a_delayed_saga_uses_no_memory_and_its_deadline_begins_when_it_wakes(on_
         assert cluster.stores.read_state("ledger") == {"ada": 1, "total": 1}
 
 
-def test_a_delayed_saga_times_out_by_its_own_deadline_and_can_be_cancelled_before() -> None:
-    for code in ("E_TIMEOUT", "E_CANCELLED"):
+def test_a_delayed_saga_outlasts_an_outage_and_can_be_cancelled() -> None:
+    for code in ("", "E_CANCELLED"):
         with driven(booker) as cluster:
             cluster.submit("parent", Entry(name="bob", amount=2), "parent")
             cluster.run_for()
             cluster.freeze(cluster.roles["ledger"], 40_000)
-            cluster.jump(MONTH) if code == "E_TIMEOUT" else cluster.cancel("child")
+            cluster.cancel("child") if code else cluster.jump(MONTH)
             cluster.check()
             assert cluster.stored("child").decided.code == code
 
@@ -171,6 +171,49 @@ def test_a_signal_waits_for_the_flow_that_the_same_commit_starts() -> None:
 
     ended = given(app_of(run), shards=2).submitted("parent", ADA).expect("COMMITTED", signal="DONE")
     assert sorted(ended.value("party")) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("code", ["E_CANCELLED", "NEGATIVE"])
+def test_a_start_on_an_aborted_key_stays_parked_after_the_key_has_expired(code: str) -> None:
+    child = Entry(name="ada", amount=-1 if code == "NEGATIVE" else 1)
+
+    async def run(tx: Tx, _: Entry) -> None:
+        tx.start(booking, child, key="child")
+
+    with driven(app_of(run), retention_ms=2_000) as cluster:
+        cluster.submit("booking", child, "child") if child.amount < 0 else cluster.cancel("child")
+        cluster.run_for(200)
+        cluster.submit("parent", ADA, "parent")
+        cluster.run_for(30_000)
+        assert cluster.stored("child") is None
+        cluster.restart()
+        cluster.run_for(30_000)
+        (parked,) = cluster.stored("parent").parked
+        assert (parked.step, parked.code) == ("start", "E_KEY_ABORTED")
+        assert parked.message.endswith(f"which has aborted with {code}")
+        cluster.check()
+        assert [one.origin for one in cluster.begun("booking") if one.origin] == []
+
+
+def test_a_start_has_happened_even_if_its_child_is_refused_at_once() -> None:
+    async def run(tx: Tx, _: Entry) -> None:
+        tx.start(booking, Entry(name="ada", amount=-1), key="child")
+
+    ended = given(app_of(run)).submitted("parent", ADA).expect("COMMITTED", start="DONE")
+    ended.expect("child", "ABORTED", "NEGATIVE")
+
+
+@pytest.mark.parametrize("item", ["", "same"])
+def test_an_equal_signal_from_another_step_is_not_taken_for_a_repeat(item: str) -> None:
+    async def run(tx: Tx, _: Entry) -> None:
+        tx.signal(answer, {"accepted": True}, key="party", item=item)
+
+    scenario = given(app_of(run)).submitted("party", ADA, key="party")
+    for key, after in ("a", 1), ("b", 2):
+        scenario = scenario.submitted("parent", ADA, key=key, after=timedelta(seconds=after))
+    ended = scenario.run()
+    ended.expect("a", "COMMITTED", signal="DONE")
+    ended.expect("b", "COMMITTED", signal="E_EVENT_CONFLICT")
 
 
 def test_a_signal_that_comes_too_late_needs_an_operator() -> None:
@@ -312,6 +355,9 @@ def test_the_simulator_finds_an_event_that_is_taken_twice_or_out_of_order() -> N
     assert "twice, or before an older event" in wrong(stage("b"))[0]
     receive = stage(wait=FlowWait("answer", "", 0, 5, ("answer",)))
     assert "without an event" in wrong(receive, Woken("t", 0, 5))[0]
+    drained = stage("a", "b", wait=receive.wait), Woken("t", 0, 5)
+    assert wrong(*drained) == []
+    assert "found its inbox empty" in wrong(*drained, Signalled("t", "answer", "c", b"", "", 6))[0]
 
 
 def test_the_audit_finds_each_kind_of_broken_link() -> None:

@@ -59,31 +59,23 @@ class FlowProgress:
         answers: the answers to the awaited steps, in order; an entry is None until it is known.
         has_failure: whether an awaited step has failed.
         has_new_refusal: whether an awaited step was refused and the function has not seen that yet.
-        is_marked: whether the log records the whole flow as parked.
         rollbacks: (stage, step) of the rollbacks that other rollbacks wait for, latest last.
         unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
             holds up later steps at its service.
         released: the steps whose acknowledged rollback the next stage will record.
         sleep: the stage of a wait that is postponed until the abandoned steps are rolled back.
         due_ms: when the flow's timer is due, or 0 if it has none. The flow then sleeps without
-            waiting for rollbacks, gives up on a failed step's siblings, or is retried if it is
-            parked.
-        retries: how often the parked flow has been retried automatically.
-        attempts: the number of attempts that each step had made before those retries.
+            waiting for rollbacks, or gives up on a failed step's siblings.
     """
 
     __slots__ = (
         "answers",
-        "attempts",
         "due_ms",
         "has_failure",
         "has_new_refusal",
-        "has_slept",
-        "is_marked",
         "loaded_events",
         "records",
         "released",
-        "retries",
         "rollbacks",
         "run",
         "sleep",
@@ -94,13 +86,12 @@ class FlowProgress:
 
     def __init__(self, records: FlowRecords) -> None:
         self.records = FlowRecords([*records.stages], [*records.wakes], [*records.events])
-        self.has_slept, self.loaded_events = bool(records.wakes), len(records.events)
+        self.loaded_events = len(records.events)
         self.run: FlowRun | None = None
         self.staging: list[FlowStep] | None = None
         self.answers: dict[str, StepAnswer | None] = {}
-        self.unanswered = self.due_ms = self.retries = 0
-        self.is_marked = self.has_failure = self.has_new_refusal = False
-        self.attempts: dict[str, int] = {}
+        self.unanswered = self.due_ms = 0
+        self.has_failure = self.has_new_refusal = False
         self.rollbacks: list[tuple[int, str]] = []
         self.unreleased: dict[str, bool] = {}
         if records.stages:

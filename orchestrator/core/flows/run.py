@@ -274,7 +274,7 @@ class FlowRun:
         function, asked, stages = self._function, self._asked, self.stages
         assert function is not None
         asked.is_running, asked.is_replaying = True, self._is_replaying
-        asked.has_waited = self.has_slept
+        asked.parks_on_fault = self.has_slept or self._begun.origin is not None
         asked.has_branch_contexts = (
             self._position == len(stages) or stages[self._position].has_branch_contexts
         )

@@ -1,8 +1,8 @@
 """Validates events for flows against their transaction's version, and sends them to the log.
 
 The log decides whether an event is the first with its name and whether the event arrived in time.
-If the wait for an event has timed out, the event is held here while the flow runs, because the flow
-may wait for the event again. A held event is resent to the log when the flow next waits or is
+If a wait or a receive has timed out, its events are held here while the flow runs, because the flow
+may either wait again or end. A held event is resent to the log when the flow next waits or is
 decided.
 
 To accept an event, the shard needs none of the flow's other records. The shard loads them only
@@ -198,6 +198,9 @@ def _not_a_flow(begun: Begun) -> DefiniteError:
 def _refusal(record: Signalled, result: AppendResult) -> tuple[ErrorCode, str]:
     item = f" for item {clipped(record.item, ECHO_CHARS_MAX)!r}" if record.item else ""
     event = f"event {record.event!r}{item}"
+    if result.status is AppendStatus.CONFLICT and record.origin is not None:
+        why = "give each tx.signal its own item=, such as tx.transaction"
+        return ErrorCode.EVENT_CONFLICT, f"{event} was already accepted from another sender: {why}"
     if result.status is AppendStatus.CONFLICT:
         return ErrorCode.EVENT_CONFLICT, f"{event} was already accepted with a different body"
     if result.status is AppendStatus.FULL:

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
 from raytx.orchestrator.core.flows.progress import UNLOGGED, FlowProgress, StagedStep, logged_step
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
 from raytx.orchestrator.core.recovery import Recovery
-from raytx.orchestrator.core.states import Phase, RunState, StepEvent
+from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.coroutines import call_speculatively
@@ -171,9 +171,7 @@ class FlowStages:
         """Handle the flow's own timer; see `FlowProgress.due_ms`."""
         flow = _flow_of(txn)
         flow.due_ms = 0
-        if txn.run_state is RunState.HELD:
-            self._recovery.retry_held(txn)
-        elif flow.sleep is not None:
+        if flow.sleep is not None:
             self._sleep(txn, flow.sleep)
         else:
             self._answer_early(txn)
@@ -247,7 +245,7 @@ class FlowStages:
         flow = _flow_of(txn)
         flow.sleep, flow.due_ms = None, 0
         self._recovery.acquit(txn)
-        self._protocol.decisions.unmark_flow(txn)
+        self._protocol.decisions.clear_fault(txn)
         self._log_stage(flow, record)
 
     def _log_stage(self, flow: FlowProgress, record: Staged) -> None:
@@ -279,11 +277,6 @@ class FlowStages:
             progress = txn.add_step(staged)
             # After recovery, a step that was waiting on `NotYet` continues to wait.
             progress.waits = step.name in txn.waits
-            if flow.attempts and (before := flow.attempts.get(step.name)):
-                # Attempt numbers keep increasing, but the earlier attempts do not count towards a
-                # limit.
-                progress.attempt = progress.answered_attempt = progress.polls = before
-                progress.first_sent_ms = self._call.now_ms
             if step.timeout_ms:
                 progress.timeout_ms = self._call.now_ms + step.timeout_ms
                 self._delivery.arm(txn, progress.timeout_ms)

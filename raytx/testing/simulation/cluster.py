@@ -21,7 +21,13 @@ from raytx.testing.simulation.world import ViolationError
 
 BOOT_MS = 20
 LEAD_UP_EVENTS = 30
-REFUSALS_OF_EVENTS = (ErrorCode.TOO_LATE, ErrorCode.UNKNOWN, ErrorCode.EVENT_CONFLICT)
+# A start or signal can get these refusals because of what its target has done.
+REFUSALS_OF_TARGETS = (
+    ErrorCode.TOO_LATE,
+    ErrorCode.UNKNOWN,
+    ErrorCode.EVENT_CONFLICT,
+    ErrorCode.KEY_ABORTED,
+)
 # These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
@@ -34,7 +40,7 @@ class SimulatedCluster(Network):
     # The simulated time spent doing nothing but waiting for a scheduled caller action.
     idle_ms = 0
     # Random callers reuse inputs and cancel flows, so a correct app can get these refusals.
-    refusals_to_resolve: tuple[str, ...] = (*REFUSALS_OF_EVENTS, ErrorCode.KEY_CONFLICT)
+    refusals_to_resolve: tuple[str, ...] = (*REFUSALS_OF_TARGETS, ErrorCode.KEY_CONFLICT)
 
     @property
     def client(self) -> Any:
@@ -161,5 +167,5 @@ def describe_error(record: Decided | Parked) -> str:
     if record.code == ErrorCode.FLOW_FAILED:
         text += await_advice(record.message)
     if isinstance(record, Parked) and not record.step and record.code in _AFTER_A_WAIT:
-        text += "\nthe flow has already waited, so it is parked instead of aborted"
+        text += "\nthe transaction has waited or has no caller, so it is parked instead of aborted"
     return text

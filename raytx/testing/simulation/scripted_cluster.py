@@ -22,7 +22,7 @@ from raytx.orchestrator.wire.records import (
     Staged,
     Woken,
 )
-from raytx.testing.simulation.cluster import REFUSALS_OF_EVENTS, SimulatedCluster, describe_error
+from raytx.testing.simulation.cluster import REFUSALS_OF_TARGETS, SimulatedCluster, describe_error
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.process import NetworkMessage
 from raytx.testing.simulation.schedule import SLICE_MS, settle, wakes_ms
@@ -87,7 +87,7 @@ class ScriptedCluster(SimulatedCluster):
         on_milestone: callbacks that get the transaction's key and the stored record.
     """
 
-    refusals_to_resolve = REFUSALS_OF_EVENTS
+    refusals_to_resolve = REFUSALS_OF_TARGETS
 
     def __init__(
         self,

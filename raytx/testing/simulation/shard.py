@@ -91,6 +91,7 @@ class SimulatedShard(SimulatedProcess):
                 for one in _TAKEN.decode(answer).open
                 if one.decided is None
                 and one.begun.deadline_ms <= self.wall_ms()
+                and one.begun.origin is None
                 and not (one.woken_ms or (one.flow and one.flow.wakes))
             }
         return answer

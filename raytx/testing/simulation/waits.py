@@ -139,6 +139,8 @@ class _Waits:
         self._wait: FlowWait | None = None
         self._decided: Decided | None = None
         self._has_slept = False
+        # The names for which a receive has timed out since the flow last began to wait.
+        self._drained: tuple[str, ...] = ()
         self._bodies: dict[tuple[str, str], bytes] = {}
         # The events whose latest wait has timed out, and the events for which any wait has timed
         # out.
@@ -178,6 +180,8 @@ class _Waits:
         is_closed = name in self._closed and not (wait and record.event in wait.any_of)
         if name in self._bodies or is_closed or self._decided:
             return f"accepted {name} again, after its timeout, or after the decision"
+        if record.event in self._drained:
+            return f"accepted {name} after the flow had found its inbox empty"
         is_awaited = wait and not wait.any_of and (wait.event, wait.item) == name
         if wait and is_awaited and record.at_ms > wait.until_ms:
             return f"accepted {name} {record.at_ms - wait.until_ms} ms after its timeout"
@@ -189,7 +193,7 @@ class _Waits:
             return f"has stage {record.number} out of order, while asleep, or after the decision"
         self._stages, self._wait = self._stages + 1, record.wait
         if record.wait:
-            self._has_slept = True
+            self._has_slept, self._drained = True, ()
             if not record.wait.any_of:
                 self._closed.discard((record.wait.event, record.wait.item))
         return self._take(record.taken)
@@ -209,7 +213,7 @@ class _Waits:
             return f"was woken {'by' if record.by_event else 'without'} an event; next is {oldest}"
         if oldest is not None and is_in_time:
             return self._take([oldest])
-        early_ms = wait.until_ms - record.at_ms
+        early_ms, self._drained = wait.until_ms - record.at_ms, wait.any_of
         return f"was woken {early_ms} ms early" if early_ms > 0 else ""
 
     def _woken(self, record: Woken) -> str:

@@ -129,7 +129,8 @@ def test_waiting_orders_leave_capacity_for_other_orders_and_for_approvals():
     bench.core.take_partitions(dict.fromkeys(range(256), 1), [], NOW_MS)
     # This is eight times the number of transactions that may wait for a slow service.
     begin_waiting(bench, 40)
-    assert bench.core.overloaded == {"sample": "40 transactions of sample are waiting on NotYet"}
+    why = "40 transactions of sample are parked or waiting on NotYet"
+    assert bench.core.overloaded == {"sample": why}
     assert bench.submit(key="one more").lookups[0].default.code == "E_OVERLOADED"
     approval = SubmitRequest(1, "approval", "approve", encode_plain({}), 0)
     assert codes(bench.core.submit([(ReplyTo("c", 1), approval)], NOW_MS)) == [("Begun", "")]

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx import Event, Flow, Refused, SerializableService, Service, State
+from raytx import Event, Flow, Refused, Saga, SerializableService, Service, State
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
@@ -40,6 +40,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 DAY_MS = 24 * 3_600_000
+SCHEDULES = {"nightly": "any rule"}
 
 
 class Number(BaseModel):
@@ -125,20 +126,20 @@ class FlowBench:
     def restart(self, flow: Flow | Callable[..., Any] | None = None) -> None:
         """Crash the shard, and start its successor, perhaps with another definition."""
         if flow is not None:
-            self.flow = flow if isinstance(flow, Flow) else flow_of(flow)
+            self.flow = flow if isinstance(flow, Saga) else flow_of(flow)
         sagas = {(one.name, one.version): one for one in (self.flow, *self.other_flows)}
         self.core = Coordinator(sagas, serializable={"wallet"}, **self.options)
         self._incarnation += 1
         self._queue: list[Record] = []
         self._sequence, partitions = 0, list(range(PARTITIONS))
-        request = TakeRequest(1, 0, str(self._incarnation), partitions, 1, "run")
+        request = TakeRequest(1, 0, str(self._incarnation), partitions, 1, "run", "", SCHEDULES)
         taken = self.log.take(request, self.now_ms)
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self.run(self.core.take_partitions(epochs, taken.open, self.now_ms))
 
-    def submit(self, key: str = "k", n: int = 1, saga: str = "order") -> int:
+    def submit(self, key: str = "k", n: int = 1, saga: str = "order", **fields: Any) -> int:
         caller = self._caller()
-        request = SubmitRequest(caller.number, key, saga, encode_plain({"n": n}), 0)
+        request = SubmitRequest(caller.number, key, saga, encode_plain({"n": n}), 0, **fields)
         if self.spans is not None:
             (request,) = self.spans.rooted([request])
         self.run(self.core.submit([(caller, request)], self.now_ms))

@@ -132,7 +132,7 @@ def test_a_parked_flow_survives_the_downtime_while_a_fix_is_deployed(step, optio
     if restarts:
         bench.restart()
     bench.tick(2 * LOCK_MS_MAX)
-    assert (bench.stored().decided, bench.marks()) == (None, PARKED)
+    assert (bench.stored().decided, bench.marks()) == (None, [("", "E_SERVICE_UNAVAILABLE")])
     bench.failing = bench.silent = set()
     bench.tick(2 * LOCK_MS_MAX + 63_000)
     assert (bench.stored().state, bench.marks()) == (TransactionState.COMMITTED, [])

@@ -1,5 +1,6 @@
 """`tx.receive`, `tx.sleep`, `tx.log` and `tx.gather(limit=)` on a coordinator and a real log."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -270,3 +271,45 @@ def test_a_wrong_argument_is_reported_with_its_line(call, problem: str) -> None:
     explanation, location, _ = decided.message.partition("test_receive.py, line")
     assert problem in explanation
     assert location
+
+
+def drainer(*inboxes, then=None):
+    async def function(tx, _) -> list[str]:
+        found = []
+        for event in inboxes:
+            with suppress(WaitTimeout):
+                while True:
+                    found.append((await tx.receive(event, timeout=ZERO)).item)
+        await take(tx, name="last")
+        if then is not None:
+            found.append((await tx.receive(then, timeout=ZERO)).item)
+        return found
+
+    bench = FlowBench(flow_of(function, events=[approval, veto]))
+    bench.silent = {"last"}
+    bench.submit()
+    return bench
+
+
+def finish(bench: FlowBench) -> None:
+    bench.silent = set()
+    bench.tick(5_000)
+
+
+@pytest.mark.parametrize("inboxes", [(approval,), (approval, veto), (veto, approval)])
+@pytest.mark.parametrize("after_ms", [0, 2, 25, 45, 100])
+def test_a_flow_that_ends_on_an_empty_inbox_takes_or_refuses_every_event(inboxes, after_ms) -> None:
+    bench = drainer(*inboxes)
+    bench.tick(after_ms)
+    sent = bench.signal(item="late")
+    finish(bench)
+    assert bench.said(sent) == (("ACCEPTED", "") if value_of(bench) else ("REJECTED", "E_TOO_LATE"))
+
+
+def test_an_event_after_an_empty_inbox_is_taken_by_the_next_receive() -> None:
+    bench = drainer(approval, then=approval)
+    bench.tick(100)
+    sent = bench.signal(item="late")
+    assert bench.said(sent) is None
+    finish(bench)
+    assert (bench.said(sent), value_of(bench)) == (("ACCEPTED", ""), ["late"])
