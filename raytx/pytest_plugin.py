@@ -1,17 +1,22 @@
 """Fixtures that run an app in the test's own process, on a fresh data directory.
 
-pytest loads this module by itself once raytx is installed.
+pytest loads this module by itself once raytx is installed, also in projects that do not use raytx.
+The rest of raytx is therefore imported only when a test asks for a fixture.
 """
+
+from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.orchestrator.client.client import Client, connect_in_process
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.runtime.app import App
+if TYPE_CHECKING:
+    from raytx.orchestrator.client.client import Client
+    from raytx.orchestrator.definitions.settings import Settings
+    from raytx.orchestrator.runtime.app import App
 
 
 @pytest.fixture
@@ -27,6 +32,8 @@ def raytx_connect(tmp_path: Path) -> Iterator[Callable[..., Client]]:
     To test a restart, close the client and call the function again. All clients are closed when
     the test ends.
     """
+    from raytx.orchestrator.client.client import connect_in_process  # noqa: PLC0415 - see above
+
     data = tmp_path / "raytx-data"
     with ExitStack() as clients:
 

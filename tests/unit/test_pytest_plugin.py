@@ -42,3 +42,13 @@ def test_the_fixtures_give_each_test_a_fresh_deployment(tmp_path: Path) -> None:
     )
     assert "4 passed" in ended.stdout, ended.stdout
     assert list(tmp_path.rglob("*.ballast")) == []
+
+
+def test_loading_the_plugin_imports_no_library_and_no_other_part_of_raytx() -> None:
+    program = (
+        "import sys, pytest; before = set(sys.modules); import raytx.pytest_plugin; "
+        "print(*sorted(one for one in set(sys.modules) - before "
+        "if one.partition('.')[0] not in sys.stdlib_module_names))"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert loaded == ["raytx", "raytx.old_names", "raytx.pytest_plugin"]
