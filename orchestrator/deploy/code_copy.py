@@ -14,7 +14,6 @@ import hashlib
 import importlib.util
 import io
 import os
-import shutil
 import sys
 import tempfile
 import zipfile
@@ -22,10 +21,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
+from typing import NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
+from raytx.orchestrator.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.import_path import CODE_MANIFEST, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
@@ -37,7 +38,6 @@ BYTES_MAX = 64 << 20
 DATA_FILES_MAX = 1_000
 # The subfolder of the data directory that holds the copies.
 FOLDER = "code"
-_DRAFT = ".draft-"
 _CODE = (".py", ".so")
 # Any of these entries marks the root folder of a project.
 _PROJECT = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
@@ -104,7 +104,7 @@ def fetch_code(place: Place, digest: str) -> DeployedCode | None:
         folder = place.path / FOLDER
         with directory_errors(place.path), zipfile.ZipFile(io.BytesIO(archive)) as packed:
             folder.mkdir(mode=0o700, exist_ok=True)
-            with tempfile.TemporaryDirectory(prefix=_DRAFT, dir=folder) as draft:
+            with tempfile.TemporaryDirectory(prefix=DRAFT, dir=folder) as draft:
                 for member in packed.infolist():
                     Path(packed.extract(member, draft)).chmod(member.external_attr >> 16 & 0o700)
                 # Another process may have unpacked the copy first.
@@ -144,7 +144,7 @@ def remove_other_code(data_dir: Path, digest: str) -> None:
     """Remove the copies that are no longer used; the caller holds the directory's lock."""
     for path in (data_dir / FOLDER).iterdir():
         if path.name != digest and path.is_dir():
-            shutil.rmtree(path, ignore_errors=True)
+            remove_folder(path)
 
 
 class CodeCopier:
@@ -203,15 +203,19 @@ def copy_code(
     folder = data_dir / FOLDER
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        with tempfile.TemporaryDirectory("", _DRAFT, folder, ignore_cleanup_errors=True) as draft:
-            code = _write(Path(draft), projects, app, working_dir)
-            _publish(Path(draft), folder / code.digest, code.links)
+        code, contents = _read(projects, app, working_dir)
+        _publish(folder / code.digest, code, contents)
     except OSError as error:
         raise DefiniteError(
             ErrorCode.DATA_DIR,
             f"data directory {data_dir}: the app's code cannot be copied there ({error})",
         ) from None
     return code
+
+
+class _Content(NamedTuple):
+    data: bytes
+    mode: int
 
 
 class _Project:
@@ -293,18 +297,28 @@ def _is_foreign(folder: Path) -> bool:
     )
 
 
-def _publish(draft: Path, final: Path, links: Mapping[str, str]) -> None:
-    """Move a finished copy into place. An existing copy is replaced only if it is damaged."""
+def _publish(final: Path, code: DeployedCode, contents: Mapping[str, _Content]) -> None:
+    """Write a copy and move it into place. An existing copy is replaced only if it is damaged."""
     if (there := read_code(final.parents[1], final.name)) is not None and _is_whole(final, there):
         # Link any files that have been added next to the code since the existing copy was made.
-        for place in links.keys() - there.links.keys():
+        for place in code.links.keys() - there.links.keys():
             with suppress(OSError):
-                (final / place).symlink_to(links[place])
+                (final / place).symlink_to(code.links[place])
         return
-    if final.exists():
-        final.replace(draft.with_name(f"{draft.name}-old"))
-        shutil.rmtree(draft.with_name(f"{draft.name}-old"), ignore_errors=True)
-    draft.replace(final)
+    with workshop_for(final.parent) as workshop:
+        draft = workshop / "copy"
+        for place, content in contents.items():
+            _create_parents(draft / place)
+            (draft / place).touch(content.mode, exist_ok=False)
+            (draft / place).write_bytes(content.data)
+        for place, target in code.links.items():
+            _create_parents(draft / place)
+            # Some file systems do not support links.
+            with suppress(PermissionError):
+                (draft / place).symlink_to(target)
+        if final.exists():
+            remove_folder(final)
+        draft.replace(final)
 
 
 def _is_whole(copy: Path, code: DeployedCode) -> bool:
@@ -419,9 +433,11 @@ def _top_of_project(entry: Path) -> Path:
     return entry
 
 
-def _write(
-    draft: Path, projects: Sequence[_Project], app: App, working_dir: str | None
-) -> DeployedCode:
+def _read(
+    projects: Sequence[_Project], app: App, working_dir: str | None
+) -> tuple[DeployedCode, dict[str, _Content]]:
+    """Return the manifest of a copy, and the content of each of its files."""
+    contents: dict[str, _Content] = {}
     sources = [(tree, path, path.stat().st_size) for tree in projects for path in tree.copied]
     sources.sort(key=lambda one: (one[1].suffix not in _CODE, one[2]))
     files, links, left_out, total = dict[str, CopiedFile](), dict[str, str](), list[Path](), 0
@@ -431,13 +447,8 @@ def _write(
             left_out.append(path)
             links[tree.inside(path)] = str(path)
         else:
-            files[tree.inside(path)] = _copy(path, draft / tree.inside(path))
+            files[tree.inside(path)], contents[tree.inside(path)] = _read_file(path)
     links |= {tree.inside(path): str(path) for tree in projects for path in tree.linked}
-    for place, target in links.items():
-        _create_parents(draft / place)
-        # Some file systems do not support links.
-        with suppress(PermissionError):
-            (draft / place).symlink_to(target)
     order = {str(Path(entry or ".").resolve()): number for number, entry in enumerate(sys.path)}
     entries = {entry: place for tree in projects for entry, place in tree.entries.items()}
     places = [
@@ -456,8 +467,7 @@ def _write(
         digest.update(msgspec.json.encode(code.sagas))
     code = msgspec.structs.replace(code, digest=digest.hexdigest()[:12])
     manifest = msgspec.json.format(msgspec.json.encode(code), indent=2) + b"\n"
-    _create(draft / CODE_MANIFEST, manifest)
-    return code
+    return code, contents | {CODE_MANIFEST: _Content(manifest, 0o600)}
 
 
 def _warnings(left_out: Sequence[Path]) -> list[str]:
@@ -471,17 +481,11 @@ def _warnings(left_out: Sequence[Path]) -> list[str]:
     return [text]
 
 
-def _copy(source: Path, target: Path) -> CopiedFile:
+def _read_file(source: Path) -> tuple[CopiedFile, _Content]:
     with source.open("rb") as file:
         found, data = os.fstat(file.fileno()), file.read()
-    _create_parents(target)
-    _create(target, data, 0o700 if found.st_mode & 0o100 else 0o600)
-    return CopiedFile(str(source), hashlib.sha256(data).hexdigest(), len(data), found.st_mtime_ns)
-
-
-def _create(target: Path, data: bytes, mode: int = 0o600) -> None:
-    target.touch(mode, exist_ok=False)
-    target.write_bytes(data)
+    copied = CopiedFile(str(source), hashlib.sha256(data).hexdigest(), len(data), found.st_mtime_ns)
+    return copied, _Content(data, 0o700 if found.st_mode & 0o100 else 0o600)
 
 
 def _create_parents(target: Path) -> None:
