@@ -4,6 +4,9 @@ An app is imported like any Python module, with no loop running, so the app may 
 During the import, the app loop is the thread's current loop, which is enough for clients such as
 grpc.aio. Other clients, such as aiohttp, require a running loop. Code that fails for lack of a
 running loop is run a second time, with the app loop marked as running.
+
+The app loop is current only during that import and in the constructors of services. The program
+must never get it from asyncio as a loop of its own, because raytx runs it in another thread.
 """
 
 from __future__ import annotations
@@ -82,12 +85,6 @@ def return_app_loop() -> None:
         _lent.clear()
 
 
-def leave_app_loop() -> None:
-    """Stop using the app loop as this thread's current loop, because another thread will run it."""
-    if _loops and _current_loop() is _loops[0] and not asyncio._get_running_loop():  # noqa: SLF001
-        _unset_current_loop()
-
-
 def _unset_current_loop() -> None:
     asyncio.set_event_loop(None)
     if sys.version_info < (3, 14):
@@ -113,11 +110,10 @@ def _as_current() -> Iterator[None]:
     try:
         yield
     finally:
-        # Do not restore None, because that would keep asyncio from creating a loop on demand.
-        if before not in (None, loop):
-            asyncio.set_event_loop(before)
-        elif _lent:
+        if before is None:
             _unset_current_loop()
+        else:
+            asyncio.set_event_loop(before)
 
 
 def _current_loop() -> asyncio.AbstractEventLoop | None:
@@ -152,10 +148,6 @@ def _replace_after_fork() -> None:
     _lent.clear()
     if _loops:
         _inherited.append(_loops.pop())
-        # Newer Pythons have already forgotten the parent's current loop.
-        if _current_loop() in (None, _inherited[-1]):
-            _loops.append(asyncio.new_event_loop())
-            asyncio.set_event_loop(_loops[0])
 
 
 os.register_at_fork(after_in_child=_replace_after_fork)

@@ -16,7 +16,7 @@ parents = call_with_app_loop(asyncio.get_event_loop)
 if os.fork() == 0:
     loop = take_app_loop()
     loop.call_soon_threadsafe(print)
-    os._exit(loop is not asyncio.get_event_loop())
+    os._exit(loop is parents)
 print(os.wait()[1], select.select([parents._selector], [], [], 0)[0])
 """
 
