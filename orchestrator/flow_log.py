@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeAlias
 
 from loguru import logger
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
     from loguru import Logger, Record
 
 FlowLogger: TypeAlias = "Logger"
+# In a program's own process, this function sees each line first, and may change it.
+FLOW_LINES: ContextVar[Callable[[Record], None] | None] = ContextVar("flow_lines", default=None)
 
 
 class _Flows:
@@ -34,9 +37,11 @@ def flow_logger(transaction: str, is_silent: Callable[[], bool]) -> Logger:
     The check runs for every line, because a flow may keep a bound logger across a wait.
     """
 
-    def drop_if_silent(record: Record) -> None:
+    def prepare(record: Record) -> None:
         if _Flows.are_muted or is_silent():
             # Every sink ignores a level below 0.
             record["level"].no = -1
+        elif take := FLOW_LINES.get():
+            take(record)
 
-    return logger.bind(transaction=transaction).patch(drop_if_silent)
+    return logger.bind(transaction=transaction).patch(prepare)

@@ -14,7 +14,7 @@ from contextvars import Context, ContextVar, copy_context
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
@@ -52,6 +52,7 @@ _WITH_APPS = (f"{_OWN}actors/", f"{_OWN}loadgen/")
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 
+T = TypeVar("T")
 ContextMaker = Callable[[], Context]
 # Maps each distinct failure to the end of its traceback. A failure is identified by its exception
 # type and the lines that led to the exception.
@@ -70,14 +71,32 @@ _DECIMAL = _variable_of_decimal()
 # thread's default.
 _app_decimal: decimal.Context | None = None
 _is_customised = False
+# This variable overrides `_app_decimal` in a program, which may use several apps at once.
+_OWN_DECIMAL: ContextVar[decimal.Context | None] = ContextVar("app_decimal", default=None)
 
 
 def use_decimal_context(context: decimal.Context) -> None:
-    global _app_decimal, _is_customised  # noqa: PLW0603 - read for every call of the app's code
-    _app_decimal, default = context.copy(), decimal.DefaultContext.copy()
-    _app_decimal.clear_flags()
+    """Set the decimal context of the app's code in this process. Nobody may change it later."""
+    global _app_decimal, _is_customised
     # Compare the reprs, because contexts compare by identity.
-    _is_customised = repr(_app_decimal) != repr(default)
+    _app_decimal, _is_customised = context, repr(context) != repr(decimal.DefaultContext)
+
+
+def use_decimal_context_here(context: decimal.Context) -> None:
+    """Like `use_decimal_context`, but only for the current context and its copies."""
+    _OWN_DECIMAL.set(context)
+    _DECIMAL.set(context.copy())
+
+
+def with_decimal_context(context: decimal.Context, work: Callable[[Any], T], argument: Any) -> T:
+    """Call a function that runs the code of the app with this decimal context."""
+    if context is (_OWN_DECIMAL.get() or _app_decimal):
+        return work(argument)
+    token = _OWN_DECIMAL.set(context)
+    try:
+        return work(argument)
+    finally:
+        _OWN_DECIMAL.reset(token)
 
 
 def fresh_context() -> Context:
@@ -90,12 +109,12 @@ def fresh_context() -> Context:
     # Copying a decimal context is the slowest part of this function, so skip the copy if possible.
     # If the context variable is unset, `decimal` copies its default on first use, and code that
     # uses no decimals pays nothing.
-    if not _is_customised:
+    if (own := _OWN_DECIMAL.get()) is None and not _is_customised:
         if _DECIMAL not in context:
             return context
         if len(context) == 1 and _app_decimal is not None:
             return Context()
-    context.run(_DECIMAL.set, (_app_decimal or context[_DECIMAL]).copy())
+    context.run(_DECIMAL.set, (own or _app_decimal or context[_DECIMAL]).copy())
     return context
 
 

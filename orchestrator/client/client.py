@@ -2,6 +2,7 @@
 
 import asyncio
 import atexit
+import decimal
 import operator
 import os
 import time
@@ -18,6 +19,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.operation import Refused
 from raytx.actors.runtime.query import query_named_by
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
+from raytx.orchestrator.client.green_threads import refuse_green_threads
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
 from raytx.orchestrator.client.locate import (
     app_in_process,
@@ -33,6 +35,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, check_key, in_ms
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
+from raytx.orchestrator.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.deploy.in_process.hosts import is_hosted, share_or_start
 from raytx.orchestrator.deploy.record import poll
@@ -47,9 +50,10 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
-from raytx.orchestrator.runtime.app import App, app_module_being_loaded
+from raytx.orchestrator.runtime.app import App, app_module_being_loaded, decimals_of
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import (
@@ -58,7 +62,8 @@ from raytx.orchestrator.transaction_log.queries import (
     check_query,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.user_code import fresh_context, use_decimal_context, with_decimal_context
+from raytx.orchestrator.values.class_names import with_classes_of
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import (
@@ -105,6 +110,7 @@ class _Used(NamedTuple):
     saga: Saga
     shapes: dict[str, Shape]
     check: FieldCheck | None
+    decimals: decimal.Context
 
     def encode(self, data: Any) -> bytes:
         if self.check is not None:
@@ -112,8 +118,8 @@ class _Used(NamedTuple):
         try:
             return self.saga.encode_input(data)
         except DefiniteError:
-            # The input may contain numpy values, which models reject and codecs cannot encode.
-            plain = as_python(data)
+            # Models reject numpy values, and copies of a script's classes.
+            plain = with_classes_of(self.saga.input.__module__, as_python(data))
             if plain is data:
                 raise
         return self.saga.encode_input(plain)
@@ -292,7 +298,7 @@ class Client:
             raise invalid_input("sender: must be text", "sender")
         if timeout_s is not None:
             _check_timeout(timeout_s)
-        name, payload = _encoded_event(event, body)
+        name, payload = with_decimal_context(self._decimals(), partial(_encoded_event, event), body)
         return self._connection.follower.signal(
             lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
             _checked_wait(wait_ms),
@@ -318,6 +324,7 @@ class Client:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
         """
+        refuse_green_threads(needs_workers=True)
         checked = check_query(TransactionQuery() if query is None else query)
         return self._connection.follower.start(partial(asyncio.to_thread, self._find, checked))
 
@@ -484,7 +491,7 @@ class Client:
 
     def _find(self, query: TransactionQuery) -> list[TransactionSummary]:
         try:
-            with closing(LogReader(self.deployment.place.read_log())) as log:
+            with FORK_GATE, closing(LogReader(self.deployment.place.read_log())) as log:
                 return log.find(correct_names(query, log, lambda: names_of(self.deployment.app)))
         except StoreError as error:
             raise unreachable_error(f"the transaction log cannot be read: {error}") from error
@@ -527,8 +534,12 @@ class Client:
             check = before.check
         else:
             check = FieldCheck(found, shapes.get(name, {})) or None
-        used = self._used[name] = _Used(found, shapes, check)
+        used = self._used[name] = _Used(found, shapes, check, self._decimals())
         return used
+
+    def _decimals(self) -> decimal.Context:
+        decimals = decimals_of(self.deployment.app)
+        return decimals.known or decimals.at_definition
 
     def _begin(  # noqa: PLR0917 - called for every order, and keywords are slower
         self,
@@ -547,7 +558,7 @@ class Client:
             handle: Handle = Handle(key, 0, self.cancel_handle)
             handle.settle(None, refusal)
             return handle
-        payload = used.encode(data)
+        payload = with_decimal_context(used.decimals, used.encode, data)
         return self._connection.request(
             key,
             lambda number: SubmitRequest(number, key, name, payload, deadline, trace),
@@ -624,7 +635,20 @@ def connect(
         )
     _check_data(data)
     _check_settings(settings)
-    directory = named_directory(data)
+    refuse_green_threads()
+    # Connecting may import the app's module, whose decimal settings are not the program's.
+    with decimal.localcontext():
+        return _connect(named_directory(data), app, settings, address, in_process=in_process)
+
+
+def _connect(
+    directory: Path,
+    app: str | App | None,
+    settings: Settings | None,
+    address: str | None,
+    *,
+    in_process: bool | None,
+) -> Client:
     if _runs_here(directory, address, in_process=in_process):
         try:
             return connect_in_process(directory, app, settings)
@@ -644,9 +668,11 @@ def connect_in_process(
     directory: Path, app: str | App | None, settings: Settings | None, *, copies_code: bool = True
 ) -> Client:
     _check_settings(settings)
+    refuse_green_threads(needs_workers=True)
     place = place_at(directory)
     deployment = share_or_start(place, *app_in_process(app), settings, copies_code=copies_code)
     try:
+        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
         return Client(deployment)
     except BaseException:
         deployment.detach()
@@ -697,6 +723,7 @@ def _connect_to_other_process(
     until_s = time.monotonic() + END_S_MAX
     while True:
         deployment = attach_or_start(directory, app_path, found, settings, address=address)
+        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
         try:
             return Client(deployment)
         except IndefiniteError:

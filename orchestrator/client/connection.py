@@ -21,6 +21,7 @@ import msgspec
 import uvloop
 
 from raytx.orchestrator.client.follow import Follower, Question, Request
+from raytx.orchestrator.client.green_threads import refuse_green_threads
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, Snapshot, error_of, from_message
 from raytx.orchestrator.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
 from raytx.orchestrator.definitions.settings import Settings, Transport
@@ -35,6 +36,7 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.connection import SocketTransport
+from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.rpc.transport import (
     LOG_ACTOR,
     ActorPort,
@@ -89,6 +91,7 @@ _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStat
 
 def open_connection(deployment: Deployment) -> Connection:
     """Connect to a deployment's shards, and follow the deployment when it restarts."""
+    refuse_green_threads()
 
     def began(record: DeploymentRecord) -> None:
         deployment.update(record)
@@ -210,6 +213,7 @@ class Connection:
         )
         self._closing: set[asyncio.Task[None]] = set()
         if loop is None:
+            self._loop.set_default_executor(LateExecutor())
             self._thread.start()
 
     @property

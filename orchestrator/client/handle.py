@@ -27,9 +27,11 @@ from raytx.orchestrator.errors import (
     RaytxError,
     RefusedForNowError,
 )
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types
+from raytx.orchestrator.values.plain import decode_for_caller
 from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
@@ -127,7 +129,7 @@ class Outcome(Generic[ValueT]):
                 f"transaction {self.transaction} has committed, but its results are not available: "
                 "check `outcome.has_results` first, and query the services for their state"
             )
-        return {item.step: decode_plain(item.result) for item in self.encoded}
+        return {item.step: decode_for_caller(item.result) for item in self.encoded}
 
     @property
     def value(self) -> ValueT:
@@ -190,7 +192,7 @@ class Waiting:
     @property
     def results(self) -> dict[str, Any]:
         """The result of each step so far as plain data, by step name. Nothing is committed yet."""
-        return {item.step: decode_plain(item.result) for item in self.encoded}
+        return {item.step: decode_for_caller(item.result) for item in self.encoded}
 
 
 class Snapshot(dict[str, Any]):
@@ -253,9 +255,9 @@ class Pending(Generic[T]):
         for callback in callbacks or ():
             try:
                 callback(self)
-            except Exception:
-                # An error in one callback must not prevent the other callbacks from running.
-                logging.getLogger("raytx").exception("a done-callback of %r raised", self)
+            except (Exception, SystemExit, asyncio.CancelledError):  # noqa: BLE001 - it is logged
+                # An error in one callback must stop neither the others nor the client's thread.
+                tell_program(logging.ERROR, "a done-callback of %r raised", self, exc_info=True)
 
     def leave_to_parent(self, error: RaytxError) -> None:
         """Internal: after a fork, fail the child's copy of this handle.
@@ -516,13 +518,13 @@ os.register_at_fork(
 
 def _read_value(annotation: Any, payload: bytes) -> Any:
     if annotation is Any:
-        return decode_with_types(payload)
+        return decode_with_types(payload, decode_for_caller)
     return fresh_context().run(codec_of(annotation).decode, payload)
 
 
 def _read_answer(model: type[BaseModel] | None, payload: bytes) -> Any:
     if model is None:
-        return decode_plain(payload)
+        return decode_for_caller(payload)
     try:
         return _read_value(model, payload)
     except ValidationError as error:

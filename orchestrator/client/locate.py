@@ -8,11 +8,11 @@ from pathlib import Path
 from types import ModuleType
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.app import App, app_of_script
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import is_url
+from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, name_of_script
 
-MAIN = "__main__"
 IN_PROCESS = "RAYTX_IN_PROCESS"
 _REMEDY = (
     "put the services and sagas in a file of their own, such as shop.py (in a notebook with "
@@ -28,35 +28,35 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     if app is None:
         return None, None
     if isinstance(app, App):
-        return _path_of(app), app
+        path = _path_of(app)
+        app_of_script(path)
+        return path, app
     if not isinstance(app, str):
         raise config_error(
             "app: must be an App or a string such as 'package.module:attribute', not "
             f"{type(app).__name__}"
         )
     module, _, attribute = app.partition(":")
-    main = sys.modules[MAIN]
-    if module not in (MAIN, _name_of(main)):
-        return app, None
-    found = getattr(main, attribute, None)
+    path = f"{_importable(sys.modules[MAIN])}:{attribute}" if module == MAIN else app
+    if path.partition(":")[0] != name_of_script():
+        return path, None
     # The script may not have defined the app yet. If the app is really missing, a later import
     # reports the error.
-    return f"{_importable(main)}:{attribute}", found if isinstance(found, App) else None
+    return path, app_of_script(path) or _defined_in_script(attribute)
 
 
 def app_in_process(app: str | App | None) -> tuple[str | None, App | None]:
     """Like `named_app`, but the path is "" for an app that other processes cannot import."""
     main = sys.modules[MAIN]
     if isinstance(app, str) and app.partition(":")[0] == MAIN:
-        found = getattr(main, app.partition(":")[2], None)
-        app = found if isinstance(found, App) else app
+        app = _defined_in_script(app.partition(":")[2]) or app
     try:
         path, found = named_app(app)
     except DefiniteError:
         if not isinstance(app, App):
             raise
         return "", app
-    is_script = found is not None and (path or "").partition(":")[0] == _name_of(main)
+    is_script = found is not None and (path or "").partition(":")[0] == name_of_script()
     return "" if is_script and not _has_main_guard(main) else path, found
 
 
@@ -66,6 +66,11 @@ def in_process_by_default() -> bool:
     if value.lower() not in ("", "0", "1", "false", "true"):
         raise config_error(f"{IN_PROCESS}: must be 1 or 0, got {value!r}")
     return value.lower() in ("1", "true")
+
+
+def _defined_in_script(attribute: str) -> App | None:
+    found = getattr(sys.modules[MAIN], attribute, None)
+    return found if isinstance(found, App) else None
 
 
 def _has_main_guard(main: ModuleType) -> bool:
@@ -150,26 +155,18 @@ def _path_of(app: App) -> str:
         name = candidates[index][0].__name__
         # A module is added to sys.modules before the modules that it imports, so prefer later
         # entries.
-        return name != MAIN, name.partition(".")[0] in packages, index
+        return name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
 
     module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
     return f"{_importable(module)}:{attribute}"
 
 
 def _importable(module: ModuleType) -> str:
-    if module.__name__ != MAIN:
+    if module.__name__ not in SCRIPT_NAMES:
         return module.__name__
-    name = _name_of(module)
+    name = name_of_script()
     if name is None:
         raise config_error(
             f"app: actors cannot import code that was typed or piped into Python: {_REMEDY}"
         )
     return name
-
-
-def _name_of(main: ModuleType) -> str | None:
-    # The program was started with `python -m`.
-    if main.__spec__ is not None:
-        return main.__spec__.name.removesuffix(".__main__")
-    file = getattr(main, "__file__", None)
-    return Path(file).stem if file and Path(file).suffix == ".py" else None

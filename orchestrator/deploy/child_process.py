@@ -95,12 +95,17 @@ def start_child(
 
 
 def start_importer(
-    module: str, arguments: Sequence[str], entries: Sequence[str], deployed: Sequence[str] = ()
+    module: str,
+    arguments: Sequence[str],
+    entries: Sequence[str],
+    deployed: Sequence[str] = (),
+    *,
+    output: int = 2,
 ) -> tuple[Child, BinaryIO]:
     """Run a module in a process that imports from `deployed` first, then from `entries`."""
     paths = {CODE_PATH: os.pathsep.join(deployed), "PYTHONPATH": python_path(entries, code_path())}
     command = [sys.executable, "-P", "-m", module, *arguments]
-    return start_child(command, os.environ | paths, stdout=2)
+    return start_child(command, os.environ | paths, stdout=output, stderr=output)
 
 
 def python_path(entries: Sequence[str], without: Sequence[str] = ()) -> str:

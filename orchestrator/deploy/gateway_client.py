@@ -39,6 +39,7 @@ from raytx.orchestrator.rpc.transport import (
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
 from raytx.orchestrator.storage.system import is_same_user
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.wire.address import ActorAddress
 
 # The delay between attempts to reconnect to an embedded deployment that is restarting.
@@ -194,7 +195,8 @@ class GatewayTransport:
         elif 0 < self._absent_since_s < now_s - ABSENT_S:
             # Log the warning only once.
             self._absent_since_s = float("inf")
-            logging.getLogger("raytx").warning(
+            tell_program(
+                logging.WARNING,
                 "no deployment runs on %s: requests wait until it is started again "
                 "(raytx up --data %s)",
                 path,

@@ -3,12 +3,14 @@
 An import path is `package.module:attribute`.
 """
 
-import decimal
 import importlib
+import importlib.util
 import sys
 import threading
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -21,10 +23,12 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
+from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.user_code import describe_failure, failed_in_app, use_decimal_context
+from raytx.orchestrator.values.class_names import MAIN, note_app_module
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -51,8 +55,7 @@ class App:
     by_service: Mapping[str, Participant] = field(init=False)
     # The newest version of each saga, by name.
     by_saga: Mapping[str, Saga] = field(init=False, repr=False)
-    # The decimal context of the thread that imported the app's module.
-    _decimal: decimal.Context = field(init=False, repr=False, default_factory=decimal.getcontext)
+    _decimals: AppDecimals = field(init=False, repr=False, default_factory=AppDecimals)
 
     def __post_init__(self) -> None:
         _check_members("services", "operations", self.services, ErrorCode.SERVICE_DEFINITION)
@@ -257,9 +260,11 @@ def load_app(path: str) -> App:
     import_deployed_first()
     module_name, _, attribute = path.partition(":")
     before, _loading.module = app_module_being_loaded(), module_name
-    is_first_import = module_name not in sys.modules
     try:
-        found = call_with_app_loop(lambda: getattr(_module(module_name), attribute))
+        found: object = app_of_script(path)
+        is_first_import = module_name not in sys.modules
+        was_untouched = AppDecimals.is_untouched()
+        found = found or call_with_app_loop(lambda: getattr(_module(module_name), attribute))
     except DefiniteError:
         # Errors in saga and service definitions already explain the problem.
         raise
@@ -274,11 +279,36 @@ def load_app(path: str) -> App:
         _loading.module = before
     if not isinstance(found, App):
         raise config_error(f"app: {path!r} is a {type(found).__name__}, not a raytx.App", "app")
+    note_app_module(module_name)
+    decimals = decimals_of(found)
     if is_first_import:
-        # The module may have called `setcontext` after it made the app.
-        object.__setattr__(found, "_decimal", decimal.getcontext())
-    use_decimal_context_of(found)
+        decimals.note_import(began_untouched=was_untouched)
+    use_decimal_context(decimals.known or without_flags(decimals.live))
     return found
+
+
+def app_of_script(path: str) -> App | None:
+    """Return the app at an import path if the running script is that module, and has defined it.
+
+    The script then also gets the module's name. An import under that name would otherwise run the
+    script again, and define each of its classes a second time.
+    """
+    (module, _, attribute), main = path.partition(":"), sys.modules[MAIN]
+    found = getattr(main, attribute, None)
+    if not isinstance(found, App) or not _is_file_of(module, main):
+        return None
+    sys.modules.setdefault(module, main)
+    return found
+
+
+def _is_file_of(name: str, main: ModuleType) -> bool:
+    if sys.modules.get(name) is main:
+        return True
+    with suppress(ImportError, ValueError, OSError):
+        origin = getattr(importlib.util.find_spec(name), "origin", None)
+        file = getattr(main, "__file__", None)
+        return bool(origin and file and Path(origin).samefile(file))
+    return False
 
 
 def not_importable() -> DefiniteError:
@@ -291,8 +321,8 @@ def not_importable() -> DefiniteError:
     )
 
 
-def use_decimal_context_of(app: App) -> None:
-    use_decimal_context(app._decimal)  # noqa: SLF001 - a class of this module
+def decimals_of(app: App) -> AppDecimals:
+    return app._decimals  # noqa: SLF001 - a class of this module
 
 
 def app_module_being_loaded() -> str:

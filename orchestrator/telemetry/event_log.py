@@ -27,6 +27,7 @@ import msgspec
 import psutil
 from loguru import logger
 
+from raytx.orchestrator.flow_log import FLOW_LINES
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
@@ -153,17 +154,31 @@ class EventSink:
         self._file.namer = lambda name: re.sub(r"\.jsonl(\.\d+)$", r"\1.jsonl", name)
 
     def write(self, role: str, level: str, fields: dict[str, Any]) -> None:
-        head = {"time": _iso(datetime.now(UTC)), "level": level, "role": role, "pid": os.getpid()}
-        line = msgspec.json.encode({**head, **fields}).decode()
-        self._file.handle(logging.makeLogRecord({"msg": line}))
+        self._write_line(role, level, fields)
         if _LEVELS[level] >= logging.WARNING:
             trace = f"\n{fields['traceback']}" if fields.get("traceback") else ""
             text = " ".join([role, *_words_of({**fields, "traceback": ""})])
-            logging.getLogger("raytx").log(_LEVELS[level], "%s%s", text, trace)
+            tell_program(_LEVELS[level], "%s%s", text, trace)
+
+    def take_flow_line(self, role: str, record: Record) -> None:
+        """Write a line of `Tx.log`, and redact it before it reaches the program's own sinks."""
+        fields = _fields_of(record)
+        if record["level"].no >= self.threshold:
+            self._write_line(role, record["level"].name, fields)
+        words = [f"{name}={fields[name]}" for name in ("transaction", "error") if name in fields]
+        # Drop the exception, because loguru would show the values of the flow's variables.
+        record["message"], record["exception"] = " ".join([fields["message"], *words]), None
+        record["extra"].update(redact(record["extra"]))
 
     def close(self) -> None:
         self.threshold = _OFF
         self._file.close()
+
+    def _write_line(self, role: str, level: str, fields: dict[str, Any]) -> None:
+        head = {"time": _iso(datetime.now(UTC)), "level": level, "role": role, "pid": os.getpid()}
+        line = msgspec.json.encode({**head, **fields}).decode()
+        # Make the record directly, because the program may have replaced the record factory.
+        self._file.handle(logging.LogRecord("", 0, "", 0, line, None, None))
 
 
 class _PrivateFile(RotatingFileHandler):
@@ -179,6 +194,13 @@ _REDIRECTED: ContextVar[tuple[EventSink, str] | None] = ContextVar("events", def
 def send_events_to(sink: EventSink, role: str) -> None:
     """Redirect the events of the current context, and of the contexts that are copied from it."""
     _REDIRECTED.set((sink, role))
+    FLOW_LINES.set(partial(sink.take_flow_line, role))
+
+
+def tell_program(level: int, text: str, *arguments: object, exc_info: bool = False) -> None:
+    """Log to the standard logger "raytx", whatever the program's filters and handlers raise."""
+    with contextlib.suppress(Exception, SystemExit):
+        logging.getLogger("raytx").log(level, text, *arguments, exc_info=exc_info, stacklevel=2)
 
 
 def configure_logging(

@@ -21,6 +21,7 @@ from pydantic import BaseModel, PydanticUserError, RootModel, ValidationError
 from pydantic_core import PydanticCustomError
 
 from raytx.orchestrator.limits import NESTING_MAX, clipped
+from raytx.orchestrator.values.class_names import classes_named
 from raytx.orchestrator.values.comparison import (
     Comparison,
     field_names,
@@ -65,7 +66,6 @@ from raytx.orchestrator.values.value_types import (
     NATIVE_ONLY,
     Instance,
     Secret,
-    class_named,
     is_kept,
     join_notes,
     packed_natively,
@@ -618,10 +618,9 @@ def _instance(part: Any, declared: Collection[type]) -> Instance | None:
 
 def _class_of(instance: Instance, declared: Iterable[type]) -> type | None:
     """Find a class in its module, or else among the declared classes and their subclasses."""
-    found = class_named(instance.module, instance.name)
-    if isinstance(found, type) and _has_codec(found):
-        return found
     classes = list(declared)
+    if found := list(filter(_has_codec, classes_named(instance.module, instance.name))):
+        return max(found, key=lambda kind: any(base in classes for base in kind.__mro__))
     for kind in classes:
         if (kind.__module__, kind.__qualname__) == (instance.module, instance.name):
             return kind

@@ -105,14 +105,14 @@ def members_of(payload: bytes) -> str | None:
         return None
 
 
-def decode_with_types(payload: bytes) -> Any:
+def decode_with_types(payload: bytes, otherwise: Callable[[bytes], Any] = decode_plain) -> Any:
     """Like `decode_plain`, but restores the original types if the notes ask for that.
 
     The notes do so for a result with a field that allows several types.
     """
     if payload.startswith(BEGINS_EXACT) and (notes := notes_of(payload)).shows_types:
         return _with_types(decode_plain(payload), notes.patch)
-    return decode_plain(payload)
+    return otherwise(payload)
 
 
 def patch_between(plain: Any, typed: Any) -> Any:

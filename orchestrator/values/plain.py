@@ -94,6 +94,13 @@ def decode_plain(payload: bytes) -> Any:
     return _DECODER.decode(payload) if payload else None
 
 
+def decode_for_caller(payload: bytes) -> Any:
+    """Like `decode_plain`, but a datetime with a UTC offset becomes text, like other dates."""
+    value = decode_plain(payload)
+    has_times = _TIMESTAMP.search(payload) or _OFFSET.search(payload)
+    return _times_as_text(value) if has_times else value
+
+
 def to_plain(value: Any) -> Any:
     """Convert a value to plain data, the form in which callers get results and rows."""
     return _DECODER.decode(_ENCODER.encode(in_order(value)))
@@ -287,6 +294,14 @@ def _with_offsets(value: Any) -> Any:
     if isinstance(value, list | tuple | set | frozenset):
         return [_with_offsets(item) for item in value]
     return value
+
+
+def _times_as_text(value: Any) -> Any:
+    if type(value) is dict:
+        return {_times_as_text(key): _times_as_text(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_times_as_text, value))
+    return msgspec.to_builtins(value) if isinstance(value, datetime) else value
 
 
 def _with_field(error: Exception, value: Any) -> Exception:

@@ -4,7 +4,6 @@ The values are read back with their original types. This includes `SecretStr` an
 code that shows data need not know which fields are secret.
 """
 
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -25,6 +24,8 @@ from ormsgpack import (
     packb,
 )
 from pydantic import BaseModel, SecretBytes, SecretStr
+
+from raytx.orchestrator.values.class_names import class_named
 
 Secret = (SecretStr, SecretBytes)
 
@@ -247,14 +248,6 @@ def _read_enum(data: bytes) -> Any:
     except ValueError:
         # The class no longer has this member.
         return value
-
-
-def class_named(module: str, name: str) -> Any:
-    """Find a class in the modules already loaded, because data must never trigger an import."""
-    found: Any = sys.modules.get(module)
-    for part in name.split("."):
-        found = getattr(found, part, None)
-    return found
 
 
 def _split(content: bytes) -> tuple[bytes, bytes]:

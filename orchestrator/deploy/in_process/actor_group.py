@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
@@ -45,9 +46,14 @@ class ActorGroup:
     """
 
     def __init__(
-        self, app: App, launches: Iterable[Launch], events: EventSink, failed: Callable[[str], None]
+        self,
+        app: App,
+        decimals: decimal.Context,
+        launches: Iterable[Launch],
+        events: EventSink,
+        failed: Callable[[str], None],
     ) -> None:
-        self.app, self.events, self._failed = app, events, failed
+        self.app, self.decimals, self.events, self._failed = app, decimals, events, failed
         self._launches = {launch.name: launch for launch in launches}
         self._current: dict[str, Incarnation] = {}
         self._failed_starts = dict.fromkeys(self._launches, 0)

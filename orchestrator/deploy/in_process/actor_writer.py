@@ -8,13 +8,14 @@ time that a job takes in the thread says little, because it includes waiting for
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
 from raytx.orchestrator.deploy.in_process.loop import ActorEnded, Lifetime
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.writer_thread import QUICK_JOBS, QUICK_S, Job, Writer
 
 # Jobs move to the thread when those that waited outnumber the others by this much.
@@ -54,7 +55,8 @@ class ActorWriter(Writer):
         if self._owner.is_over:
             raise ActorEnded
         began_s, began_cpu_s = time.perf_counter(), time.thread_time()
-        with self.jobs:
+        # A fork pauses the loop itself.
+        with nullcontext() if self._on_loop else FORK_GATE, self.jobs:
             value = job.work()
         took_s = time.perf_counter() - began_s
         if not self._on_loop:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.deploy.check_process import check_loaded_app
 from raytx.orchestrator.deploy.code_copy import DeployedCode, copy_code, remove_other_code
+from raytx.orchestrator.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.in_process.actor_group import ActorGroup
 from raytx.orchestrator.deploy.in_process.loaded_code import digest_of_loaded, imported_files
@@ -33,8 +34,7 @@ from raytx.orchestrator.deploy.launch import (
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.runtime.app import App, use_decimal_context_of
-from raytx.orchestrator.runtime.app_loop import leave_app_loop
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import (
     Definitions,
     DeploymentRecord,
@@ -44,6 +44,7 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.orchestrator.user_code import with_decimal_context
 
 # How long to wait for the services to apply decided transactions. Any that remain are finished at
 # the next start.
@@ -76,32 +77,8 @@ class Host:
             DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
             IndefiniteError: E_UNREACHABLE if the database or an actor does not answer.
         """
-        place, app = self.place, self.app
-        use_decimal_context_of(app)
-        leave_app_loop()
-        check_settings(app, settings)
-        warnings = prepare_place(place, app)
-        self._lock = place.lock()
-        self._held.callback(self._lock.release)
-        _refuse_surviving_actors(place)
-        place.hold(partial(self.fail, "it was stopped or taken over from another machine"))
-        self._held.callback(place.release)
-        code = self._copy_code() if copies_code else None
-        definitions = self._definitions(code)
-        check_loaded_app(place, app, definitions)
-        clean_up(place)
-        manifest = place.create_stores(app.by_service)
-        settings = settings or make_settings(**place.settings())
-        record = new_record(
-            place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
-        )
-        self.record = replace(record, in_process=True, warnings=warnings)
-        place.begin_run(record.run)
-        place.write_record(self.record)
-        self._held.callback(self._note_stop)
-        self._serve(settings, definitions)
-        if code is not None:
-            remove_other_code(place.path, code.digest)
+        start = partial(self._start, copies_code=copies_code)
+        with_decimal_context(decimal_context_of(self.app, self.app_path), start, settings)
 
     @property
     def has_its_data(self) -> bool:
@@ -171,6 +148,32 @@ class Host:
         # parent's transaction in the memory that both processes share.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
 
+    def _start(self, settings: Settings | None, *, copies_code: bool) -> None:
+        place, app = self.place, self.app
+        check_settings(app, settings)
+        warnings = prepare_place(place, app)
+        self._lock = place.lock()
+        self._held.callback(self._lock.release)
+        _refuse_surviving_actors(place)
+        place.hold(partial(self.fail, "it was stopped or taken over from another machine"))
+        self._held.callback(place.release)
+        code = self._copy_code() if copies_code else None
+        definitions = self._definitions(code)
+        check_loaded_app(place, app, definitions)
+        clean_up(place)
+        manifest = place.create_stores(app.by_service)
+        settings = settings or make_settings(**place.settings())
+        record = new_record(
+            place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
+        )
+        self.record = replace(record, in_process=True, warnings=warnings)
+        place.begin_run(record.run)
+        place.write_record(self.record)
+        self._held.callback(self._note_stop)
+        self._serve(settings, definitions)
+        if code is not None:
+            remove_other_code(place.path, code.digest)
+
     def _stop_after(self, group: ActorGroup) -> None:
         group.join()
         self.stop()
@@ -190,7 +193,8 @@ class Host:
         self._held.callback(events.close)
         self._held.callback(LOCK_KEEPER.release, self.place.path)
         launches = launches_of(self.place, self.record, self.app)
-        group = self._group = ActorGroup(self.app, launches, events, self.fail)
+        decimals = decimal_context_of(self.app, self.app_path)
+        group = self._group = ActorGroup(self.app, decimals, launches, events, self.fail)
         try:
             group.start()
         except RaytxError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine
@@ -31,13 +32,14 @@ from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.user_code import is_app_error
+from raytx.orchestrator.user_code import is_app_error, use_decimal_context_here
 
 
 class Surroundings(Protocol):
     """What the incarnations of one deployment share."""
 
     app: App
+    decimals: decimal.Context
     clock: DebuggerClock
     loop: SharedLoop
     calls: CallThread
@@ -67,6 +69,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         # Start from an empty context, so that handlers do not see the caller's context variables.
         self.context = Context()
         self.context.run(LIFETIME.set, self)
+        self.context.run(use_decimal_context_here, around.decimals)
         self.context.run(send_events_to, around.events, name.removeprefix("service-"))
 
     def load_app(self, _path: str) -> App:

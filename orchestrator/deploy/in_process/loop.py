@@ -21,6 +21,7 @@ import uvloop
 
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
 from raytx.orchestrator.rpc.late_executor import settle
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 
 # The number of threads for blocking work, such as the log's reads.
 WORKERS = 2
@@ -99,16 +100,19 @@ class SharedLoop(uvloop.Loop):
         self.call_soon_threadsafe(self.stop)
 
     def _serve(self) -> None:
+        FORK_GATE.loops[threading.current_thread()] = self.call_soon_threadsafe
         while True:
             # These exceptions stop the loop if a task raises them, but the other actors must go on.
             with suppress(SystemExit, KeyboardInterrupt):
                 self.run_forever()
                 break
+        del FORK_GATE.loops[threading.current_thread()]
         self.close()
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
-            job()
+            with FORK_GATE:
+                job()
 
     def _uncaught(self, loop: Any, context: dict[str, Any]) -> None:
         task = context.get("future")
@@ -116,7 +120,9 @@ class SharedLoop(uvloop.Loop):
         if isinstance(context.get("exception"), ActorEnded) or (owner and owner.is_over):
             return
         if owner is None or owner.on_error is None:
-            self.default_exception_handler(context)
+            # The program's logging filters may raise anything.
+            with suppress(Exception):
+                self.default_exception_handler(context)
         else:
             with suppress(ActorEnded):
                 owner.on_error(loop, context)

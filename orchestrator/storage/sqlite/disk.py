@@ -15,6 +15,7 @@ from typing import Final, Literal, Protocol
 
 from raytx.orchestrator.storage.owner_lock import OwnerLock, held_elsewhere
 from raytx.orchestrator.storage.sqlite.file_system import unsafe_file_system
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.system import allocate, sync_file
 
 BUSY_TIMEOUT_S: Final = 5.0
@@ -79,6 +80,7 @@ class Files(Protocol):
 
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
         """Connect to an existing database, in autocommit mode and without automatic checkpoints."""
+        FORK_GATE.check()
         connection = sqlite3.connect(
             f"{path.resolve().as_uri()}?mode={mode}",
             uri=True,

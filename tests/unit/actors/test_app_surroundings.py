@@ -16,6 +16,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator import user_code
 from raytx.orchestrator.definitions.saga import Context as BuilderContext
 from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.runtime.app_decimals import AppDecimals
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import (
     Command,
@@ -123,6 +124,7 @@ def write_app(tmp_path, monkeypatch):
     # This makes monkeypatch restore the value after the test.
     monkeypatch.setattr(user_code, "_app_decimal", None)
     monkeypatch.setattr(user_code, "_is_customised", False)
+    monkeypatch.setattr(AppDecimals, "_was_any_changed", False)
 
     def write(source):
         (tmp_path / "surrounded.py").write_text(source)

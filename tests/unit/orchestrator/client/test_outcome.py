@@ -86,7 +86,7 @@ class Voucher(BaseModel):
         ),
         (
             datetime(2031, 3, 9, 7, 45, tzinfo=timezone(timedelta(hours=9))),
-            "'2031-03-09 07:45:00+09:00'",
+            "'2031-03-09T07:45:00+09:00'",
         ),
         (UUID(int=0xABC), "'00000000-0000-0000-0000-000000000abc'"),
         (b"%PDF\xff", repr("b'%PDF\\xff'")),
