@@ -16,6 +16,7 @@ from functools import lru_cache, partial
 from typing import Final
 
 from raytx.loadgen.tables.numbers import AmbiguousError, Numbers
+from raytx.orchestrator.values.time_forms import read_iso
 
 NS: Final = 1_000_000_000
 # As Unix seconds this would be the year 5138, so larger numbers must be in another unit.
@@ -234,11 +235,8 @@ def _date_ns(text: str, order: DateOrder) -> int:
     if len(text) > _DATE_CHARS_MAX:
         raise ValueError(f"{text[:40]!r} is not a date")
     if order is DateOrder.YEAR_FIRST and ((compact := _COMPACT.fullmatch(text)) or "-" in text):
-        try:
-            moment = datetime.fromisoformat("T".join(compact.groups("00")) if compact else text)
-        except ValueError:
-            pass
-        else:
+        moment = read_iso("T".join(compact.groups("00")) if compact else text)
+        if moment is not None:
             whole = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
             return int(whole.timestamp()) * NS + whole.microsecond * 1_000
     found = _CLOCK.fullmatch(text)

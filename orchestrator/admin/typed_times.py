@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import re
 import time
-from datetime import UTC, date, datetime
-from email.utils import parsedate_to_datetime
+from datetime import UTC, datetime
+from fractions import Fraction
 from typing import NamedTuple
 
 from raytx.orchestrator.errors import DefiniteError, invalid_input
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.values.time_forms import ISO_DATE, read_iso, read_mail_time
 
 _DAY_MS = 86_400_000
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": _DAY_MS, "w": 7 * _DAY_MS}
 _UNIT = r"(ms|s|m|h|d|w|secs?|seconds?|mins?|minutes?|hrs?|hours?|days?|weeks?)"
 _PART = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?) ?{_UNIT}(?![a-z]) ?")
-_AGE = re.compile(rf"-?((?:{_PART.pattern})+)(?:ago)?")
+_AGE = re.compile(rf"(?:-(?!.*ago))?((?:{_PART.pattern})+)(?:ago)?")
+# An m may stand for months if it is a capital or comes before days or weeks, unless it is next to
+# hours or seconds, as in 1H30M.
+_MINUTES_FOR_CERTAIN = re.compile(r"(?i:h[a-z]* ?[\d.]+ ?m|m ?[\d.]+ ?s)")
+_MAYBE_MONTHS = re.compile(r"\d ?(?:M(?![a-zA-Z])|[mM] ?[\d.]+ ?[dDwW])")
+_AGE_YEARS_MAX = 1_000
 # Common spellings that differ from ISO 8601, and their replacements.
 _SPELLINGS = (
     (re.compile(r" ?(UTC|GMT|Z)$"), "Z"),
@@ -26,7 +33,9 @@ _SPELLINGS = (
     (re.compile(r"(?<=[ T])(\d)(?=:)"), r"0\1"),
 )
 _SLASHES = re.compile(r"\d\d?/\d\d?/\d\d")
-_UNIX = re.compile(r"\d{10}(\d{3})?")
+# Unix times that begin like a date, such as 2026121810, would be in the 2030s.
+_UNIX = re.compile(r"(?!20\d\d(0[1-9]|1[0-2])[0-3]\d)\d{10}(\d{3})?")
+_DATE_AND_OFFSET = re.compile(r"(\d{4}-\d\d-\d\d) ?([+-]\d\d(?::?\d\d)?|Z|UTC)")
 
 
 class Moment(NamedTuple):
@@ -66,6 +75,11 @@ def parse_moment(option: str, text: str) -> Moment:
         raise _invalid_time(
             option, text, "is ambiguous about which part is the month: write it like 2026-12-18"
         )
+    if parts := _DATE_AND_OFFSET.fullmatch(typed):
+        example = f"{parts[1]}T00:00+01:00"
+        raise _invalid_time(
+            option, text, f"has an offset but no time of day: write it like {example}"
+        )
     found = _calendar(typed)
     if found is None:
         raise _invalid_time(
@@ -79,13 +93,23 @@ def parse_moment(option: str, text: str) -> Moment:
 
 def parse_age(option: str, text: str) -> int:
     """Parse an age such as 500ms, 90s, 15m, 2h, 1d or 1h30m, to ms."""
-    found = _AGE.fullmatch(" ".join(text.lower().split()))
+    typed = " ".join(text.split())
+    found = _AGE.fullmatch(typed.lower())
     if found is None:
         raise _invalid_time(option, text, "is not an age: write 90s, 15m, 2h or 1d")
-    return sum(
-        int(float(part[1]) * _UNIT_MS[part[2] if part[2] == "ms" else part[2][0]])
+    if _MAYBE_MONTHS.search(_MINUTES_FOR_CERTAIN.sub("", typed)):
+        raise _invalid_time(
+            option, text, "may mean months or minutes: write 6min for minutes, or 180d for months"
+        )
+    age_ms = sum(
+        int(Fraction(part[1]) * _UNIT_MS[part[2] if part[2] == "ms" else part[2][0]])
         for part in _PART.finditer(found[1])
     )
+    if age_ms > _AGE_YEARS_MAX * 365 * _DAY_MS:
+        raise _invalid_time(
+            option, text, f"is more than {_AGE_YEARS_MAX:,} years: write an age such as 30d"
+        )
+    return age_ms
 
 
 def utc_remark(option: str, text: str | None) -> str:
@@ -96,12 +120,12 @@ def utc_remark(option: str, text: str | None) -> str:
     if text is None:
         return ""
     moment, now_ms = parse_moment(option, text), time.time_ns() // 1_000_000
-    is_local = datetime.fromtimestamp(moment.first_ms / 1_000, UTC).astimezone().utcoffset()
+    is_local = time.localtime(max(moment.first_ms, 0) // 1_000).tm_gmtoff
     if not moment.without_zone or not (is_local or moment.first_ms > now_ms):
         return ""
     return (
         f"{option} {text} is read as UTC, where it is {datetime.now(UTC):%H:%M} now; for local "
-        "time, add an offset, such as +01:00"
+        "time, write a time with an offset, such as 2026-12-18T00:00+01:00"
     )
 
 
@@ -109,36 +133,23 @@ def _calendar(typed: str) -> Moment | None:
     spelt = typed.upper()
     for pattern, iso in _SPELLINGS:
         spelt = pattern.sub(iso, spelt)
-    try:
-        day = datetime.combine(date.fromisoformat(spelt), datetime.min.time(), UTC)
-    except ValueError:
-        return _moment(typed, spelt)
-    return Moment(_ms(day), _ms(day) + _DAY_MS - 1, without_zone=True)
-
-
-def _moment(typed: str, spelt: str) -> Moment | None:
-    try:
-        found = datetime.fromisoformat(spelt)
-    except ValueError:
-        # Try the format used by `date` and in e-mails. Require a known offset, because a time
-        # without an offset may have named an unknown time zone.
-        try:
-            found = parsedate_to_datetime(typed)
-        except ValueError:
-            return None
-        return _at(_ms(found)) if found.tzinfo else None
+    found = read_iso(spelt) or read_mail_time(typed)
+    if found is None:
+        return None
     if found.tzinfo:
         return _at(_ms(found))
-    return _at(_ms(found.replace(tzinfo=UTC)), without_zone=True)
+    first_ms = _ms(found.replace(tzinfo=UTC))
+    last_ms = first_ms + _DAY_MS - 1 if ISO_DATE.fullmatch(spelt) else first_ms
+    return Moment(first_ms, last_ms, without_zone=True)
 
 
 def _ms(moment: datetime) -> int:
     return round(moment.timestamp() * 1_000)
 
 
-def _at(at_ms: int, *, without_zone: bool = False) -> Moment:
-    return Moment(at_ms, at_ms, without_zone)
+def _at(at_ms: int) -> Moment:
+    return Moment(at_ms, at_ms)
 
 
 def _invalid_time(option: str, text: str, what: str) -> DefiniteError:
-    return invalid_input(f"{option}: {text!r} {what}")
+    return invalid_input(f"{option}: {clipped(text, ECHO_CHARS_MAX)!r} {what}", option)

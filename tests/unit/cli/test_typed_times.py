@@ -34,6 +34,14 @@ DAY_MS = 86_400_000
         " 08.03.2025  12:00 ",
         "Sat, 08 Mar 2025 13:00:00 +0100",
         "Sat Mar  8 12:00:00 UTC 2025",
+        "2025-03-08_12:00",
+        "2025-03-08 1200",
+        "2025-03-09T02:00+14:00",
+        "8 March 2025 07:00 EST",
+        "Mar 8, 2025 12:00 GMT",
+        "Saturday, 08-Mar-25 12:00:00 GMT",
+        "Sat, 8 Mar 2025 13:00:00 +0100 (CET)",
+        "Sat Mar 8 13:00:00 2025 +0100",
         "1741435200",
         "1741435200000",
     ],
@@ -73,6 +81,11 @@ def test_today_means_the_whole_day() -> None:
         ("-20 min", 20),
         ("500ms", 500 / 60_000),
         ("3 Hrs", 180),
+        ("6 MIN", 6),
+        ("2D", 2_880),
+        ("1H30M", 90),
+        ("1M30S", 1.5),
+        ("1d30m", 1_470),
     ],
 )
 def test_an_age_counts_back_from_now(text: str, minutes: float) -> None:
@@ -93,6 +106,33 @@ def test_an_age_counts_back_from_now(text: str, minutes: float) -> None:
         ("5", "neither"),
         ("", "neither"),
         ("10 20 30", "neither"),
+        ("6M", "months or minutes"),
+        ("0.5 M ago", "months or minutes"),
+        ("1m15d", "months or minutes"),
+        ("2w1M", "months or minutes"),
+        ("1M2h", "months or minutes"),
+        ("-5m ago", "neither"),
+        ("999999999w", "more than 1,000 years"),
+        ("2025-03-08+01:00", "2025-03-08T00:00+01:00"),
+        ("2025-03-08 -05:00", "no time of day"),
+        ("2025-03-08-0500", "no time of day"),
+        ("8.3.2025+01:00", "neither"),
+        ("20250308+01", "neither"),
+        ("2025-03-08/09", "neither"),
+        ("2025-03-08 12.30", "neither"),
+        ("2025-03-08T12:30.5", "neither"),
+        ("2025-03-08T12,5", "neither"),
+        ("2025-03-08 12-05", "neither"),
+        ("2025-03-08 09:00-17:00", "neither"),
+        ("2025-03-08T12:00+01:75", "neither"),
+        ("2025-W10", "neither"),
+        ("2025030812", "neither"),
+        ("8 Mar 2025 12:00 +01", "neither"),
+        ("Sat Mar  8 12:00:00 +04 2025", "neither"),
+        ("8 Mar 2025 01:00 GMT PM", "neither"),
+        ("8 Mar 2025 12:00 GMT +0100", "neither"),
+        ("25 Mar 08 12:00 GMT", "neither"),
+        ("Mon, 08 Mar 2025 12:00:00 GMT", "neither"),
     ],
 )
 def test_ambiguous_times_are_refused(text: str, told: str) -> None:
@@ -110,6 +150,12 @@ def test_a_note_says_that_a_time_without_an_offset_is_utc(monkeypatch: pytest.Mo
         )
         for clear in ("2025-03-08T12:00Z", "15m", "now", None):
             assert utc_remark("--since", clear) == ""
+        for extreme in ("0001-01-01", "9999-12-31T23:59"):
+            assert "is read as UTC" in utc_remark("--since", extreme)
+        monkeypatch.setenv("TZ", "Asia/Shanghai")
+        time.tzset()
+        with pytest.raises(DefiniteError, match="neither"):
+            parse_time("--since", "Sat Mar  8 20:00:00 CST 2025")
         monkeypatch.setenv("TZ", "UTC")
         time.tzset()
         assert utc_remark("--since", "2025-03-08T12:00") == ""
