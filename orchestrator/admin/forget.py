@@ -15,6 +15,7 @@ from raytx.orchestrator.transaction_log.queries import (
     TransactionQuery,
     TransactionSummary,
     check_query,
+    refuse_empty_filters,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import (
@@ -50,24 +51,19 @@ T = TypeVar("T")
 
 
 def checked_selection(query: TransactionQuery, reason: str) -> TransactionQuery:
-    """Refuse an empty filter, and a reason that would store a searched value.
-
-    An empty filter is usually an unset variable, and would select other people's transactions.
-    """
+    """Refuse a missing or empty filter, and a reason that would store a searched value."""
     filters = msgspec.structs.asdict(query)
-    query = check_query(replace(query, limit=LIMIT_MAX))
     del filters["limit"], filters["after"]
     if not any(filters.values()):
-        raise invalid_input("selection: give labels, a key or another filter")
-    filters |= {f"labels: {name}": value for name, value in (query.labels or {}).items()}
-    for name, value in filters.items():
-        if value in ("", {}):
-            raise invalid_input(f"{name}: must not be empty: give a value, or leave the filter out")
+        raise invalid_input("selection: give labels, a key or another filter", "selection")
+    refuse_empty_filters(query)
+    query = check_query(replace(query, limit=LIMIT_MAX))
     searched = [*map(str, (query.labels or {}).values()), query.key, query.business_key]
     if any(re.search(rf"(?i)(?<!\w){re.escape(one)}(?!\w)", reason) for one in searched if one):
         raise invalid_input(
             "reason: it is stored, so it must not contain a value that you search for; give a "
-            "ticket number instead"
+            "ticket number instead",
+            "reason",
         )
     return query
 

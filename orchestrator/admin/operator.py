@@ -30,7 +30,11 @@ from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
-from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
+from raytx.orchestrator.transaction_log.queries import (
+    TransactionQuery,
+    check_query,
+    refuse_empty_filters,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import ActKind
@@ -115,7 +119,8 @@ class Operator:
     ) -> list[ActionResult]:
         """Retry the waiting and parked steps of the selected transactions now.
 
-        A query without a state selects open transactions.
+        A query without a state selects open transactions. An empty filter, such as `key=""`, is an
+        error.
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's
@@ -429,6 +434,7 @@ def with_defaults(selection: Selection, state: str) -> Selection:
     """Apply a default state to a query, and exclude sleeping flows unless they are requested."""
     if not isinstance(selection, TransactionQuery):
         return selection
+    refuse_empty_filters(selection)
     is_open_to_sleepers = selection.sleeping is not None or selection.key or selection.business_key
     sleeping = selection.sleeping if is_open_to_sleepers else False
     return msgspec.structs.replace(selection, state=selection.state or state, sleeping=sleeping)

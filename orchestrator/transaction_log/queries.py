@@ -88,7 +88,9 @@ _OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE end
 
 
 class TransactionQuery(msgspec.Struct, frozen=True):
-    """The filters of a search for transactions. A field that is None or empty matches everything.
+    """The filters of a search for transactions. A field that is None matches everything.
+
+    So does an empty field in a search, but an operator's action refuses it.
 
     - `state`: "preparing", "committing", "committed", "aborting" or "aborted", or "open" for all
       that have not ended, including sleepers
@@ -218,6 +220,20 @@ def check_query(query: object) -> TransactionQuery:
         )
     _conditions(query)
     return msgspec.structs.replace(query, labels=dict(_labels(query)) or None)
+
+
+def refuse_empty_filters(query: TransactionQuery) -> None:
+    """Raise E_INVALID_INPUT for a filter that is given but empty, before an action selects by it.
+
+    An empty filter is usually an unset variable, and would select other people's transactions.
+    """
+    filters = msgspec.structs.asdict(query)
+    del filters["after"]
+    filters |= {f"labels: {name}": value for name, value in _labels(query)}
+    for name, value in filters.items():
+        if isinstance(value, str | Mapping) and not value:
+            problem = "must not be empty: give a value, or leave the filter out"
+            raise invalid_input(f"{name}: {problem}", name.partition(":")[0])
 
 
 def _check_limit(limit: object) -> None:

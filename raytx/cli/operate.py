@@ -307,10 +307,11 @@ def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection
         raise invalid_input(f"{filters.given[0]}: give either ids or filters")
     if not ids and not filters.given:
         raise invalid_input("give transaction ids, or a filter such as --parked or --state open")
-    if not ids and all(value in (None, "") for value in vars(filters).values()):
-        raise invalid_input(
-            f"{filters.given[0]}: must not be empty, because that selects every transaction"
-        )
+    for name, value in vars(filters).items():
+        if value == "":
+            given = f"--{name.replace('_', '-')}"
+            problem = "must not be empty: give a value, or leave the filter out"
+            raise invalid_input(f"{given}: {problem}", given)
     return ids or filters.query(limit=limit)
 
 

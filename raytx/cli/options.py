@@ -31,10 +31,12 @@ _STATUS_S = 2.0
 
 def parse_data(text: str | Path) -> Path:
     """Parse `--data`, mapping a URL to its local directory."""
-    if not is_url(text):
+    if text and not is_url(text):
         return Path(text)
     url = str(text)
     with report_errors(as_json="--json" in sys.argv):
+        if not url:
+            raise invalid_input("--data: must not be empty: write . for this directory", "--data")
         is_typed = url != os.environ.get("RAYTX_DATA") or any(url in word for word in sys.argv)
         if is_typed and has_password(url):
             raise invalid_input(
@@ -150,7 +152,8 @@ class Filters:
             )
         until_ms = parse_time("--until", self.until, last=True)
         if self.older_than is not None:
-            until_ms = time.time_ns() // 1_000_000 - parse_age("--older-than", self.older_than)
+            age_ms = parse_age("--older-than", self.older_than)
+            until_ms = max(time.time_ns() // 1_000_000 - age_ms, 0)
         state = self.state and self.state.lower()
         if state and state not in {*STATES, "open"}:
             raise invalid_input(

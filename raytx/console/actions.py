@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from raytx.console.pages import Site
-from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, filters_of
+from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
 from raytx.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
@@ -95,7 +95,9 @@ class ActionPages:
         query = request.query_params
         name, ids, more = query.get("act", ""), query.getlist("id"), False
         if name in BULK_ACTIONS and not ids and query.get("matching"):
-            found = self._site.queries.matching(name, filters_of(query), TRANSACTIONS_MAX + 1)
+            found = self._site.queries.matching(
+                name, action_filters_of(query), TRANSACTIONS_MAX + 1
+            )
             more, ids = len(found) > TRANSACTIONS_MAX, found[:TRANSACTIONS_MAX]
         return self._confirmation(request, _action_of(query, ids), more=more)
 

@@ -20,7 +20,12 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names
-from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.queries import (
+    STATES,
+    TransactionQuery,
+    TransactionSummary,
+    refuse_empty_filters,
+)
 from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id
@@ -213,6 +218,18 @@ def filters_of(values: Mapping[str, str]) -> Filters:
     return Filters(**texts, **flags, after=after, limit=int(limit), label=label)
 
 
+def action_filters_of(values: Mapping[str, str]) -> Filters:
+    """Read the filters of an action on all matches, where an empty one would widen the action."""
+    filters = filters_of(values)
+    for name, value in filters._asdict().items():
+        if name in values and name not in ("zone", "after") and not value:
+            raise invalid_input(f"{name}: enter a value, or leave the filter out", name)
+    if not filters.restrict:
+        raise invalid_input("choose a filter first, such as a state or a saga")
+    refuse_empty_filters(filters.query(filters.limit))
+    return filters
+
+
 def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> int | None:
     if not text:
         return None
@@ -221,7 +238,7 @@ def _unix_ms(field: str, text: str, zone: str, *, end_of_day: bool = False) -> i
         text = f"{day:%Y-%m-%d}"
     moment = parse_moment(field, text)
     at_ms = moment.last_ms if end_of_day else moment.first_ms
-    if moment.without_zone:
+    if moment.without_zone and at_ms > 0:
         # The time was parsed as UTC, so reinterpret it in the user's zone.
         local = datetime.fromtimestamp(at_ms // 1_000, UTC).replace(tzinfo=zone_of(zone))
         at_ms = round(local.timestamp()) * 1_000 + at_ms % 1_000

@@ -125,6 +125,19 @@ def test_the_statistics_of_postgres_keep_no_sample(client, data, others) -> None
 
 
 @on_sqlite
+@pytest.mark.parametrize("action", ["cancel", "retry", "forget"])
+def test_an_empty_filter_beside_another_one_selects_nothing(client, data, action) -> None:
+    sleeper = asleep(client, ANN)
+    empty = [(name, "") for name in ("key", "business_key", "saga", "service", "code", "state")]
+    for name, value in [*empty, ("labels", {}), ("labels", {"patient": ""})]:
+        query = TransactionQuery(sleeping=True, **{name: value})
+        with pytest.raises(DefiniteError, match="must not be empty") as caught:
+            getattr(Operator(client), action)(query, who="script")
+        assert caught.value.field == name
+    assert sleeper.waiting().answer(60) is not None
+
+
+@on_sqlite
 def test_the_http_api_still_reports_an_erased_outcome(client, data) -> None:
     history(client, ANN)
     forget(client)

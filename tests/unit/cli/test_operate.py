@@ -102,6 +102,10 @@ def outcome(kind: OutcomeKind, message: str = "") -> Outcome:
     [
         (["retry"], "give transaction ids, or a filter"),
         (["cancel", "--key", "", "--yes"], "--key: must not be empty"),
+        (["cancel", "--sleeping", "--key", "", "--yes"], "--key: must not be empty"),
+        (["cancel", "--state", "", "--older-than", "1h", "--yes"], "--state: must not be empty"),
+        (["retry", "--parked", "--service", "", "--dry-run"], "--service: must not be empty"),
+        (["cancel", "--sleeping", "--older-than", "6M", "--yes"], "months or minutes"),
         (["cancel", PARKED, "--parked"], "--parked: give either ids or filters"),
         (["cancel", "--until", "1h", "--older-than", "1h"], "--until and --older-than"),
         (["acts", "zoo"], "ID: no transaction has the id or key 'zoo'"),
