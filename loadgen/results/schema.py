@@ -10,7 +10,9 @@ from pydantic import BaseModel, ConfigDict, StrictFloat, ValidationError, field_
 
 from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.errors import DefiniteError, invalid_input
-from raytx.orchestrator.values.json_documents import compression_of
+from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+
+_FILE_BYTES_MAX = 64 * 1024 * 1024
 
 RESULT_SCHEMA: Final = 2
 
@@ -181,19 +183,15 @@ class _Interpreted(BaseModel):
 
 def _read_json(path: Path) -> Any:
     try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise _invalid(path, f"cannot be read: {error.strerror}") from None
-    if not data.strip():
+        text = read_text(path, _FILE_BYTES_MAX)
+    except UnreadableFileError as error:
+        raise _invalid(path, str(error)) from None
+    if not text.strip():
         raise _invalid(path, "is empty: name a file that --save has written")
-    if compression := compression_of(data):
-        raise _invalid(path, f"is compressed with {compression}: unpack it")
     try:
-        # Pass bytes, so that json detects the encoding. Windows tools write UTF-16, or UTF-8 with a
-        # byte-order mark.
-        return json.loads(data)
-    except UnicodeDecodeError:
-        raise _invalid(path, "is neither UTF-8 nor UTF-16: save it as UTF-8") from None
+        return json.loads(text)
+    except RecursionError:
+        raise _invalid(path, "is not a result of raytx load: it is nested too deeply") from None
     except ValueError as error:
         raise _invalid(path, f"is not a result of raytx load: not JSON: {error}") from None
 

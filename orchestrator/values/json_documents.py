@@ -25,11 +25,12 @@ from pydantic_core import PydanticCustomError, SchemaSerializer, ValidationError
 from pydantic_core.core_schema import plain_serializer_function_ser_schema
 
 from raytx.orchestrator.errors import DefiniteError, invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_deeper
 from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.readers import fail_fast_reader, input_reader
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, has_type, is_node, schema_of
+from raytx.orchestrator.values.text_files import compression_of, encoding_of
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
@@ -50,13 +51,6 @@ _MASK = "**********"
 _AS_BASE64 = plain_serializer_function_ser_schema(
     lambda content: b64encode(content).decode(), when_used="json"
 )
-_COMPRESSIONS = {
-    b"\x1f\x8b": "gzip",
-    b"BZh": "bzip2",
-    b"\xfd7zXZ": "xz",
-    b"PK\x03\x04": "zip",
-    b"\x28\xb5\x2f\xfd": "zstd",
-}
 
 
 class Document(NamedTuple):
@@ -89,6 +83,14 @@ def read_document(data: bytes) -> Any:
     if more := text.next():
         raise _invalid_json(text.line, f"there is extra text after the document: {more!r}")
     return value
+
+
+def read_plain(data: bytes) -> Any:
+    """Like `read_document`, but with ordinary floats, for settings that need no exact digits."""
+    document = read_document(data)
+    if is_deeper(document):
+        raise _invalid_json(1, "it is nested too deeply")
+    return _with_floats(document, lambda part: isinstance(part, _Spelled | _Precise))
 
 
 def read_model(model: type[BaseModel], document: Any) -> BaseModel:
@@ -156,11 +158,6 @@ def redacted_form(value: BaseModel) -> Any:
     """Like `json_form`, but hides everything that `redact` hides, even behind an alias."""
     source = value.model_dump(by_alias=False, warnings=False)
     return _merged(_dumped(value, base64=True), source, _redacted)
-
-
-def compression_of(head: bytes) -> str:
-    """Return the compression format that a file's first bytes indicate, or "" if none."""
-    return next((name for mark, name in _COMPRESSIONS.items() if head.startswith(mark)), "")
 
 
 class _Spelled(float):
@@ -332,7 +329,7 @@ class _Text:
         head = stream.read(_CHUNK_BYTES)
         if compression := compression_of(head):
             raise _invalid_json(1, f"not JSON: it is compressed with {compression}: unpack it")
-        self._encoding = json.detect_encoding(head)
+        self._encoding = encoding_of(head)
         # Treat a carriage return as a line end, as editors do. This is safe, because a JSON string
         # cannot contain a raw carriage return.
         self._decoder = io.IncrementalNewlineDecoder(

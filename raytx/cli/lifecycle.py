@@ -1,6 +1,5 @@
 """`raytx up`, `reload` and `down`: start, restart and stop a deployment."""
 
-import json
 import time
 from collections.abc import Callable
 from typing import Annotated, Any
@@ -26,11 +25,13 @@ from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.drain import DrainReport
 from raytx.orchestrator.deploy.drain import drain as drain_deployment
 from raytx.orchestrator.deploy.reload import reload_code
-from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
+from raytx.orchestrator.values.json_documents import read_plain
 
 Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of shards.")]
 Address = Annotated[
@@ -117,19 +118,17 @@ def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) 
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
         if not equals:
-            raise config_error(f"--set: {assignment!r} is not NAME=VALUE")
+            raise config_error(f"--set: {clipped(assignment, ECHO_CHARS_MAX)!r} is not NAME=VALUE")
         name = name.strip()
         if name not in Settings.model_fields:
             raise config_error(
                 f"--set: there is no setting {name!r}{did_you_mean(name, Settings.model_fields)}"
             )
         try:
-            values[name] = json.loads(text)
-        except json.JSONDecodeError as error:
+            values[name] = read_plain(text.encode(errors="surrogateescape"))
+        except DefiniteError as error:
             if text.lstrip()[:1] in {"{", "["}:
-                raise config_error(
-                    f"--set: {name}: not JSON: {error.msg}, column {error.colno}"
-                ) from None
+                raise config_error(f"--set: {name}: {error.message}", name) from None
             values[name] = text
     return make_settings(**values)
 

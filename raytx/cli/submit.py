@@ -48,12 +48,12 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import field_name, input_reader
 from raytx.orchestrator.values.json_documents import (
-    compression_of,
     exact_input,
     read_documents,
     with_shortest_numbers,
 )
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.text_files import compression_of
 
 # The limit is a quarter of one shard's capacity. It also bounds how many transactions of a long
 # file are held in memory.

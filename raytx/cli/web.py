@@ -24,6 +24,7 @@ from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
 
 if TYPE_CHECKING:
     from raytx.console.security import Access
@@ -285,6 +286,11 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
 def _token(file: Path | None, host: str, *, is_optional: bool) -> str | None:
     """Return the token that has every right. It is always optional on a loopback address."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
+    if token is not None and not token.isprintable():
+        raise config_error(
+            f"{'--token-file' if file else TOKEN_VARIABLE}: the token has several lines or an "
+            "invisible character, so no request could send it: give only the token, on one line"
+        )
     if token is None and not is_optional and not is_loopback(host):
         raise config_error(
             f"--host {host}: other machines can reach this address, so requests need a token; "
@@ -295,11 +301,12 @@ def _token(file: Path | None, host: str, *, is_optional: bool) -> str | None:
 
 def _secret(option: str, file: Path | None, variable: str) -> str | None:
     if file is None:
-        return os.environ.get(variable, "").strip() or None
+        # A variable that was set with $(cat FILE) keeps the file's byte order mark.
+        return os.environ.get(variable, "").lstrip(BYTE_ORDER_MARK).strip() or None
     try:
-        text = file.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise config_error(f"{option}: {file} cannot be read: {error}") from None
+        text = read_text(file).strip()
+    except UnreadableFileError as error:
+        raise config_error(f"{option}: {file} {error}") from None
     if not text:
         raise config_error(f"{option}: {file} is empty")
     return text

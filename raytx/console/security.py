@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
+from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 from raytx.web.hosts import WRONG_HOST, is_own_host
 from raytx.web.pages import HEADERS
 
@@ -66,8 +67,8 @@ class AccessToken:
                     file.write(secrets.token_urlsafe(_TOKEN_BYTES).encode(), 0)
             elif path.stat().st_mode & 0o077:
                 raise _unusable(path, f"other users can read this token: replace it with {_RENEW}")
-            self.text = path.read_text(encoding="ascii").strip()
-        except (OSError, UnicodeDecodeError) as error:
+            self.text = read_text(path).strip()
+        except (OSError, UnreadableFileError) as error:
             raise _unusable(
                 path, f"the console's token cannot be read or written: {error}"
             ) from None

@@ -17,8 +17,9 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.codec import field_name
-from raytx.orchestrator.values.json_documents import compression_of, read_document
+from raytx.orchestrator.values.json_documents import read_document
 from raytx.orchestrator.values.labels import parse_labels
+from raytx.orchestrator.values.text_files import compression_of
 from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 
 # The limit is twice that of an input, because JSON takes more space than the stored encoding.
@@ -30,7 +31,9 @@ WAIT_S_MAX: Final = 60
 # The default wait for submits and cancels. Most of these requests take milliseconds, so they return
 # with the outcome.
 WAIT_S: Final = 10
-_PREFERRED_WAIT: Final = re.compile(r'(?:^|[\s,;])wait\s*=\s*"?(\d{1,15})', re.IGNORECASE)
+_PREFERRED_WAIT: Final = re.compile(
+    r'(?:^|[\s,;])wait\s*=\s*"?(\d{1,15})(?:\.\d+)?"?\s*(?:[,;]|$)', re.IGNORECASE
+)
 _RESPOND_ASYNC: Final = re.compile(r"(?:^|[\s,;])respond-async\b", re.IGNORECASE)
 _BARE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _CANCEL_PARAMETERS: Final = ("key", "wait")

@@ -13,6 +13,7 @@ from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.names import did_you_mean
+from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 from raytx.serve.documents import RequestError
 
 Right = Literal["submit", "look_up", "search", "cancel", "events", "queries"]
@@ -121,8 +122,12 @@ class Caller:
 def read_tokens(path: Path) -> list[Token]:
     """Read a TOML file that has one table for each token, or raise E_CONFIG."""
     try:
-        tables = tomllib.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
+        tables = tomllib.loads(read_text(path))
+    except UnreadableFileError as error:
+        raise config_error(f"--tokens: {path} {error}") from None
+    except RecursionError:
+        raise config_error(f"--tokens: {path} is nested too deeply") from None
+    except ValueError as error:
         raise config_error(f"--tokens: {path} cannot be read as TOML: {error}") from None
     if not tables:
         raise config_error(f"--tokens: {path} has no tokens")

@@ -312,7 +312,7 @@ def test_options_become_settings():
         ("=3", "no setting ''"),
         (
             "faults={'payment': {'decline': 1}}",
-            "faults: not JSON: Expecting property name enclosed in double quotes, column 2",
+            "faults: line 1: not JSON: column 2: expected a name in double quotes",
         ),
     ],
 )
