@@ -401,7 +401,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         aborted_remedy="submit with a new key, if the work should still happen",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
-        "a schedule has missed more than 1,000 ticks, so it starts none until an operator acts",
+        "a schedule starts no ticks until an operator acts, because the clock may be wrong: it has "
+        "missed more than 1,000 ticks, is over 27 days late, or has got ahead of the clock",
         "check the machine's clock, then run `raytx catch-up NAME`, or add `--skip` to drop the "
         "missed ticks",
     ),

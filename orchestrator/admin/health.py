@@ -17,6 +17,7 @@ from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.schedules import schedule_reports
+from raytx.orchestrator.admin.undone_work import undone_work
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
@@ -307,8 +308,13 @@ def schedules(observed: Observed) -> Iterator[Advice]:
             yield (problem if is_stuck else warning)(
                 f"schedule {one.name} cannot start its tick of {iso(one.next_ms)} ({one.code}): "
                 f"{clipped(one.message, MESSAGE_CHARS_SHOWN)}",
-                remedy.format(name=one.name),
+                remedy.format(name=one.name, tick=one.next_tick),
             )
+
+
+def undone(observed: Observed) -> Iterator[Advice]:
+    for what, do in undone_work(observed.actors):
+        yield warning(what, do)
 
 
 def in_doubt(observed: Observed) -> Iterator[Advice]:
@@ -386,6 +392,7 @@ RULES = (
     failing,
     crowded,
     schedules,
+    undone,
     in_doubt,
     lock_waits,
     unfinished,
@@ -404,11 +411,11 @@ _REFUSAL_REMEDIES: dict[str, str] = {
 # What to do about a schedule that will not continue by itself.
 _SCHEDULE_REMEDIES: dict[str, str] = {
     ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
-    "drop the missed ticks",
+    "drop all missed ticks",
     ErrorCode.INVALID_INPUT: "fix its `input` function and run `raytx reload`, or drop the tick "
-    "with `raytx catch-up {name} --skip`",
+    "with `raytx catch-up {name} --skip-tick {tick}`",
     ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
-    "`raytx catch-up {name} --skip`",
+    "`raytx catch-up {name} --skip-tick {tick}`",
 }
 
 

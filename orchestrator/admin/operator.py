@@ -16,6 +16,7 @@ from raytx.orchestrator.admin.forget import (
     notes_on_links,
 )
 from raytx.orchestrator.admin.label_names import unknown_label
+from raytx.orchestrator.admin.schedules import stuck_tick
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
 from raytx.orchestrator.core.operator_actions import check_act
@@ -257,12 +258,21 @@ class Operator:
         """
         return self._change_pause(ActKind.RESUME, saga, service, who, reason)
 
-    def catch_up(self, schedule: str, *, skip: bool = False, who: str, reason: str = "") -> None:
-        """Let a schedule continue after it has missed too many ticks, or is stuck at one.
+    def catch_up(
+        self,
+        schedule: str,
+        *,
+        skip: bool = False,
+        skip_tick: str | None = None,
+        who: str,
+        reason: str = "",
+    ) -> None:
+        """Let a schedule continue that is held or stuck, confirming that the clock is right.
 
         Args:
             schedule: the schedule's name.
             skip: whether to drop all ticks up to now, instead of applying the `missed` policy.
+            skip_tick: drop only this tick, at which the schedule is stuck; its key or UTC time.
             who: the operator's name, stored with the action.
             reason: stored with the action.
 
@@ -272,9 +282,15 @@ class Operator:
         """
         if (problem := check_act(who, reason)) is not None:
             raise invalid_input(problem)
-        now_ms, kind = time.time_ns() // 1_000_000, ActKind.CANCEL if skip else ActKind.RESUME
+        if skip and skip_tick is not None:
+            raise invalid_input("skip_tick: drop either one tick or all ticks, not both")
+        now_ms = time.time_ns() // 1_000_000
+        kind = ActKind.CANCEL if skip or skip_tick else ActKind.RESUME
         act = Act("", kind, who, reason, now_ms, schedule=schedule)
-        move = ScheduleMove(schedule, now_ms if skip else 0, confirmed_ms=now_ms, act=act)
+        move = ScheduleMove(schedule, now_ms if skip else 0, "", now_ms, act, rewinds=True)
+        if skip_tick is not None:
+            tick_ms = stuck_tick(self._client.deployment.statuses(), schedule, skip_tick)
+            move = ScheduleMove(schedule, tick_ms, act=act)
         answer = self._call(LOG_ACTOR, "move_schedule", msgspec.msgpack.encode(move))
         if msgspec.msgpack.decode(answer) is None:
             raise invalid_input(f"schedule: there is no {schedule!r}; `raytx status` lists them")

@@ -227,18 +227,23 @@ def catch_up(
     schedule: Annotated[str, typer.Argument(metavar="SCHEDULE", help="The schedule's name.")],
     *,
     skip: Annotated[bool, typer.Option("--skip", help="Drop all ticks up to now.")] = False,
+    skip_tick: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Drop only this tick, at which the schedule is stuck."),
+    ] = None,
     reason: Reason = "",
     acting: Acting,
     as_json: Json = False,
 ) -> None:
-    """Let a schedule continue after it has missed more than 1,000 ticks, or is stuck at one.
+    """Confirm the clock for a schedule that is held, or drop its ticks.
 
     Example: raytx catch-up payouts --skip
     """
     with acting.operator() as operator:
-        operator.catch_up(schedule, skip=skip, who=acting.name, reason=reason)
+        operator.catch_up(schedule, skip=skip, skip_tick=skip_tick, who=acting.name, reason=reason)
     does = "skips its missed ticks" if skip else "catches up"
-    result = {"schedule": schedule, "skipped": skip}
+    does = f"skips the tick {skip_tick}" if skip_tick else does
+    result = {"schedule": schedule, "skipped": skip or bool(skip_tick)}
     print_result(result, f"schedule {schedule} {does}", as_json=as_json)
 
 

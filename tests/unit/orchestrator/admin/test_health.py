@@ -50,6 +50,7 @@ def shard(**reports: str) -> dict[str, Any]:
 
 HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
 HELD |= {"code": "E_SCHEDULE_HELD"}
+UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
 WELL = Observed(
     actors=[actor("log"), shard(payment="closed", inventory="closed"), actor()],
     now_ms=NOW_MS,
@@ -184,6 +185,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "bad",
             "schedule payouts cannot start its tick",
             "raytx catch-up payouts",
+        ),
+        (
+            {"actors": [actor("log", undone=[UNDONE])]},
+            Severity.WARN,
+            "2 started or scheduled transactions of pay aborted with E_TIMEOUT",
+            "raytx list --saga pay --code E_TIMEOUT",
         ),
         (
             {"backlog": Backlog(parked={("(raytx)", "E_TOO_LATE"): 1})},
