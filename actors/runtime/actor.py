@@ -22,7 +22,7 @@ from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.metrics import ServiceMeter
-from raytx.actors.runtime.migrator import Migrator
+from raytx.actors.runtime.migrator import Migrator, migration_record
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.provider import Provider
@@ -290,8 +290,9 @@ class ServiceActor(Actor):
         self._inquirer.sweep_after(held)
 
     async def _migrate_state(self) -> None:
-        pending = pending_migrations(self._service, self._store.tables.meta(STATE_MIGRATIONS))
-        if pending:
+        stored = self._store.tables.meta(STATE_MIGRATIONS)
+        pending = pending_migrations(self._service, stored)
+        if stored != migration_record(self._service):
             # Register first, so that an outdated copy of the database is refused unchanged.
             await self._register()
             report = partial(setattr, self, "_detail")

@@ -1,20 +1,15 @@
 """Brings a service's store up to date with its `state_migrations`, before the service serves."""
 
 import asyncio
-import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
+from raytx.actors.runtime.migration_identity import encode_identities, identities_of, name_of
 from raytx.actors.runtime.service_kinds import runner_of
-from raytx.actors.runtime.state_migrations import (
-    PROGRESS_EVERY,
-    StateMigration,
-    migrated_copy,
-    names_of,
-)
+from raytx.actors.runtime.state_migrations import PROGRESS_EVERY, StateMigration, migrated_copy
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
@@ -35,6 +30,12 @@ from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, f
 LOG_EVERY_S: Final = 5.0
 
 
+def migration_record(service: Any) -> str | None:
+    """Return the meta value `STATE_MIGRATIONS` of a store that is up to date with a service."""
+    migrations = service.state_migrations
+    return encode_identities(identities_of(migrations)) if migrations else None
+
+
 class Migrator:
     """Migrates one store. `report` receives the progress, from any thread."""
 
@@ -50,7 +51,16 @@ class Migrator:
         self._report, self._log_due_s = report, 0.0
 
     async def migrate(self, pending: Sequence[StateMigration], now_ms: int) -> Store:
-        """Apply the migrations, and return a new `Store` whose caches have no old values."""
+        """Apply the migrations, and return a new `Store` whose caches have no old values.
+
+        If none is pending, only the record of the applied ones is brought up to date.
+        """
+        if pending:
+            await self._settle_lock_rows(now_ms)
+        await self._writer.result(partial(self._replace_state, pending))
+        return await self._writer.result(partial(Store, self._store.tables))
+
+    async def _settle_lock_rows(self, now_ms: int) -> None:
         runner = await self._writer.result(
             partial(runner_of, self._service, self._service.bound, self._store)
         )
@@ -59,8 +69,6 @@ class Migrator:
         await self._writer.result(runner.check_kind)
         if self._service.is_serializable:
             await self._finish_locking_steps(runner, now_ms)
-        await self._writer.result(partial(self._replace_state, pending))
-        return await self._writer.result(partial(Store, self._store.tables))
 
     async def _finish_locking_steps(self, runner: BatchRunner, now_ms: int) -> None:
         """Apply the decided lock rows and drop the others, since their writes have the old form."""
@@ -86,9 +94,9 @@ class Migrator:
 
     def _replace_state(self, pending: Sequence[StateMigration]) -> None:
         store, tables, name = self._store, self._store.tables, self._service.name
-        meta = STATE_MIGRATIONS, json.dumps(names_of(self._service.state_migrations))
+        meta = STATE_MIGRATIONS, encode_identities(identities_of(self._service.state_migrations))
         try:
-            if not tables.keys_from("", 1):
+            if not pending or not tables.keys_from("", 1):
                 tables.begin()
                 tables.write(ServiceChanges(meta=[meta]))
                 tables.commit()
@@ -98,12 +106,16 @@ class Migrator:
                 tables.replace_state(partial(self._rows, scratch), meta)
         except StoreFullError as error:
             tables.rollback()
+            if not pending:
+                return
             raise DefiniteError(
                 ErrorCode.DATA_DIR,
                 f"service {name!r}: the disk is too full to migrate its state, which is unchanged: "
                 "make room for twice the state's size, and start again",
             ) from error
-        log_event("migrated", service=name, message=f"its state: {', '.join(names_of(pending))}")
+        log_event(
+            "migrated", service=name, message=f"its state: {', '.join(map(name_of, pending))}"
+        )
 
     def _rows(self, scratch: ScratchStore) -> Iterator[Columns]:
         total = scratch.value("SELECT count(*) FROM state")

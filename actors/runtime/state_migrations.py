@@ -7,11 +7,16 @@ that is killed at any point therefore leaves either the old state or the new one
 """
 
 import inspect
-import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, Final
 
+from raytx.actors.runtime.migration_identity import (
+    Identity,
+    decode_identities,
+    identities_of,
+    name_of,
+)
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.state import BatchState, OperationState, decode_value
 from raytx.actors.runtime.store import value_crc
@@ -48,40 +53,56 @@ def check_migrations(service: Any) -> None:
             raise definition_error(cls, f"state_migrations[{number}]", f"must be a plain {form}")
 
 
-def names_of(migrations: Iterable[StateMigration]) -> list[str]:
-    return [
-        getattr(getattr(one, "func", one), "__name__", type(one).__name__) for one in migrations
-    ]
-
-
-def applied_names(stored: str | None) -> list[str]:
-    """Decode the meta value `STATE_MIGRATIONS`, which a store without migrations lacks."""
-    return list(json.loads(stored or "[]"))
-
-
-def pending_migrations(service: Any, stored: str | None) -> Sequence[StateMigration]:
+def pending_migrations(
+    service: Any, stored: str | None, *, is_deploy: bool = False
+) -> Sequence[StateMigration]:
     """Return the migrations that a store has not had, given its meta value `STATE_MIGRATIONS`.
 
+    Only a deploy rejects an unnamed migration that has changed. A service that restarts must not,
+    because it may have computed a migration's arguments anew.
+
     Raises:
-        DefiniteError: E_CONFIG if the code lacks a migration, or has another name in its place. A
-            renamed function cannot be told from a new one, which would be skipped silently.
+        DefiniteError: E_CONFIG if the code lacks a migration, has moved it, or has another in its
+            place. A renamed function cannot be told from a new one, which would never run.
     """
     migrations: Sequence[StateMigration] = service.state_migrations
-    applied, names = applied_names(stored), names_of(migrations)
-    if len(applied) > len(names):
+    applied, listed = decode_identities(stored), identities_of(migrations)
+    if len(applied) > len(listed):
         raise config_error(
-            f"service {service.name!r}: its state has had the migration {applied[len(names)]}, "
-            f"which this code lacks ({len(names)} of {len(applied)}): deploy code that has it. To "
-            "undo a migration, append another that reverses it"
+            f"service {service.name!r}: its state has had the migration "
+            f"{applied[len(listed)].name}, which this code lacks ({len(listed)} of "
+            f"{len(applied)}): deploy code that has it. To undo a migration, append another that "
+            "reverses it"
         )
-    for position, name in enumerate(applied):
-        if names[position] != name:
+    for position, one in enumerate(applied):
+        if problem := _mismatch(position, applied, listed, is_deploy=is_deploy):
             raise config_error(
-                f"service {service.name!r}: its state has had {name} as state_migrations"
-                f"[{position}], but this code has {names[position]} there, which would never run: "
-                "keep the order and the names, and append new migrations at the end"
+                f"service {service.name!r}: its state has had {one.name} as state_migrations"
+                f"[{position}], but {problem}"
             )
     return migrations[len(applied) :]
+
+
+def _mismatch(
+    position: int, applied: Sequence[Identity], listed: Sequence[Identity], *, is_deploy: bool
+) -> str:
+    """Say why the code's migration at a position is not the one that was applied there, if so."""
+    before, now = applied[position], listed[position]
+    rule = "keep the order and the names, and append new migrations at the end"
+    stand_in = f"applied_{position}"
+    if now.name not in (before.name, stand_in):
+        return f"this code has {now.name} there, which would never run: {rule}"
+    if before.compiler != now.compiler or before.whole == now.whole:
+        return ""
+    for other, one in enumerate(listed):
+        if one.whole == before.whole and one not in applied[other : other + 1]:
+            return f"this code has moved it to [{other}], and has another migration there: {rule}"
+    if is_deploy and now.name != stand_in and before.essence != now.essence:
+        return (
+            f"this code has another {now.name} there, which would never run: {rule}. If it is the "
+            f"same migration, list it as `def {stand_in}(key, value)`, which may be edited"
+        )
+    return ""
 
 
 @contextmanager
@@ -119,7 +140,7 @@ class _Pass:
 
     def __init__(self, service: str, migration: StateMigration, key_length_max: int) -> None:
         self._service, self._migration, self._key_length_max = service, migration, key_length_max
-        (self._name,) = names_of([migration])
+        self._name = name_of(migration)
         self.written = 0
 
     def rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:

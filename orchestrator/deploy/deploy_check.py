@@ -36,8 +36,8 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.ledger import Row
 from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.migration_identity import identities_of
 from raytx.actors.runtime.operation import BoundService, Operation
-from raytx.actors.runtime.state_migrations import names_of
 from raytx.actors.runtime.store import lock_of, row_of
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
@@ -734,7 +734,10 @@ def definitions_of(app: App, app_path: str, code: str) -> Definitions:
     place.
     """
     sagas = {version_key(saga.name, saga.version): _saga(app, saga) for saga in app.sagas}
-    migrations = {one.name: names_of(getattr(one, "state_migrations", ())) for one in app.services}
+    migrations = {
+        one.name: [each.label for each in identities_of(getattr(one, "state_migrations", ()))]
+        for one in app.services
+    }
     with_any = {service: names for service, names in migrations.items() if names}
     return Definitions(app_path, code, _source_digest(app, app_path), sagas, with_any)
 

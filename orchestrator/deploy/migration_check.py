@@ -5,7 +5,8 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import Any, Final
 
-from raytx.actors.runtime.state_migrations import applied_names, migrated_copy, pending_migrations
+from raytx.actors.runtime.migration_identity import decode_identities
+from raytx.actors.runtime.state_migrations import migrated_copy, pending_migrations
 from raytx.actors.runtime.store_reader import SnapshotState, StoreReader, checked_items
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.runtime.app import App
@@ -17,12 +18,12 @@ VIOLATIONS_SHOWN_MAX: Final = 3
 
 
 def applied_migrations(place: Place) -> dict[str, list[str]]:
-    """Return the names of the migrations that each store has had, if it has had any."""
+    """Return the labels of the migrations that each store has had, if it has had any."""
     manifest, found = place.manifest(), {}
     for name in manifest.services if manifest else ():
         with closing(place.read_service(name)) as store:
-            if names := applied_names(store.meta.get(STATE_MIGRATIONS)):
-                found[name] = names
+            if applied := decode_identities(store.meta.get(STATE_MIGRATIONS)):
+                found[name] = [one.label for one in applied]
     return found
 
 
@@ -61,7 +62,7 @@ def explain_failed_reload(place: Place, before: Mapping[str, list[str]], why: st
 def _check_service(
     service: Any, store: StoreSnapshot, key_length_max: int, progress: Callable[[str], None]
 ) -> None:
-    pending = pending_migrations(service, store.meta.get(STATE_MIGRATIONS))
+    pending = pending_migrations(service, store.meta.get(STATE_MIGRATIONS), is_deploy=True)
     if not pending or not SnapshotState(store):
         return
     due_s = 0.0

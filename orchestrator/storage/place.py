@@ -106,7 +106,7 @@ class Definitions(msgspec.Struct, frozen=True):
     code: str
     source: str | None
     sagas: dict[str, SagaDefinition]
-    # The names of the state migrations of each service that has any.
+    # The labels of the state migrations of each service that has any.
     state_migrations: dict[str, list[str]] = {}
 
 

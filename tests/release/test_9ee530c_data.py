@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
-from raytx import Client, Operator, connect
+from raytx import App, Client, DefiniteError, Operator, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.serve import create_app
+from release import club
 from release.club import Member, rower, season
 from release.postgres_dumps import restore
 from release.reading import OF_9EE530C, contents, expected, folder, raytx, unpack, wait_until_ended
@@ -53,6 +54,14 @@ def test_stored_data_reads_the_same_as_in_the_old_release(name: str, data: Path)
 def test_stored_ticks_keep_their_keys() -> None:
     ticks = season.ticks_after(int(datetime(2026, 3, 1, tzinfo=UTC).timestamp()) * 1_000)
     assert [season.key_of(tick_ms) for tick_ms in islice(ticks, 2)] == TICKS
+
+
+def test_the_upgrade_learns_to_tell_the_stored_lambdas_apart(data: Path) -> None:
+    connect(data, app="release.club:app", in_process=True).close()
+    swapped = club.MigratedCounter("dues")
+    swapped.state_migrations = [swapped.state_migrations[position] for position in (0, 2, 1, 3, 4)]
+    with pytest.raises(DefiniteError, match=r"<lambda> as state_migrations\[1\], but this code has moved it to \[2\]"):
+        connect(data, app=App(services=[swapped, club.boats, club.post], sagas=club.SAGAS), in_process=True)
 
 
 def count(client: Client, service: str, query: str, member: str = "") -> int:

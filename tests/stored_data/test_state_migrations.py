@@ -120,6 +120,26 @@ def test_only_new_migrations_run_and_code_that_changes_the_list_is_refused(used)
     assert state_of(used, "till") == {"cents!": 1_990}
 
 
+def times(factor: int):
+    def migrate(key, value):
+        return {key: value * factor}
+
+    return migrate
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(lambda k, v: {k: v * 100}, lambda k, v: {k: v * 2}), (times(100), times(2))]
+)
+def test_migrations_that_share_a_name_run_once_each(used, old, new) -> None:
+    start(used, till_with(old)).close()
+    for migrations, problem in (([new, old], r"moved it to \[1\]"), ([new], "would never run")):
+        with pytest.raises(DefiniteError, match=f"E_CONFIG: .*{problem}"):
+            start(used, till_with(*migrations))
+    for _ in range(2):
+        start(used, till_with(old, new)).close()
+    assert state_of(used, "till") == {"total": 3_980}
+
+
 def test_a_refused_deploy_migrates_no_service(used) -> None:
     class WrongAudit(clinic.Rooms):
         state_migrations = (swap_names,)
@@ -200,7 +220,7 @@ def test_a_copy_to_another_engine_remembers_the_migrations(used, tmp_path) -> No
     start(used, till_with(add_suffix)).close()
     copy = place_at(tmp_path / "copy")
     copy_deployment(place_at(used), copy, clinic.app, lambda _: None)
-    assert applied_migrations(copy) == {"till": ["add_suffix"]}
+    assert applied_migrations(copy) == applied_migrations(place_at(used)) != {}
 
 
 @pytest.mark.parametrize("data", ["sqlite"], indirect=True)
