@@ -17,7 +17,7 @@ from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import CommandBatch, Kind
+from raytx.orchestrator.wire.messages import CommandBatch
 
 # The maximum number of rows in one call to the shards.
 INQUIRIES_MAX = 256
@@ -103,12 +103,9 @@ class Inquirer:
                 message=error.message,
             )
             answers = []
-        waiting = {
-            (one.transaction, one.step)
-            for batch in answers
-            for one in batch.commands
-            if one.kind is Kind.PREPARE
-        }
+        # An empty prepare gives a reason to wait, and any other command is the decision. A step
+        # whose commit or rollback keeps failing is therefore not in doubt.
+        waiting = {(one.transaction, one.step) for batch in answers for one in batch.commands}
         waiting.update(self._let_sleep(held, answers))
         if doubted := self._in_doubt.answered(held, waiting):
             log_event(

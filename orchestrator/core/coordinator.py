@@ -13,7 +13,7 @@ time. Timers use `now_ms`. Ids and records use the wall clock, which is `clock_s
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from raytx.orchestrator.core import admission, inquiries
 from raytx.orchestrator.core.counters import Counts
@@ -31,6 +31,7 @@ from raytx.orchestrator.core.effects import (
     retry_message,
 )
 from raytx.orchestrator.core.executions import Executions, LockWaitReport, lock_waits
+from raytx.orchestrator.core.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
@@ -421,6 +422,11 @@ class Coordinator:
         """The steps that wait for a lock, the longest wait first."""
         transactions = self._open.by_id.values() if self.executions.serializable else ()
         return lock_waits(transactions, self.clock_step_ms)
+
+    @property
+    def failing_steps(self) -> Iterator[FailingStep]:
+        """The steps of decided transactions that keep failing, but are not parked yet."""
+        return failing_steps(self._open.by_id.values())
 
     @property
     def wakes(self) -> int:

@@ -17,13 +17,12 @@ from raytx.orchestrator.wire.records import Decided, FlowRecords, StoredTransact
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     """Answer an inquiry about a transaction that is in the shard's memory.
 
-    A step gets no answer while another step must be rolled back first. If the transaction is
-    waiting on `NotYet`, a lock or an operator, the answer is an empty prepare, which tells the
-    service that the step is not in doubt.
+    If the transaction is waiting on `NotYet`, a lock, an operator or the rollback of another step,
+    the answer is an empty prepare, which tells the service that the step is not in doubt.
     """
     if txn.decided is not None:
         if not txn.may_finish(inquiry.step):
-            return None
+            return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
         progress = txn.steps.get(inquiry.step)
         resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
         return settle(inquiry, txn.decided, txn.epoch, resolved=resolved)

@@ -13,6 +13,7 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
+from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -84,6 +85,8 @@ DATABASE_POLL_S = 0.2
 WOUND_REPEAT_MS = 100
 # The maximum number of lock waits that the status lists.
 LOCK_WAITS_MAX = 1_024
+# The maximum number of failing steps that the status lists.
+FAILING_MAX = 256
 _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound to a global for speed, because it is compared with every outcome.
@@ -237,7 +240,7 @@ class Shard(Actor):
 
         `lock_waits` lists the steps that have waited longest for a lock, as `LockWaitReport`s.
         """
-        lock_waits, crowded = [], []
+        lock_waits, crowded, failing = [], [], []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
@@ -247,6 +250,7 @@ class Shard(Actor):
             breakers = {name: report._asdict() for name, report in self._core.breakers.items()}
             overloaded, crowded = self._core.overloaded, self._core.crowded
             lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
+            failing = [one._asdict() for one in islice(self._core.failing_steps, FAILING_MAX)]
         return self._status(
             "orchestrator",
             epoch=epoch,
@@ -257,6 +261,7 @@ class Shard(Actor):
             crowded=crowded,
             refusals=self._meter.refusals,
             lock_waits=lock_waits,
+            failing=failing,
             schedules=[scheduler.report() for scheduler in self._schedulers],
         )
 

@@ -55,7 +55,18 @@ def test_an_inquiry_does_not_roll_a_step_back_out_of_order() -> None:
     core, transaction, effects = aborting()
     assert {command.step for command in effects.commands["s"]} == {"b", "c"}
     assert settled(core, transaction, "b") == [("b", Kind.ROLLBACK)]
-    assert settled(core, transaction, "a") == []
+    # The empty prepare tells the service that the step has a reason to wait.
+    assert settled(core, transaction, "a") == [("a", Kind.PREPARE)]
+
+
+def test_a_rollback_that_keeps_failing_is_reported_with_its_error() -> None:
+    core, transaction, _ = aborting()
+    for attempt in (1, 2):
+        assert list(core.failing_steps) == []
+        reply = Reply(transaction, "b", Kind.ROLLBACK, attempt, Status.ERROR, "E_MINE", "a bug")
+        core.receive([reply], attempt * 1_000)
+        core.tick(attempt * 1_000 + 999)
+    assert list(core.failing_steps) == [(transaction, "b", "s", 3, "E_MINE", "a bug")]
 
 
 def test_an_inquiry_rolls_a_step_back_once_the_later_steps_have_acknowledged() -> None:
