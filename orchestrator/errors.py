@@ -83,6 +83,14 @@ class MissingResultsError(RaytxError, KeyError):
         return type(self), self.args, self.__dict__
 
 
+class WrongTypeError(DefiniteError, TypeError):
+    """An argument has the wrong type."""
+
+
+class WrongValueError(DefiniteError, ValueError):
+    """An argument is out of range."""
+
+
 class InvariantViolation(BaseException):
     """A state that the protocol forbids was reached, so the process must exit."""
 
@@ -462,6 +470,12 @@ def parked_remedy_of(code: str) -> str:
 def invalid_input(message: str, field: str = "", *, is_missing: bool = False) -> DefiniteError:
     """Make an E_INVALID_INPUT error, whose message names the field and says what to do."""
     return DefiniteError(ErrorCode.INVALID_INPUT, message, field=field, is_missing=is_missing)
+
+
+def wrong_type(field: str, expected: str, value: object) -> DefiniteError:
+    """Make the E_INVALID_INPUT error for an argument that must be, for example, "text"."""
+    message = f"{field}: must be {expected}; got {type(value).__name__}"
+    return WrongTypeError(ErrorCode.INVALID_INPUT, message, field=field)
 
 
 def config_error(message: str, field: str = "") -> DefiniteError:

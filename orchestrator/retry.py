@@ -8,6 +8,8 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
+from raytx.orchestrator.errors import ErrorCode, WrongValueError
+
 BUDGET_TOKENS_MAX = 1_000
 BUDGET_PER_S = 100
 # The retry tokens earned per hundred first attempts.
@@ -50,12 +52,16 @@ class RetryPolicy:
         for name in ("attempt_timeout_ms", "backoff_ms", "backoff_ms_max"):
             value = getattr(self, name)
             if type(value) is not int or value < 1:
-                raise ValueError(
-                    f"`{name}` must be a whole number of milliseconds, at least 1; got {value!r}"
+                raise WrongValueError(
+                    ErrorCode.CONFIG,
+                    f"`{name}` must be a whole number of milliseconds, at least 1; got {value!r}",
+                    field=name,
                 )
         if type(self.attempts_max) is not int or self.attempts_max < 0:
-            raise ValueError(
-                f"`attempts_max` must be 0 (no limit) or more; got {self.attempts_max!r}"
+            raise WrongValueError(
+                ErrorCode.CONFIG,
+                f"`attempts_max` must be 0 (no limit) or more; got {self.attempts_max!r}",
+                field="attempts_max",
             )
 
     def delay_ms(self, attempt: int, salt: str) -> int:

@@ -1,20 +1,35 @@
 """Opens the log and the app of a deployment, whether or not it is running."""
 
 import sys
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 
-def open_log(place: Place) -> closing[LogReader]:
-    return closing(LogReader(place.read_log()))
+class UnreadableStoreError(IndefiniteError, StoreError):
+    """A database failed while it was read, which says nothing about any transaction."""
+
+
+@contextmanager
+def open_log(place: Place) -> Iterator[LogReader]:
+    """Read the log at one moment. A database that fails meanwhile raises E_UNREACHABLE."""
+    try:
+        with closing(LogReader(place.read_log())) as log:
+            yield log
+    except UnreadableStoreError:
+        raise
+    except StoreError as error:
+        message = f"the database cannot be read: {error}"
+        raise UnreadableStoreError(ErrorCode.UNREACHABLE, message) from error
 
 
 def existing(data: Path) -> Place:

@@ -1,7 +1,7 @@
 """Operator actions on transactions, sagas and services. Each action is logged before it runs."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import StrEnum
 from functools import partial
 
@@ -26,7 +26,9 @@ from raytx.orchestrator.errors import (
     IndefiniteError,
     invalid_input,
     unreachable_error,
+    wrong_type,
 )
+from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
@@ -43,6 +45,8 @@ from raytx.orchestrator.wire.records import Act, Pauses, ScheduleMove, StoredTra
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
+# A longer wait, such as an infinite one, would overflow the system's timers.
+_TIMEOUT_S_MAX = 365 * 86_400.0
 # The delay between attempts to reach a shard that is restarting, in seconds.
 _RETRY_S = 0.1
 # The state reported for a transaction that is not in the log.
@@ -99,9 +103,12 @@ class Operator:
     def __init__(self, client: Client, timeout_s: float = TIMEOUT_S) -> None:
         if not hasattr(client, "deployment"):
             raise invalid_input(
-                f"client: must be the Client that connect() returns; got {type(client).__name__}"
+                f"client: must be the Client that connect() returns; got {type(client).__name__}",
+                "client",
             )
-        self._client, self._timeout_s = client, timeout_s
+        if not isinstance(timeout_s, int | float):
+            raise wrong_type("timeout_s", "a number of seconds", timeout_s)
+        self._client, self._timeout_s = client, min(timeout_s, _TIMEOUT_S_MAX)
         self._place = place_at(client.deployment.data_dir)
 
     def select(self, selection: Selection) -> list[Selected]:
@@ -169,8 +176,10 @@ class Operator:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
+        _check_author(who, reason)
+        _check_text("transaction", transaction)
         if not reason.strip():
-            raise invalid_input("reason: describe how the step was finished by hand")
+            raise invalid_input("reason: describe how the step was finished by hand", "reason")
         return self._act(ActKind.RESOLVE, [transaction], who, reason, step=step)[0]
 
     def forget(
@@ -205,8 +214,7 @@ class Operator:
             IndefiniteError: E_UNREACHABLE, or E_PENDING if the erasure is stored but has been
                 blocked for `timeout_s`. Call `forget` again.
         """
-        if (problem := check_act(who, reason)) is not None:
-            raise invalid_input(problem)
+        _check_author(who, reason)
         with open_log(self._place) as log:
             selected = self._select_all(log, selection, reason)
             notes = notes_on_links(log, ids := [one.transaction for one in selected])
@@ -280,10 +288,12 @@ class Operator:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
             IndefiniteError: E_UNREACHABLE if the log did not answer. Call `catch_up` again.
         """
-        if (problem := check_act(who, reason)) is not None:
-            raise invalid_input(problem)
+        _check_author(who, reason)
+        _check_text("schedule", schedule)
         if skip and skip_tick is not None:
-            raise invalid_input("skip_tick: drop either one tick or all ticks, not both")
+            raise invalid_input(
+                "skip_tick: drop either one tick or all ticks, not both", "skip_tick"
+            )
         now_ms = time.time_ns() // 1_000_000
         kind = ActKind.CANCEL if skip or skip_tick else ActKind.RESUME
         act = Act("", kind, who, reason, now_ms, schedule=schedule)
@@ -293,7 +303,11 @@ class Operator:
             move = ScheduleMove(schedule, tick_ms, act=act)
         answer = self._call(LOG_ACTOR, "move_schedule", msgspec.msgpack.encode(move))
         if msgspec.msgpack.decode(answer) is None:
-            raise invalid_input(f"schedule: there is no {schedule!r}; `raytx status` lists them")
+            raise invalid_input(
+                f"schedule: there is no {schedule!r}; `raytx status` lists them",
+                "schedule",
+                is_missing=True,
+            )
 
     def pauses(self) -> Pauses:
         """Return the paused sagas and services, with who paused them and why."""
@@ -307,6 +321,10 @@ class Operator:
             transaction: restricts the result to one transaction; "" selects pauses and resumes.
             limit: the maximum number of actions.
         """
+        if transaction is not None:
+            _check_text("transaction", transaction)
+        if not hasattr(limit, "__index__"):
+            raise wrong_type("limit", "a whole number", limit)
         with open_log(self._place) as log:
             return log.acts(transaction, limit)
 
@@ -323,7 +341,7 @@ class Operator:
         deployment = self._client.deployment
         query = correct_names(check_query(query), log, lambda: names_of(deployment.app))
         if problem := unknown_label(query, log, lambda: deployment.app):
-            raise invalid_input(f"labels: {problem}")
+            raise invalid_input(f"labels: {problem}", "labels")
         return query
 
     def _act(
@@ -336,8 +354,9 @@ class Operator:
         step: str = "",
         dry_run: bool = False,
     ) -> list[ActionResult]:
+        _check_author(who, reason)
         if (problem := check_act(who, reason, step)) is not None:
-            raise invalid_input(problem)
+            raise invalid_input(problem, "step")
         selected = self.select(selection)
         if dry_run:
             return [_refusal(kind, one) or one.result(ActionStatus.DRY_RUN) for one in selected]
@@ -397,14 +416,13 @@ class Operator:
     def _check_pause(
         self, kind: ActKind, saga: str | None, service: str | None, who: str, reason: str
     ) -> None:
-        problem = check_act(who, reason)
         if (saga is None) == (service is None):
-            problem = "specify either a saga or a service"
-        elif kind is ActKind.PAUSE and not reason.strip():
-            problem = "reason: a pause needs a reason"
-        if problem is not None:
-            raise invalid_input(problem)
+            raise invalid_input("specify either a saga or a service")
+        if kind is ActKind.PAUSE and isinstance(reason, str) and not reason.strip():
+            raise invalid_input("reason: a pause needs a reason", "reason")
+        _check_author(who, reason)
         what, name = ("service", service) if saga is None else ("saga", saga)
+        _check_text(what, name)
         known = set(getattr(names_of(self._client.deployment.app), what))
         # A reload may have added sagas or services since this process imported the app.
         record = self._client.deployment.record
@@ -428,17 +446,36 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
             Selected(one.transaction, one.saga, one.state, one.sleeping)
             for one in log.find(selection)
         ]
-    if isinstance(selection, str):
-        raise invalid_input("selection: must be a list of ids or keys, or a TransactionQuery")
-    texts = dict.fromkeys(selection)
+    if isinstance(selection, str) or not isinstance(selection, Iterable):
+        raise wrong_type("selection", "a list of ids or keys, or a TransactionQuery", selection)
+    given = list(selection)
+    for one in given:
+        if not isinstance(one, str):
+            raise wrong_type("selection", "a list in which each id or key is text", one)
+    texts = dict.fromkeys(given)
     if len(texts) > IDS_MAX:
-        raise invalid_input(f"at most {IDS_MAX} ids can be given at once; got {len(texts)}")
+        raise invalid_input(
+            f"at most {IDS_MAX} ids can be given at once; got {len(texts)}", "selection"
+        )
     ids = list(dict.fromkeys(map(log.identify, texts)))
     stored = {one.begun.transaction: one for one in log.load([], ids)}
     return [
         _selected(stored[one]) if one in stored else Selected(one, "", _UNKNOWN_STATE)
         for one in ids
     ]
+
+
+def _check_author(who: str, reason: str) -> None:
+    for field, problem in (("who", check_act(who, "")), ("reason", check_act(who, reason))):
+        if problem is not None:
+            raise invalid_input(problem, field)
+
+
+def _check_text(field: str, value: object) -> None:
+    if not isinstance(value, str):
+        raise wrong_type(field, "text", value)
+    if not is_encodable(value):
+        raise invalid_input(f"{field}: must be valid UTF-8", field)
 
 
 def _selected(stored: StoredTransaction) -> Selected:
