@@ -258,10 +258,11 @@ def _day(text: str, order: DateOrder) -> int:
 def _clock_ns(found: re.Match[str]) -> int:
     hour, minute, half = int(found[2]), int(found[3]), (found[5] or "").lower()
     second = float((found[4] or "0").replace(",", "."))
+    hours_max = 12 if half == "a" else 23
+    if hour > hours_max or max(minute, int(found[7] or 0)) >= 60 or second >= 61:  # noqa: PLR2004 - of a clock
+        raise ValueError(f"{found[0][:40]!r} is not a time of day")
     if half:
         hour = hour % 12 + 12 * (half == "p")
-    if hour >= 24 or minute >= 60 or second >= 61:  # noqa: PLR2004 - of a clock
-        raise ValueError(f"{found[0][:40]!r} is not a time of day")
     if found[6]:
         hour, minute = hour - int(found[6]), minute - int(found[6][0] + found[7])
     return (hour * 3_600 + minute * 60) * NS + round(second * NS)

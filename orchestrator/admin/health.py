@@ -52,6 +52,8 @@ class Advice(NamedTuple):
     severity: Severity
     what: str
     do: str
+    # When the problem began in Unix ms, or 0 if that is not known.
+    since_ms: int = 0
 
 
 problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
@@ -211,12 +213,14 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             if report["state"] != "closed" and service != OWN_SERVICE:
                 reports_of[service].append(report)
     for service, reports in sorted(reports_of.items()):
-        since_s = max((observed.now_ms - min(report["since_ms"] for report in reports)) // 1_000, 0)
+        since_ms = min(report["since_ms"] for report in reports)
+        since_s = max((observed.now_ms - since_ms) // 1_000, 0)
         yield problem(
             f"{service} has been down for {since_s} s ({reports[0]['last_error']}): "
             f"transactions that need it are refused ({ErrorCode.UNAVAILABLE})",
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
+            since_ms,
         )
 
 
@@ -338,6 +342,7 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
                 f"long lock wait: {one.describe(observed.now_ms)}",
                 f"`raytx show {one.holder}` says what the holder is waiting for; if it is "
                 "undecided, cancelling it releases its locks",
+                one.since_ms,
             )
 
 
@@ -351,6 +356,7 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
             "still held",
             f"`raytx list --state open{awake}` lists them; `raytx show ID` says which service has "
             "not acknowledged",
+            observed.now_ms - observed.backlog.oldest_unfinished_ms,
         )
 
 

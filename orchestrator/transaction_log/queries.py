@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.errors import invalid_input, wrong_type
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
@@ -209,11 +209,10 @@ def check_query(query: object) -> TransactionQuery:
     _check_limit(query.limit)
     for name, kind in _FIELD_TYPES.items():
         value = getattr(query, name)
-        is_valid = isinstance(value, kind) and (kind is not str or is_encodable(value))
-        if value is not None and not is_valid:
-            raise invalid_input(
-                f"{name}: must be {kind.__name__}; got {type(value).__name__}", name
-            )
+        if value is not None and not isinstance(value, kind):
+            raise wrong_type(name, kind.__name__, value)
+        if isinstance(value, str) and not is_encodable(value):
+            raise invalid_input(f"{name}: must be valid UTF-8", name)
     if query.after and not is_id(query.after):
         raise invalid_input(
             "after: must be the id of a transaction, such as page[-1].transaction", "after"

@@ -16,9 +16,9 @@ ISO_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d | \d{8} | \d{4}-?W\d\d-?\d", _FLA
 # Real offsets lie between -12 and +14 hours. Anything else is more likely the end of a range.
 _HOURS: Final = r"(?: [+-](?:0\d|1[0-2]) | \+1[34] )"
 _ISO_TIME: Final = re.compile(
-    rf"""(?:{ISO_DATE.pattern}) (?: [T _]
-        # In 10-05, the second number may be the minute.
-        (?!\d\d-\d\d$)
+    rf"""(?:{ISO_DATE.pattern}) (?:
+        # Outside of ISO 8601, the second number in 10-05 may be the minute.
+        (?: T | [ _](?!\d\d-\d\d$) )
         \d\d (?: :?\d\d (?: :?\d\d (?:[.,]\d+)? )? )?
         (?: [ ]? (?: Z | {_HOURS} (?: :?[0-5]\d (?::00)? )? ) )?
     )?""",
@@ -33,7 +33,7 @@ _MAIL_TIMES: Final = tuple(
     re.compile(rf"(?: (?P<weekday>[a-z]{{3}})[a-z]* (?:,[ ]?|[ ]) )? {form}", _FLAGS)
     for form in (
         rf"""(?: \d\d?[ -]{_MONTH}[ -] | {_MONTH}[ ]\d\d?,?[ ] ) (?(weekday)(?:\d\d)?|\d\d)\d\d
-            [ ]{_CLOCK}[ ]{_ZONE} (?:[ ]\([a-z ]+\))?""",
+            [ ]{_CLOCK} (?:[ ]|(?=[+-])) {_ZONE} (?:[ ]\([a-z ]+\))?""",
         rf"{_MONTH}[ ]\d\d?[ ]{_CLOCK}[ ]{_ZONE}[ ]\d{{4}}",
         rf"{_MONTH}[ ]\d\d?[ ]{_CLOCK}[ ]\d{{4}}[ ]{_ZONE}",
     )

@@ -21,7 +21,7 @@ from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
-from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
+from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, check_query
 from raytx.orchestrator.values.labels import parse_labels
 
 DATA_DEFAULT = Path("raytx-data")
@@ -164,7 +164,8 @@ class Filters:
         names = ("saga", "code", "service", "parked", "sleeping", "key")
         same = {name: getattr(self, name) for name in names}
         same["labels"] = parse_labels(self.label, "--label") if self.label else None
-        return TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
+        query = TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
+        return check_query(query)
 
 
 def as_command(function: Callable[..., None]) -> Callable[..., None]:

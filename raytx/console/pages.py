@@ -371,8 +371,7 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
         if observed.actors or name in _RULES_WHILE_DOWN:
             for one in rule(observed):
                 identity, link = f"{name} {_NUMBERS.sub('#', one.what)}", _PAGES.get(name, "")
-                since_ms = _began_ms(name, one.what, observed)
-                yield Alert(identity, one.severity.value, one.what, one.do, link, since_ms)
+                yield Alert(identity, one.severity.value, one.what, one.do, link, one.since_ms)
 
 
 def _headline(alerts: list[Alert]) -> str:
@@ -395,22 +394,6 @@ def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Aler
     elif state is ConnectionState.STARTING:
         problem = f"Not connected yet: {reason}"
         yield Alert(state, "info", problem, "wait a few seconds", since_ms=since_ms)
-
-
-def _began_ms(rule: str, what: str, observed: Observed) -> int:
-    """Return the time at which a problem began, or 0 if that time is not stored."""
-    if rule == "breakers":
-        report = health.breakers_of(observed.actors).get(what.partition(" ")[0], {})
-        return int(report.get("since_ms") or 0)
-    if rule == "lock_waits":
-        return next(
-            one.since_ms
-            for one in lock_waiters(observed.actors)
-            if one.describe(observed.now_ms) in what
-        )
-    if rule == "unfinished":
-        return observed.now_ms - observed.backlog.oldest_unfinished_ms
-    return 0
 
 
 def code_marked(text: str) -> Markup:

@@ -108,6 +108,7 @@ def outcome(kind: OutcomeKind, message: str = "") -> Outcome:
         (["cancel", "--sleeping", "--older-than", "6M", "--yes"], "months or minutes"),
         (["cancel", PARKED, "--parked"], "--parked: give either ids or filters"),
         (["cancel", "--until", "1h", "--older-than", "1h"], "--until and --older-than"),
+        (["list", "--key", "\udcff"], "key: must be"),
         (["acts", "zoo"], "ID: no transaction has the id or key 'zoo'"),
         (["list", "--after", "zoo"], "--after: no transaction has the id or key 'zoo'"),
         (["retry", PARKED, "--timeout", "nan"], "--timeout"),

@@ -140,6 +140,8 @@ async def test_wrong_urls_and_parameters_are_refused(client, method, path, statu
         ("", "respond-async", 0),
         ("", "handling=lenient", 10),
         ("", "wait=soon", 10),
+        ("", "wait=500ms", 10),
+        ("", 'wait="2" ; note, handling=lenient', 2),
     ],
 )
 def test_the_wait_parameter_sets_how_long_a_request_waits(query, prefer, wait_s):

@@ -61,7 +61,7 @@ WELL = Observed(
 
 def told(**changed: Any) -> list[tuple[Severity, str, str]]:
     values = {name: getattr(WELL, name) for name in Observed.__slots__} | changed
-    return [tuple(advice) for advice in advise(Observed(**values))]
+    return [advice[:3] for advice in advise(Observed(**values))]
 
 
 def test_without_problems_there_is_no_advice() -> None:
