@@ -30,6 +30,16 @@ jobs:
       - run: .ci/conda
         shell: bash -el {0}
 
+  lowest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: .ci/lowest
+
   macos:
     runs-on: macos-15
     timeout-minutes: 15
