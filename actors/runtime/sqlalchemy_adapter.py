@@ -1,17 +1,20 @@
 """Gives a handler a SQLAlchemy `Session` or `Connection` on its step's database transaction.
 
-SQLAlchemy believes that it opens a connection for each handler, and runs transactions on it. The
-dialect below lends it the step's connection instead, and turns those transactions into savepoints.
+SQLAlchemy believes that it opens connections, and runs transactions on them. The dialect below
+lends it the step's connection instead, and turns those transactions into savepoints.
 """
 
 from collections.abc import Callable
 from contextlib import closing
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache, wraps
-from typing import Any, Final
+from functools import wraps
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 import psycopg
+from psycopg.types import TypeInfo
+from psycopg.types.hstore import register_hstore
 from sqlalchemy import Connection, Engine, NullPool, create_engine, event
 from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
@@ -20,20 +23,31 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from raytx.actors.runtime.operation import NotYet, Refused
+from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
 from raytx.orchestrator.storage.postgres.app_transaction import text_of
 
-_SAVEPOINT: Final = "SAVEPOINT raytx_sqlalchemy"
+# The attributes of a psycopg connection through which statements are sent.
+_SENDERS: Final = frozenset({"cursor", "execute", "pipeline", "transaction"})
 
 
 @dataclass(slots=True)
 class _Loan:
-    """The connection of the running handler, and the number of savepoints opened on it here."""
+    """The connection of a handler. `savepoints` is None once the handler has returned."""
 
-    driver: psycopg.Connection[Any]
-    savepoints: int = 0
+    savepoints: SharedSavepoints | None
+
+    def current(self) -> SharedSavepoints:
+        if self.savepoints is None:
+            raise RuntimeError(
+                "the handler that received this connection has returned: do not keep a session, a "
+                "connection or their engine"
+            )
+        return self.savepoints
 
 
-_LOAN: Final[ContextVar[_Loan | None]] = ContextVar("raytx_sqlalchemy", default=None)
+_LOAN: Final[ContextVar[_Loan]] = ContextVar("raytx_sqlalchemy")
+# An engine holds the cache of compiled statements, and what it has learned about its database.
+_ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
 
 
 def with_sqlalchemy(method: Callable[..., Any], kind: type) -> Callable[..., Any]:
@@ -50,19 +64,23 @@ def with_sqlalchemy(method: Callable[..., Any], kind: type) -> Callable[..., Any
 
 
 def _lend(driver: psycopg.Connection[Any], kind: type, handler: Callable[[Any], Any]) -> Any:
-    loan = _Loan(driver)
+    loan = _Loan(SharedSavepoints(driver))
     before = _LOAN.set(loan)
     try:
-        with _engine().connect() as connection, closing(_opened(kind, connection)) as lent:
+        with (
+            _engine_for(driver).connect() as connection,
+            closing(_opened(kind, connection)) as lent,
+        ):
             try:
                 result = handler(lent)
                 if not isinstance(result, Refused | NotYet):
                     # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
                     lent.commit()
+                    loan.current().finish()
                 return result
             finally:
                 # Closing must send nothing, because the caller keeps or undoes the step.
-                loan.savepoints = 0
+                loan.savepoints = None
     except DBAPIError as error:
         # The service recognizes lock timeouts and lost connections by psycopg's errors.
         if not isinstance(error.orig, psycopg.Error):
@@ -78,60 +96,90 @@ def _opened(kind: type, connection: Connection) -> Session | Connection:
     return kind(connection, join_transaction_mode="control_fully", close_resets_only=False)
 
 
+class _LentConnection:
+    """What SQLAlchemy gets for a new connection: the step's, with a transaction of its own."""
+
+    __slots__ = ("borrower", "driver", "loan")
+    borrower: Borrower
+    driver: psycopg.Connection[Any]
+    loan: _Loan
+
+    def __init__(self) -> None:
+        self.loan, self.borrower = _LOAN.get(_Loan(None)), Borrower()
+        self.driver = self.loan.current().driver
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.in_use() if name in _SENDERS else self.driver, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        object.__setattr__(self if name in self.__slots__ else self.driver, name, value)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Pass the type checks of libraries that register their adapters on a connection."""
+        return type(self.driver)
+
+    def in_use(self) -> psycopg.Connection[Any]:
+        self.loan.current().use(self.borrower)
+        return self.driver
+
+    def commit(self, name: str | None = None) -> None:
+        self.loan.current().commit(self.borrower, name)
+
+    def rollback(self, name: str | None = None) -> None:
+        if self.loan.savepoints is not None:
+            self.loan.savepoints.rollback(self.borrower, name)
+
+    def close(self) -> None:
+        """Do nothing, because the connection belongs to the service."""
+
+
 class StepDialect(PGDialect_psycopg):
-    """A dialect whose transactions are savepoints, and which never closes its connection."""
+    """A dialect for `_LentConnection`."""
 
     supports_statement_cache = True
 
-    def do_begin(self, dbapi_connection: Any) -> None:  # noqa: ARG002 - the loan has it
-        loan = _current_loan()
-        loan.driver.execute(_SAVEPOINT, prepare=False)
-        loan.savepoints += 1
+    def get_driver_connection(self, connection: Any) -> Any:
+        return connection.in_use()
 
-    def do_commit(self, dbapi_connection: Any) -> None:  # noqa: ARG002 - as above
-        _end_savepoint(f"RELEASE {_SAVEPOINT}")
+    def do_savepoint(self, connection: Connection, name: str) -> None:
+        lent = _lent_to(connection)
+        lent.loan.current().begin_nested(lent.borrower, name)
 
-    def do_rollback(self, dbapi_connection: Any) -> None:  # noqa: ARG002 - as above
-        _end_savepoint(f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}")
+    def do_release_savepoint(self, connection: Connection, name: str) -> None:
+        _lent_to(connection).commit(name)
 
-    def do_close(self, dbapi_connection: Any) -> None:
-        """Do nothing, because the connection belongs to the service."""
-
-    def do_terminate(self, dbapi_connection: Any) -> None:
-        """Do nothing, as in `do_close`."""
+    def do_rollback_to_savepoint(self, connection: Connection, name: str) -> None:
+        _lent_to(connection).rollback(name)
 
 
-def _end_savepoint(statements: Any) -> None:
-    loan = _LOAN.get()
-    if loan is not None and loan.savepoints:
-        loan.driver.execute(statements, prepare=False)
-        loan.savepoints -= 1
+def _lent_to(connection: Connection) -> _LentConnection:
+    return cast("_LentConnection", connection.connection.dbapi_connection)
 
 
-def _current_loan() -> _Loan:
-    loan = _LOAN.get()
-    if loan is None:
-        raise RuntimeError(
-            "the handler that received this connection has returned: do not keep a session, a "
-            "connection or their engine"
-        )
-    return loan
+def _engine_for(driver: psycopg.Connection[Any]) -> Engine:
+    if driver not in _ENGINES:
+        _ENGINES[driver] = _new_engine(TypeInfo.fetch(driver, "hstore"))
+    return _ENGINES[driver]
 
 
-@cache
-def _engine() -> Engine:
-    """Return the process's one engine, which holds the cache of compiled statements."""
+def _new_engine(hstore: TypeInfo | None) -> Engine:
     registry.register("postgresql.raytx", __name__, StepDialect.__name__)
     engine = create_engine(
         "postgresql+raytx://",
-        creator=lambda: _current_loan().driver,
+        creator=_LentConnection,
         poolclass=NullPool,
+        # The garbage collector may return a connection in the middle of another statement.
         pool_reset_on_return=None,
         hide_parameters=True,
-        # Native support would need adapters that outlive the handler.
-        use_native_hstore=False,
+        use_native_hstore=hstore is not None,
     )
+    if hstore is not None:
+        # Adapters last only until the handler returns.
+        event.listen(engine, "connect", lambda lent, _: register_hstore(hstore, lent.driver))
     event.listen(engine, "handle_error", _hide_values)
+    # A column's default may have used another connection since the cursor was created.
+    event.listen(engine, "before_cursor_execute", lambda used, *_: _lent_to(used).in_use())
     return engine
 
 

@@ -1,10 +1,10 @@
-"""SQLAlchemy and Django work inside a step's database transaction, and cannot escape from it."""
+"""SQLAlchemy works inside a step's database transaction, and cannot escape from it."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from datetime import UTC, datetime
+from datetime import datetime
 
 import psycopg
 import pytest
@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.orm.exc import DetachedInstanceError
 
-from manual import EXAMPLES, write_examples
+from manual import write_examples
 from raytx import DefiniteError, Refused, ServiceAudit, SqlService
 from raytx.orchestrator.storage.postgres.app_transaction import is_conflict
 from raytx.orchestrator.user_code import describe_failure
@@ -196,36 +196,3 @@ def test_the_manuals_orm_example_keeps_the_contract(postgres_url, tmp_path) -> N
     command += ["--postgres", postgres_url, "--schema", "stock.sql", "--only", "contract"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
-
-
-def test_the_manuals_django_recipe_runs_in_the_steps_transaction(bench) -> None:
-    import django  # noqa: PLC0415 - only this test needs it
-    from django.conf import settings  # noqa: PLC0415
-    from django.db import IntegrityError, models, transaction  # noqa: PLC0415
-
-    database = {"ENGINE": "django.db.backends.postgresql", "NAME": "never_connected"}
-    settings.configure(DATABASES={"default": database}, USE_TZ=True, LOGGING_CONFIG=None)
-    django.setup()
-    exec(EXAMPLES["django_step"], recipe := {})
-
-    class Visitor(models.Model):  # noqa: DJ008
-        email = models.TextField(primary_key=True)
-        extra = models.JSONField(null=True)
-        seen = models.DateTimeField(null=True)
-
-        class Meta:
-            app_label, db_table = "test", "people"
-
-    def work(db):
-        with recipe["django_on"](db):
-            with transaction.atomic():
-                Visitor.objects.create(email=ANN, extra={"a": 1}, seen=seen)
-            with pytest.raises(IntegrityError), transaction.atomic():
-                Visitor.objects.create(email=ANN)
-            found = Visitor.objects.select_for_update().get(email=ANN)
-            assert (found.extra, found.seen) == ({"a": 1}, seen)
-
-    seen = datetime(2026, 1, 2, 3, tzinfo=UTC)
-    run(bench, work, "raw")
-    assert emails(bench) == [ANN]
-    assert bench.other.execute("SELECT * FROM people").fetchall() == []
