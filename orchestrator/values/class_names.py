@@ -4,13 +4,16 @@ A script's classes belong to the module `__main__` while the script runs, and to
 name of its file in every process that imports it. Both names refer to the same classes here.
 """
 
-import io
-import pickle
 import sys
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
+
+from pydantic import BaseModel
 
 MAIN: Final = "__main__"
 # multiprocessing runs the script under the second name in the processes that it spawns.
@@ -39,19 +42,20 @@ def classes_named(module: str, name: str) -> list[type]:
     return [found for one in modules if isinstance(found := _member(one, name), type)]
 
 
+def is_same_module(own: str, stored: str) -> bool:
+    """Return whether a class of the module `own` may have been stored under the other name."""
+    return own == stored or (own in SCRIPT_NAMES and stored in _APP_MODULES)
+
+
 def with_classes_of(module: str, value: Any) -> Any:
     """Copy a value, replacing copies of a script's classes with those of the given module.
 
     Ray sends such copies to its tasks. The value itself is returned if it contains none.
     """
-    file = io.BytesIO()
-    pickler = _ClassSwapper(file, module)
-    # A value that cannot be copied is left to the caller's validation.
-    with suppress(Exception):
-        pickler.dump(value)
-        if pickler.has_swapped:
-            file.seek(0)
-            return _SwappedReader(file, pickler.classes).load()
+    # A value that contains itself is left to the caller's validation.
+    with suppress(RecursionError, TypeError, ValueError):
+        if any(_twin_in(module, kind) is not kind for kind in _classes_in(value, set())):
+            return _swapped(module, value)
     return value
 
 
@@ -71,30 +75,41 @@ def is_running_script(module: ModuleType | None) -> bool:
     return file is not None and file == getattr(sys.modules[MAIN], "__file__", None)
 
 
-class _ClassSwapper(pickle.Pickler):
-    """Writes each class as a position in `classes`, which holds the class to be read instead."""
-
-    def __init__(self, file: io.BytesIO, module: str) -> None:
-        super().__init__(file)
-        self._module, self.has_swapped = module, False
-        self.classes: list[type] = []
-
-    def persistent_id(self, obj: Any) -> int | None:
-        if not isinstance(obj, type):
-            return None
-        twins = classes_named(obj.__module__, obj.__qualname__)
-        self.classes.append(next((one for one in twins if one.__module__ == self._module), obj))
-        self.has_swapped |= self.classes[-1].__module__ != obj.__module__
-        return len(self.classes) - 1
+def _classes_in(value: Any, seen: set[int]) -> set[type]:
+    if isinstance(value, BaseModel | Enum) or is_dataclass(type(value)):
+        return {type(value)}
+    if type(value) not in (dict, list, tuple, set, frozenset) or id(value) in seen:
+        return set()
+    seen.add(id(value))
+    parts = [*value, *value.values()] if type(value) is dict else value
+    return set().union(*(_classes_in(part, seen) for part in parts))
 
 
-class _SwappedReader(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, classes: list[type]) -> None:
-        super().__init__(file)
-        self._classes = classes
+def _swapped(module: str, value: Any) -> Any:
+    kind, swap = type(value), partial(_swapped, module)
+    if kind is dict:
+        return {swap(key): swap(part) for key, part in value.items()}
+    if kind in (list, tuple, set, frozenset):
+        return kind(map(swap, value))
+    own: Any = _twin_in(module, kind)
+    if isinstance(value, Enum):
+        return own(value.value)
+    if isinstance(value, BaseModel):
+        copy = value.model_copy()
+        vars(copy).update(swap(vars(value)))
+        object.__setattr__(copy, "__class__", own)
+        return copy
+    if is_dataclass(kind):
+        copy = object.__new__(own)
+        for field in fields(kind):
+            object.__setattr__(copy, field.name, swap(getattr(value, field.name)))
+        return copy
+    return value
 
-    def persistent_load(self, pid: Any) -> type:
-        return self._classes[int(pid)]
+
+def _twin_in(module: str, kind: type) -> type:
+    twins = classes_named(kind.__module__, kind.__qualname__)
+    return next((one for one in twins if one.__module__ == module != kind.__module__), kind)
 
 
 def _member(module: str, name: str) -> Any:

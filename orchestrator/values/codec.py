@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass
 from datetime import datetime
+from enum import Enum
 from functools import cache, cached_property, partial
 from itertools import product
 from operator import itemgetter
@@ -21,7 +22,7 @@ from pydantic import BaseModel, PydanticUserError, RootModel, ValidationError
 from pydantic_core import PydanticCustomError
 
 from raytx.orchestrator.limits import NESTING_MAX, clipped
-from raytx.orchestrator.values.class_names import classes_named
+from raytx.orchestrator.values.class_names import SCRIPT_NAMES, classes_named, is_same_module
 from raytx.orchestrator.values.comparison import (
     Comparison,
     field_names,
@@ -259,6 +260,12 @@ class Codec:
         if not self._twins:
             return None
         return " ".join(type(one).__name__ for one in records_in(value) if type(one) in self._twins)
+
+    @cached_property
+    def script_enums(self) -> dict[str, type[Enum]]:
+        """The declared enums that a script has defined, by name."""
+        own = (cls for cls in self.classes if cls.__module__ in SCRIPT_NAMES)
+        return {cls.__qualname__: cls for cls in own if issubclass(cls, Enum)}
 
     @cached_property
     def _twins(self) -> frozenset[type]:
@@ -528,7 +535,16 @@ class _Reading:
 
     def _data_of(self, payload: bytes, notes: Notes) -> Any:
         with self._checking_notes():
-            return patched(decode_plain(payload), notes.patch, self._build)
+            data = patched(decode_plain(payload), notes.patch, self._build)
+        return replaced(data, self._own_member) if self._codec.script_enums else data
+
+    def _own_member(self, part: Any) -> Any:
+        """Convert a member of a script's enum to the copy of that enum that the type declares."""
+        kind = type(part)
+        own = self._codec.script_enums.get(kind.__qualname__)
+        if own is None or not is_same_module(own.__module__, kind.__module__):
+            return part
+        return own(part.value)
 
     @contextmanager
     def _checking_notes(self) -> Iterator[None]:
@@ -617,16 +633,18 @@ def _instance(part: Any, declared: Collection[type]) -> Instance | None:
 
 
 def _class_of(instance: Instance, declared: Iterable[type]) -> type | None:
-    """Find a class in its module, or else among the declared classes and their subclasses."""
+    """Find a class, preferring a declared class or its subclass if several have the name."""
     classes = list(declared)
-    if found := list(filter(_has_codec, classes_named(instance.module, instance.name))):
-        return max(found, key=lambda kind: any(base in classes for base in kind.__mro__))
+    found = list(filter(_has_codec, classes_named(instance.module, instance.name)))
+    for kind in found:
+        if any(base in classes for base in kind.__mro__):
+            return kind
     for kind in classes:
-        if (kind.__module__, kind.__qualname__) == (instance.module, instance.name):
+        if kind.__qualname__ == instance.name and is_same_module(kind.__module__, instance.module):
             return kind
         if issubclass(kind, BaseModel) or is_dataclass(kind):
             classes += kind.__subclasses__()
-    return None
+    return found[0] if found else None
 
 
 def _copied(data: Any) -> Any:

@@ -107,13 +107,19 @@ def test_a_script_on_ray_gets_its_own_classes(tmp_path: Path) -> None:
     ]
 
 
-def test_a_worker_can_submit_an_input_that_was_pickled_with_its_class(tmp_path: Path) -> None:
+def test_a_worker_can_run_a_function_that_was_pickled_with_its_classes(tmp_path: Path) -> None:
     (tmp_path / "post.py").write_text(SCRIPT)
-    worker = """
-import pickle, raytx
-order = pickle.loads(open("order", "rb").read())
-with raytx.connect("data", app="post:app", in_process=True) as client:
-    print(type(order).__module__, client.submit("ship", order).waiting().answer(60).event)
+    task = """
+def task():
+    order = Order(parcel=Fragile(note=[Size.SMALL, Parcel()]))
+    with connect("data", app="post:app", in_process=True) as client:
+        handle = client.submit(flow, order, key="a")
+        client.signal(added, Order(parcel=Fragile()), key="a", wait_ms=60_000).answer(60)
+        last = handle.outcome(60).value[1]
+        print(Fragile.__module__, last == Fragile())
+from ray import cloudpickle
+open("task", "wb").write(cloudpickle.dumps(task))
 """
-    run(tmp_path, "post.py", "from ray import cloudpickle as p; p.dump(ORDER, open('order', 'wb'))")
-    assert run(tmp_path, "-c", worker) == ["__main__", "added"]
+    run(tmp_path, "post.py", task)
+    worker = "import pickle; pickle.load(open('task', 'rb'))()"
+    assert run(tmp_path, "-c", worker) == ["__main__", "True"]
