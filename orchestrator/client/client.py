@@ -47,6 +47,7 @@ from raytx.orchestrator.errors import (
     config_error,
     invalid_input,
     unreachable_error,
+    wrong_type,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
@@ -110,7 +111,6 @@ class _Used(NamedTuple):
     saga: Saga
     shapes: dict[str, Shape]
     check: FieldCheck | None
-    decimals: decimal.Context
 
     def encode(self, data: Any) -> bytes:
         if self.check is not None:
@@ -534,7 +534,7 @@ class Client:
             check = before.check
         else:
             check = FieldCheck(found, shapes.get(name, {})) or None
-        used = self._used[name] = _Used(found, shapes, check, self._decimals())
+        used = self._used[name] = _Used(found, shapes, check)
         return used
 
     def _decimals(self) -> decimal.Context:
@@ -558,7 +558,7 @@ class Client:
             handle: Handle = Handle(key, 0, self.cancel_handle)
             handle.settle(None, refusal)
             return handle
-        payload = with_decimal_context(used.decimals, used.encode, data)
+        payload = with_decimal_context(self._decimals(), used.encode, data)
         return self._connection.request(
             key,
             lambda number: SubmitRequest(number, key, name, payload, deadline, trace),
@@ -821,6 +821,8 @@ def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, st
     if transaction is None:
         assert key is not None
         return _checked_key(key), ""
+    if not isinstance(transaction, str):
+        raise wrong_type("transaction", "text", transaction)
     if not is_id(transaction):
         raise invalid_input(
             "transaction: an id must be 32 lower-case hexadecimal digits", "transaction"

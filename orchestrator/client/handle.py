@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from numbers import Real
 from typing import Any, Generic, Protocol, Self, cast
 
 from pydantic import BaseModel, ValidationError
@@ -26,9 +27,10 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RaytxError,
     RefusedForNowError,
+    wrong_type,
 )
 from raytx.orchestrator.telemetry.event_log import tell_program
-from raytx.orchestrator.user_code import fresh_context
+from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.plain import decode_for_caller
@@ -153,10 +155,10 @@ class Outcome(Generic[ValueT]):
             )
         try:
             value: ValueT = _read_value(self.value_type, self.encoded_value)
-        except ValidationError as error:
+        except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
             raise MissingResultsError(
                 f"transaction {self.transaction} has committed, but its value does not fit this "
-                f"version of the flow ({describe(error)}): `client.lookup` returns the value as "
+                f"version of the flow ({_problem(error)}): `client.lookup` returns the value as "
                 "plain data"
             ) from None
         return value
@@ -285,10 +287,12 @@ class Pending(Generic[T]):
 
     def _result(self, timeout_s: float | None, what: str) -> T:
         if not self._done:
+            if not isinstance(timeout_s, Real | None):
+                raise wrong_type("timeout_s", "a number of seconds", timeout_s)
             event = threading.Event()
             self.add_done_callback(wake := lambda _: event.set())
             try:
-                is_done = event.wait(timeout_s)
+                is_done = event.wait(timeout_s and min(timeout_s, threading.TIMEOUT_MAX / 2))
             finally:
                 self._remove_callback(wake)
             if not is_done:
@@ -527,13 +531,17 @@ def _read_answer(model: type[BaseModel] | None, payload: bytes) -> Any:
         return decode_for_caller(payload)
     try:
         return _read_value(model, payload)
-    except ValidationError as error:
+    except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise DefiniteError(
             ErrorCode.SERVICE_DEFINITION,
             f"the deployed service's answer does not fit this program's {model.__name__} "
-            f"({describe(error)}): use the deployed code, or give the query by name to get plain "
+            f"({_problem(error)}): use the deployed code, or give the query by name to get plain "
             "data",
         ) from None
+
+
+def _problem(error: Exception) -> str:
+    return describe(error) if isinstance(error, ValidationError) else describe_failure(error)
 
 
 def _wake_on(loop: asyncio.AbstractEventLoop, future: asyncio.Future[None]) -> None:

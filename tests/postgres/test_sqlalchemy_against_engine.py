@@ -192,6 +192,16 @@ def test_a_second_session_may_stay_open_only_if_it_has_not_written(engines) -> N
             engines.in_step("session", leave_open("flush"))
 
 
+def test_a_session_that_joins_the_handlers_connection_shares_its_transaction(engines) -> None:
+    def work(db) -> None:
+        for end in (db.rollback, db.commit):
+            with Session(db.connection(), join_transaction_mode="rollback_only") as versions:
+                perform(versions, "flush", end.__name__, [])
+            end()
+
+    assert engines.in_step("session", work) == engines.ordinary("session", work) == ["commit"]
+
+
 class Colour(enum.Enum):
     RED = 1
 

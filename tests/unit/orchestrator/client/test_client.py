@@ -139,3 +139,9 @@ def test_keys_that_look_alike_are_kept_byte_for_byte(client_of, keys: tuple[str,
         partition = hashlib.blake2b(key.encode(), digest_size=8).digest()[0]
         assert shards[partition % len(shards)].submits.pop().key == key
         assert (client.lookup(key=key).key, client.cancel(key=key).key) == (key, key)
+
+
+def test_an_id_that_is_not_text_is_refused_by_name(client_of: Callable[..., Client]) -> None:
+    with pytest.raises(DefiniteError) as refused:
+        client_of(Shard(silent)).lookup(transaction=7)
+    assert refused.value.field == "transaction"

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import threading
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
+from typing import Annotated
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import AfterValidator, BaseModel, SecretStr
 
+from raytx import AnswerHandle, DefiniteError, MissingResultsError
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import StepResult
@@ -103,3 +106,21 @@ class Voucher(BaseModel):
 def test_a_result_of_any_type_is_printed_whole(result: object, printed: str) -> None:
     outcome = Outcome("0a", "k", OutcomeKind.COMMITTED, encoded=results(book=result))
     assert str(outcome).endswith(f", results={{'book': {printed}}})")
+
+
+def test_a_validator_that_raises_gives_a_raytx_error_with_its_line() -> None:
+    annotation = Annotated[str, AfterValidator(lambda plan: {"basic": plan}[plan])]
+    value = encode_plain("gold")
+    outcome = Outcome("0a", "k", OutcomeKind.COMMITTED, encoded_value=value, value_type=annotation)
+    with pytest.raises(MissingResultsError, match=r"KeyError.*test_outcome\.py"):
+        _ = outcome.value
+
+
+def test_a_timeout_is_any_number_of_seconds() -> None:
+    handle: AnswerHandle[str] = AnswerHandle()
+    with pytest.raises(DefiniteError) as refused:
+        handle.answer(timedelta(seconds=1))
+    assert refused.value.field == "timeout_s"
+    # A waiting caller asks for the answer.
+    handle._demand = lambda _: threading.Thread(target=handle.settle, args=("id", None)).start()
+    assert handle.answer(float("inf")) == "id"
