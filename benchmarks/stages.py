@@ -38,6 +38,7 @@ from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.client.handle import from_message
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain, encode_plain
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.runtime.app import App, load_app
@@ -74,6 +75,7 @@ class Stages:
             {(saga.name, saga.version): saga for saga in stores.app.sagas},
             open_max=OPEN_MAX,
             serializable=stores.app.serializable,
+            limit=thread_limit(),
         )
         self._core.take_partitions(stores.epochs, [], stores.now_ms())
         self._lazy: list[Record] = []

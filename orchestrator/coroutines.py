@@ -10,13 +10,7 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from raytx.orchestrator.import_path import source_file_of
-from raytx.orchestrator.time_limit import (
-    CALL_S_MAX,
-    CHECKS,
-    SPECULATION_CHECKS,
-    TookTooLongError,
-    thread_limit,
-)
+from raytx.orchestrator.time_limit import CALL_S_MAX, TimeLimit, TookTooLongError
 
 T = TypeVar("T")
 
@@ -46,21 +40,6 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
     return [one for one in coroutines if one.cr_frame is not None]
 
 
-def interrupt() -> None:
-    """Interrupt the code that `NoEventLoop` is running in this thread, as a timeout would."""
-    thread_limit().interrupt()
-
-
-def call_speculatively(function: Callable[..., T], *arguments: Any) -> T:
-    """Call a function, and interrupt the coroutines that it drives sooner than usual."""
-    limit = thread_limit()
-    limit.checks_max = SPECULATION_CHECKS
-    try:
-        return function(*arguments)
-    finally:
-        limit.checks_max = CHECKS
-
-
 def describe_interruption(error: BaseException) -> str:
     """Explain why a flow was interrupted; "" for any other error."""
     if not isinstance(error, TookTooLongError):
@@ -68,7 +47,7 @@ def describe_interruption(error: BaseException) -> str:
     return (
         "the flow was interrupted because it did not reach its next step or wait"
         f"{error.where}: end the loop, catch StepFailed or WaitTimeout instead of using "
-        f"a bare `except:`, and move work that takes over {CALL_S_MAX:g} s into a service"
+        f"a bare `except:`, and move work that takes over {CALL_S_MAX:g} s of CPU into a service"
     )
 
 
@@ -77,12 +56,15 @@ class NoEventLoop:
 
     With the real loop, `asyncio.gather` in a flow would start tasks in the shard's process, and
     errors in those tasks would terminate the process.
+
+    Attributes:
+        seconds: the time limit of each call.
     """
 
-    __slots__ = ("_refuse",)
+    __slots__ = ("_limit", "_refuse", "seconds")
 
-    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
-        self._refuse = refuse
+    def __init__(self, refuse: Callable[[str], NoReturn], limit: TimeLimit, seconds: float) -> None:
+        self._refuse, self._limit, self.seconds = refuse, limit, seconds
 
     def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in a context; raises `TookTooLongError` if it does not return in time."""
@@ -93,7 +75,7 @@ class NoEventLoop:
         sys.set_asyncgen_hooks(None, None)
         asyncio._set_running_loop(self)  # type: ignore[arg-type]  # noqa: SLF001
         try:
-            result: T = thread_limit().call(context.run, function, *arguments)
+            result: T = self._limit.call(self.seconds, context.run, function, *arguments)
             return result
         finally:
             asyncio._set_running_loop(running)  # noqa: SLF001

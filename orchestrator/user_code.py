@@ -198,6 +198,19 @@ def is_app_file(file: str) -> bool:
     return not _is_raytx(file) and not _is_standard(file)
 
 
+def app_test(files: Sequence[str]) -> Callable[[str], bool]:
+    """Return a test for the app's own files, given the files of a stack, outermost first.
+
+    The app may itself be an installed package. In that case, it is the first package that raytx
+    has called, unless that is pydantic, which calls the app's validators.
+    """
+    if any(map(_is_own, files)):
+        return _is_own
+    packages = (_package(file) for file in files if is_app_file(file))
+    package = next((one for one in packages if one != "pydantic"), None)
+    return lambda file: _package(file) == package
+
+
 def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) -> str:
     """Return the traceback from the app's code onwards, with causes and without secrets."""
     chain = list(islice(_causes(_members(error)[0]), CHAIN_MAX))
@@ -266,17 +279,8 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _own_step(files: Sequence[str]) -> int:
     """Return the index of the traceback's last frame in the app's own code, or -1."""
-    own = [number for number, file in enumerate(files) if _is_own(file)]
-    if own:
-        return own[-1]
-    # The app may itself be an installed package. In that case, the app is the first package that
-    # raytx called.
-    called = next(filter(is_app_file, files), "")
-    package = _package(called)
-    return max(
-        (number for number, file in enumerate(files) if package and _package(file) == package),
-        default=-1,
-    )
+    is_app = app_test(files)
+    return max((number for number, file in enumerate(files) if is_app(file)), default=-1)
 
 
 def _has_own_line(error: BaseException) -> bool:

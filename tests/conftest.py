@@ -92,6 +92,12 @@ def event_log_turned_off() -> Generator[None]:
 
 
 @pytest.fixture
+def prompt_interruptions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give an endless loop no extra time for being the first of its function."""
+    monkeypatch.setattr("raytx.orchestrator.cpu_limit.FIRST_S_MIN", 0)
+
+
+@pytest.fixture
 def occurred(request: pytest.FixtureRequest) -> Callable[..., None]:
     """Record, by name, the failures that this test has caused and whose result it has checked."""
 

@@ -45,6 +45,7 @@ PREPARED_STEPS_MAX = 4_096
 UNASKED: Final = object()
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
+_NO_RESULTS: Final = (Refused, NotYet)
 
 
 class Work(msgspec.Struct, frozen=True, gc=False):
@@ -338,23 +339,14 @@ class BatchRunner:
         if operation.is_async:
             return _vote_outside(work, operation, batch)
         state = self._state_of(batch.state)
-        result = operation.start(command, state, request, work.answer)
-        if isinstance(result, NotYet):
-            return _not_yet(command, result)
-        if isinstance(result, Refused):
+        result, encoded, decoded = run_handler(operation, command, state, request, work.answer)
+        if encoded is None:
+            if isinstance(result, NotYet):
+                return _not_yet(command, result)
             return batch.vote(
                 command, ledger.refused(command, result.code, result.message, batch.now_ms)
             )
-        try:
-            encoded, decoded = encode_result(operation, result)
-        except RefusedRequest:
-            # The result cannot be stored, so the external effect is undone at once.
-            if operation.calls_outside:
-                operation.finish(replace(command, kind=Kind.ROLLBACK), state, request, result)
-                state.merge()
-            raise
         row = ledger.prepared(command, encoded, batch.now_ms)
-        state.merge()
         self._prepared.put(
             (row.transaction, row.step),
             (row, request if operation.request_is_frozen else None, decoded),
@@ -391,14 +383,12 @@ class BatchRunner:
         if operation.asks and work.answer is UNASKED:
             return None
         state = self._state_of(batch.state)
-        result = operation.start(command, state, request, work.answer)
+        result, encoded, _ = run_handler(operation, command, state, request, work.answer)
+        if encoded is not None:
+            return batch.acknowledge(command, ledger.performed(command, encoded, batch.now_ms))
         if isinstance(result, NotYet):
             return _not_yet(command, result)
-        if isinstance(result, Refused):
-            return ledger.answer(command, Status.NO, result.code, result.message)
-        row = ledger.performed(command, encode_result(operation, result)[0], batch.now_ms)
-        state.merge()
-        return batch.acknowledge(command, row)
+        return ledger.answer(command, Status.NO, result.code, result.message)
 
     def _finish(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
         assert row is not None
@@ -572,6 +562,10 @@ class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
     """A request that can never be prepared or performed. Its arguments are (code, message)."""
 
 
+class _WrongResultError(DefiniteError, TypeError):
+    """A handler has returned a value that does not match its annotation."""
+
+
 class _NoOperationError(Exception):
     """The service lacks the operation.
 
@@ -721,12 +715,39 @@ def _vote_outside(work: Work, operation: Operation, batch: ServiceBatch) -> Repl
     return batch.vote(command, ledger.prepared(command, encoded, batch.now_ms))
 
 
+def run_handler(
+    operation: Operation, command: Command, state: OperationState, request: BaseModel, answer: Any
+) -> tuple[Any, bytes | None, BaseModel | None]:
+    """Run a prepare or perform, and keep its writes unless it returns `Refused` or `NotYet`.
+
+    Returns:
+        The handler's return value, and what `encode_result` makes of it. The encoding is None for
+        `Refused` and `NotYet`.
+
+    Raises:
+        RefusedRequest: the result cannot be stored.
+    """
+    result = operation.start(command, state, request, answer)
+    if isinstance(result, Refused if operation.locks else _NO_RESULTS):
+        return result, None, None
+    try:
+        encoded, decoded = encode_result(operation, result)
+    except RefusedRequest:
+        # The step will be refused, so the effect of its `ask_x` is undone at once.
+        if command.kind is _PREPARE and operation.calls_outside and not operation.is_async:
+            operation.finish(replace(command, kind=Kind.ROLLBACK), state, request, result)
+            state.merge()
+        raise
+    state.merge()
+    return result, encoded, decoded
+
+
 def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
     """Encode a result. Return the bytes and, for a prepare, the decoded result for the commit."""
     try:
         encoded, decoded = operation.encode_result(result)
     except TypeError as error:
-        raise DefiniteError(ErrorCode.SERVICE_ERROR, str(error)) from None
+        raise _WrongResultError(ErrorCode.SERVICE_ERROR, str(error)) from None
     except ValueError as error:
         # A result that cannot be decoded could never be committed.
         raise RefusedRequest(

@@ -2,7 +2,8 @@
 
 A run is *speculative* if the handler may see a part of another transaction: for example, that
 transaction's first step but not its second. No serial order has such a state, so the handler may
-raise or loop forever. A speculative run is therefore interrupted if it takes too long.
+raise or loop forever. A speculative run is therefore interrupted if it takes too long, preferably
+when it next reads a key.
 """
 
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import RefusedRequest, encode_result
+from raytx.actors.runtime.batch import RefusedRequest, run_handler
 from raytx.actors.runtime.locks import (
     ALL_KEYS,
     EXCLUSIVE,
@@ -25,12 +26,13 @@ from raytx.actors.runtime.locks import (
     Writes,
     covers,
 )
-from raytx.actors.runtime.operation import Operation, Refused
+from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.state import BatchState, Items, OperationState, refuse_late_use
+from raytx.orchestrator.cpu_limit import CpuLimit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import key_range
-from raytx.orchestrator.time_limit import SPECULATION_CHECKS, UNLIMITED, TimeLimit
+from raytx.orchestrator.time_limit import SPECULATION_S_MAX, TookTooLongError
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Caution, Command
 
@@ -59,6 +61,7 @@ class KeysUsed:
         "_committed",
         "_entry",
         "_has_ended",
+        "_has_run_away",
         "_limit",
         "_locks",
         "_operation",
@@ -72,41 +75,37 @@ class KeysUsed:
     )
 
     def __init__(
-        self, committed: BatchState, locks: LockTable, entry: Entry, own: Writes, limit: TimeLimit
+        self, committed: BatchState, locks: LockTable, entry: Entry, own: Writes, limit: CpuLimit
     ) -> None:
         self._committed, self._locks, self._entry, self._own = committed, locks, entry, own
         self._limit, self.key_length_max = limit, committed.key_length_max
         self.reads: dict[str, int] = {}
         self.writes: Writes = {}
         self._ranges: list[KeyRange] = []
-        self._has_ended = self.is_speculative = self.is_stopped = False
-        limit.checks_max = UNLIMITED
+        self._has_ended = self._has_run_away = self.is_speculative = self.is_stopped = False
 
     def speculate(self) -> None:
-        self.is_speculative, self._limit.checks_max = True, SPECULATION_CHECKS
+        self.is_speculative, self._limit.seconds = True, SPECULATION_S_MAX
 
     def run(
         self, operation: Operation, command: Command, request: BaseModel, answer: Any
-    ) -> bytes | Refused:
-        """Run the handler and encode its result.
-
-        The result is encoded here because encoding may also read keys from the state.
-        """
+    ) -> tuple[Any, bytes | None, BaseModel | None]:
+        """See `run_handler`. Encoding the result may also read keys from the state."""
         state, self._operation = OperationState(self), operation.name
         try:
-            result = operation.start(command, state, request, answer)
-            if isinstance(result, Refused):
-                return result
-            encoded, _ = encode_result(operation, result)
-            state.merge()
-            return encoded
+            return run_handler(operation, command, state, request, answer)
         finally:
             state.end()
             self._has_ended = True
+            if self._has_run_away:
+                # The handler may have caught the first one.
+                raise TookTooLongError
 
     def stored(self, key: str) -> bytes | None:
         if self._has_ended:
             refuse_late_use()
+        if self.is_speculative:
+            self._stop_if_running_away()
         if key in self._own:
             return self._own[key]
         # A key is locked even if it is absent.
@@ -141,6 +140,12 @@ class KeysUsed:
         if self._entry.caution is _STRICT:
             return LockSet({}, {**reads, **writes}, writes, ranges)
         return LockSet({key: SHARED for key in reads if key not in writes}, writes, writes, ranges)
+
+    def _stop_if_running_away(self) -> None:
+        # A loop that reads from a distant database needs little CPU time, but many keys.
+        if self._limit.is_overdue or len(self.reads) > LOCK_KEYS_MAX:
+            self._has_run_away = True
+            raise TookTooLongError
 
     def _writer_of(self, key: str) -> Entry | None:
         for other in reversed(self._locks.writers[key]):

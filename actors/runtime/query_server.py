@@ -14,17 +14,17 @@ from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.views import View
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
 from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.user_code import location_of
 from raytx.orchestrator.wire.messages import Position, QueryReply, QueryRequest
 
 # The maximum number of queued queries, across all clients.
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
-# A query that takes longer than this is interrupted, because it holds up the batches.
+# A query that needs more CPU time than this is interrupted, because it holds up the batches.
 QUERY_S_MAX = 1.0
 # After queries have run for this long, a waiting batch runs before the next query.
 TURN_S = 0.005
@@ -88,8 +88,6 @@ class QueryServer:
         self._kept: dict[tuple[str, int], tuple[View, asyncio.TimerHandle]] = {}
         self._waiting = 0
         self._running = False
-        self._limit = TimeLimit(QUERY_S_MAX)
-        self._timer: asyncio.TimerHandle | None = None
 
     async def answer(
         self, queries: Sequence[QueryRequest], snapshot: SnapshotAt | None = None
@@ -134,15 +132,8 @@ class QueryServer:
     def _start_job(self) -> None:
         # Always use the writer's thread, because a query may take a long time.
         self._running = True
-        self._limit_time(self._limit.check())
         calls = list(self._calls)
         self._writer.run(partial(self._run, calls), self._finish_job, writes=False)
-
-    def _limit_time(self, after_s: float) -> None:
-        """Check after this delay whether the running query has exceeded its time limit."""
-        self._timer = asyncio.get_running_loop().call_later(
-            after_s, lambda: self._limit_time(self._limit.check())
-        )
 
     def _run(self, calls: Sequence[_Call]) -> int:
         """Answer queries for one time slice, and return how many calls were served."""
@@ -173,7 +164,7 @@ class QueryServer:
 
         The handlers run before any query, so that no query is blamed if a handler hangs or crashes.
         """
-        finished = self._limit.run(partial(view.finish, self._quarantine))
+        finished = thread_limit().run(QUERY_S_MAX, partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler.
             self._quarantine.clear_marks([Lane.BATCHES])
@@ -202,8 +193,6 @@ class QueryServer:
 
     def _finish_job(self, served: int) -> None:
         self._running = False
-        if self._timer is not None:
-            self._timer.cancel()
         now_s = asyncio.get_running_loop().time()
         self._calls.rotate(-served)
         for call in self._calls:
@@ -227,7 +216,8 @@ class QueryServer:
         return reply
 
     def _ask_in_time(self, query: QueryRequest, state: State) -> QueryReply:
-        return self._limit.run(partial(self._ask, query, state)) or self._too_long(query)
+        reply = thread_limit().run(QUERY_S_MAX, partial(self._ask, query, state))
+        return reply or self._too_long(query)
 
     def _ask(self, query: QueryRequest, state: State) -> QueryReply:
         try:
@@ -250,7 +240,7 @@ class QueryServer:
         return QueryReply(
             query.number,
             code=ErrorCode.SERVICE_ERROR,
-            message=f"query_{query.query} took longer than {self._limit.seconds:g} s{where}: "
+            message=f"query_{query.query} took longer than {QUERY_S_MAX:g} s{where}: "
             "a query blocks transactions while it runs, so make it read only a few known keys",
         )
 

@@ -8,6 +8,7 @@ ledger row. See `locks` for the terms.
 
 from collections.abc import Iterable, Mapping
 from heapq import heapify, heappop, heappush
+from math import inf
 from typing import ClassVar, Final
 
 from msgspec.structs import replace
@@ -31,8 +32,9 @@ from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.time_limit import CHECKS, TookTooLongError, thread_limit
+from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order, partition_of
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
@@ -65,13 +67,17 @@ def age_of(transaction: str, shard: str) -> tuple[int, str, str]:
 class _Trial:
     """The steps of one entry that have just run, but have no locks yet."""
 
-    __slots__ = ("entry", "is_complete", "needs", "steps")
+    __slots__ = ("entry", "is_complete", "is_speculative", "needs", "steps")
 
     def __init__(self, entry: Entry) -> None:
         self.entry, self.needs = entry, NOTHING
         self.steps: list[tuple[LockRow, LockSet]] = []
         # Whether no further step may run, because a step was refused or stopped.
         self.is_complete = False
+        # Whether the entry's writes may be derived from the pending writes of others.
+        self.is_speculative = (
+            bool(entry.ahead and entry.held.writes) and entry.caution is not _STRICT
+        )
 
 
 class SerializableRunner(BatchRunner):
@@ -342,15 +348,12 @@ class SerializableRunner(BatchRunner):
         entry = trial.entry
         own = {**entry.held.writes, **trial.needs.writes} if trial.steps else entry.held.writes
         used = KeysUsed(batch.state, self.locks, entry, own, limit)
-        if (command.is_speculative or entry.needs is not None) and _may_be_outdated(trial):
-            used.speculate()
         try:
-            operation, request = self._read(command, accepted=False)
-            result = limit.call(used.run, operation, command, request, work.answer)
+            result = limit.call(inf, self._run_handler, work, used)
             if used.is_stopped:
                 raise KeyIsChanging  # noqa: TRY301 - the handler has caught the first one
             needs = used.needs()
-            lock = _lock_row(work, result, needs, entry, batch.now_ms)
+            lock = lock_row(command, result, needs, entry, batch.now_ms)
         except BaseException as error:
             if not isinstance(error, KeyIsChanging | TookTooLongError) and is_fatal(error):
                 raise
@@ -360,11 +363,21 @@ class SerializableRunner(BatchRunner):
             if used.is_speculative:
                 return ledger.answer(command, Status.DOUBTED)
             raise
-        finally:
-            limit.checks_max = CHECKS
+        trial.is_speculative |= used.is_speculative
         trial.steps.append((lock, needs))
         trial.needs, trial.is_complete = trial.needs.joined(needs), isinstance(result, Refused)
         return _HAS_RUN
+
+    def _run_handler(self, work: Work, used: KeysUsed) -> bytes | Refused:
+        command, trial = work.command, self._trial
+        has_waited = trial.entry.needs is not None
+        if trial.is_speculative or (
+            (command.is_speculative or has_waited) and _may_be_outdated(trial)
+        ):
+            used.speculate()
+        operation, request = self._read(command, accepted=False)
+        result, encoded, _ = used.run(operation, command, request, work.answer)
+        return result if encoded is None else encoded
 
     def _grant(self, trial: _Trial, ahead: Iterable[Entry], now_ms: int) -> None:
         entry = trial.entry
@@ -513,10 +526,10 @@ def _identity(command: Command) -> tuple[str, str, bytes]:
     return command.step, command.operation, command.request
 
 
-def _lock_row(
-    work: Work, result: bytes | Refused, needs: LockSet, entry: Entry, now_ms: int
+def lock_row(
+    command: Command, result: bytes | Refused, needs: LockSet, entry: Entry, now_ms: int
 ) -> LockRow:
-    command = work.command
+    """Return the row that stores a step's vote, or raise `RefusedRequest` if it is too large."""
     if isinstance(result, Refused):
         row = ledger.refused(command, result.code, result.message, now_ms)
     else:

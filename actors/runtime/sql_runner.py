@@ -66,7 +66,7 @@ class SqlBatchRunner(BatchRunner):
         # The batch's start time, and the period during which steps do not wait for locks, in Unix
         # ms.
         self._now_ms, self._no_wait_ms = 0, range(0)
-        self._savepoint: _Savepoint | None = None
+        self._savepoint: Savepoint | None = None
         # These two attributes count how often the database transaction was lost during each step of
         # this batch, and list the steps that are skipped as a result.
         self._losses: Counter[Key] = Counter()
@@ -113,7 +113,7 @@ class SqlBatchRunner(BatchRunner):
         return reply
 
     def _new_savepoint(self, batch: BatchState) -> OperationState:
-        self._savepoint = _Savepoint(
+        self._savepoint = Savepoint(
             batch, partial(self._tables.transaction, self._timeouts()), self._timeouts_after
         )
         return self._savepoint
@@ -188,7 +188,7 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
     return queries
 
 
-class _Savepoint(OperationState):
+class Savepoint(OperationState):
     """Takes the place of the state for one step of a `SqlService`.
 
     `unsettled` holds the database transaction from the moment a handler is called until the
@@ -217,5 +217,5 @@ class _Savepoint(OperationState):
             self.unsettled = None
 
 
-def _in_savepoint(handler: Callable[..., Any], savepoint: _Savepoint, *arguments: Any) -> Any:
+def _in_savepoint(handler: Callable[..., Any], savepoint: Savepoint, *arguments: Any) -> Any:
     return savepoint.call(handler, *arguments)

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
-from raytx.orchestrator.wire.messages import Reply
+from raytx.orchestrator.wire.messages import Caution, Reply
 from raytx.orchestrator.wire.records import Decided, Decision
 
 # How soon to look at a vote again if the shard does not expect to pass one of its conditions soon.
@@ -200,6 +200,11 @@ def is_conclusive(execution: Execution) -> bool:
                 return False
             break
     return True
+
+
+def may_be_misled(execution: Execution) -> bool:
+    """Whether code that reads the results may see only a part of another transaction."""
+    return execution.caution is not Caution.STRICT and bool(execution.unsettled)
 
 
 def rests_on_others(execution: Execution) -> bool:

@@ -49,6 +49,7 @@ from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, Servic
 from raytx.orchestrator.definitions.saga import Saga, check_key
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire.ids import input_fingerprint, make_id, partition_of, partition_of_key
 from raytx.orchestrator.wire.messages import (
@@ -98,7 +99,8 @@ class Coordinator:
 
     `services` only needs to name the deployed services that no saga uses. `external` lists the
     (service, operation) pairs that call other systems. `serializable` lists the services whose
-    steps take locks. The shell sets the attributes below.
+    steps take locks. `limit` runs the flows and request builders. The shell sets the attributes
+    below.
 
     Attributes:
         watermark_ms: the log's retention watermark.
@@ -118,6 +120,7 @@ class Coordinator:
         quarantine_after: int = 5,
         service_limits: ServiceLimitsPolicy = SERVICE_LIMITS,
         apply_wait_ms: int = APPLY_WAIT_MS,
+        limit: TimeLimit = NO_LIMIT,
     ) -> None:
         self.watermark_ms = 0
         self.clock_step_ms = 0
@@ -138,7 +141,7 @@ class Coordinator:
         self._cancelling: dict[str, Subscriber] = {}
         self._timers = Timers()
         self._open = OpenTransactions(reserved_max=open_max // 4)
-        self._call = CoreCall()
+        self._call = CoreCall(limit)
         self._delivery = Delivery(self._call, self._timers, service_limits)
         shared = self._call, self._delivery, self._open
         self._protocol = TwoPhaseCommit(

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.user_code import context_maker
 from raytx.orchestrator.wire.messages import (
     ActRequest,
@@ -80,12 +81,14 @@ class CoreCall:
     Attributes:
         now_ms: for timers; it never runs backwards.
         wall_ms: for ids and records; it follows adjustments of the wall clock.
+        limit: runs the app's code, and interrupts it if it takes too long.
         new_context: makes the context for one call of a request builder.
     """
 
-    __slots__ = ("effects", "new_context", "now_ms", "wall_ms")
+    __slots__ = ("effects", "limit", "new_context", "now_ms", "wall_ms")
 
-    def __init__(self) -> None:
+    def __init__(self, limit: TimeLimit = NO_LIMIT) -> None:
+        self.limit = limit
         self.begin(0, 0)
 
     def begin(self, now_ms: int, wall_ms: int) -> Effects:

@@ -16,12 +16,12 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import finishing_execution
 from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.requests import build_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.transaction import (
     NEVER_MS,
     StepProgress,
     Transaction,
-    build_request,
     outcome_of,
     unknown_results,
 )
@@ -339,7 +339,7 @@ class Finishing:
             self._park(txn, progress, ErrorCode.QUARANTINED, why)
         else:
             try:
-                return build_request(txn, progress.step, self._call.new_context)
+                return build_request(txn, progress.step, self._call)
             except BuilderError as error:
                 message = self._attempts.log_builder_error(txn, progress, error)
                 self._park(txn, progress, ErrorCode.BUILDER_FAILED, message)

@@ -12,14 +12,9 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions, execution_of
 from raytx.orchestrator.core.prepares import REFUSALS, Prepares
+from raytx.orchestrator.core.requests import MisledError, build_request
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.transaction import (
-    NEVER_MS,
-    Execution,
-    StepProgress,
-    Transaction,
-    build_request,
-)
+from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
 from raytx.orchestrator.definitions.saga import BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Caution, Reply, Status
@@ -155,10 +150,13 @@ class LockingVotes:
             step = progress.step
             assert isinstance(step, Step)
             try:
-                if step.after and build_request(txn, step) != progress.request:
+                if step.after and build_request(txn, step, self._call) != progress.request:
                     break
             except BuilderError:
                 break
+            except MisledError:
+                self._executions.restart(txn, Caution.STRICT)
+                return
             if progress.refusal is not None:
                 self._prepares.conclude_refusal(txn, progress)
                 return

@@ -25,18 +25,13 @@ from raytx.orchestrator.core.executions import (
 )
 from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.not_yet import polls_since_ms
+from raytx.orchestrator.core.requests import MisledError, build_request
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.transaction import (
-    NEVER_MS,
-    StepProgress,
-    Transaction,
-    build_request,
-    is_ready,
-)
+from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction, is_ready
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, LOCK_MS_MAX, clipped
-from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.messages import Caution, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd, StepAnswer, TransactionState
 
 # These refusals mean that the app's code cannot handle the request, not that a business rule
@@ -106,7 +101,10 @@ class Prepares:
             progress.request = step.request
         else:
             try:
-                progress.request = build_request(txn, step, self._call.new_context)
+                progress.request = build_request(txn, step, self._call)
+            except MisledError:
+                self._executions.restart(txn, Caution.STRICT)
+                return
             except BuilderError as error:
                 self.conclude(txn, partial(self._abort_for_builder, txn, progress, error))
                 return
@@ -264,8 +262,10 @@ class Prepares:
         self._decisions.on_fault(txn, ErrorCode.BUILDER_FAILED, message, progress)
 
     def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
+        execution = txn.execution
         for step in steps:
-            if not txn.may_prepare or (txn.execution and txn.execution.conclusion):
+            is_over = execution and (execution.conclusion or txn.execution is not execution)
+            if is_over or not txn.may_prepare:
                 return
             progress = txn.steps[step.name]
             if progress.phase is _WAITING and progress.due_ms == NEVER_MS and is_ready(txn, step):

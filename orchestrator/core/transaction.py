@@ -2,14 +2,13 @@
 
 Only the methods of `Transaction` change a state, a phase or a counter. They follow the tables in
 `states`, and `Transaction.check` verifies the result. The functions below the classes say which
-message a step gets next, whether it can be prepared, and what its request is.
+message a step gets next, and whether it can be prepared.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from itertools import filterfalse
 from typing import Any, NamedTuple
 
 import msgspec
@@ -29,19 +28,9 @@ from raytx.orchestrator.core.states import (
     StepEvent,
     Trust,
 )
-from raytx.orchestrator.definitions.saga import (
-    AbortReason,
-    BuilderError,
-    Context,
-    RollbackOrder,
-    Saga,
-    Step,
-    decode_plain,
-)
-from raytx.orchestrator.errors import DefiniteError, InvariantViolation
-from raytx.orchestrator.limits import REQUEST_BYTES_MAX
+from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step
+from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryBudget
-from raytx.orchestrator.user_code import ContextMaker, fresh_context
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import (
     Caution,
@@ -698,36 +687,6 @@ def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
     return OutcomeMessage(
         number, txn.id, _COMMITTED, results, incomplete=incomplete, applied=txn.is_applied
     )
-
-
-def build_request(txn: Transaction, step: Step, new_context: ContextMaker = fresh_context) -> bytes:
-    """The step's request, from the input and the results of the steps before it.
-
-    Raises:
-        BuilderError: the input is unreadable, the builder failed, or the request is too large.
-    """
-    assert txn.saga is not None
-    if txn.input is None:
-        # A recovered transaction may have been decided without its input being decoded.
-        try:
-            txn.input = txn.saga.decode_input(txn.begun.input)
-        except DefiniteError as error:
-            raise BuilderError(f"cannot read the stored input: {error.message}") from None
-    results: dict[str, Any] = {}
-    if names := txn.saga.reads[step.name]:
-        decoded = txn.results
-        for name in filterfalse(decoded.__contains__, names):
-            decoded[name] = decode_plain(txn.steps[name].result or b"")
-        results = dict(zip(names, map(decoded.__getitem__, names)))  # noqa: B905 - one length
-    abort = None
-    if step.after_abort and (decided := txn.decided) is not None:
-        abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
-    request = step.build(Context(txn.id, txn.input, results, abort), new_context)
-    if len(request) > REQUEST_BYTES_MAX:
-        raise BuilderError(
-            f"made a request of {len(request)} bytes, but the limit is {REQUEST_BYTES_MAX}"
-        )
-    return request
 
 
 def is_ready(txn: Transaction, step: Step) -> bool:

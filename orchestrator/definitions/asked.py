@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.orchestrator.coroutines import CallSite, interrupt, unfinished
+from raytx.orchestrator.coroutines import CallSite, unfinished
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_key
 from raytx.orchestrator.errors import DefiniteError
@@ -26,6 +26,7 @@ from raytx.orchestrator.limits import (
     REQUEST_BYTES_MAX,
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
+from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.readers import describe
@@ -112,6 +113,7 @@ class Asked:
 
     __slots__ = (
         "_counts",
+        "_limit",
         "_misuses",
         "abandoned",
         "awaitables",
@@ -139,6 +141,7 @@ class Asked:
         events: Mapping[str, Event[Any]],
         sagas: Mapping[str, Saga],
         key: str,
+        limit: TimeLimit,
     ) -> None:
         self.targets, self.events, self.sagas, self.key = targets, events, sagas, key
         # Only a shard writes log lines; the tools that rerun a flow do not.
@@ -167,7 +170,7 @@ class Asked:
         self.parks_on_fault = False
         self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
-        self._misuses = 0
+        self._limit, self._misuses = limit, 0
 
     def checked(self) -> Asked:
         """Return self, after checking that the caller is this flow's running function.
@@ -373,7 +376,7 @@ class Asked:
     def _count_misuse(self) -> None:
         self._misuses += 1
         if self._misuses > _MISUSES_MAX:
-            interrupt()
+            self._limit.interrupt()
 
     def _encoded(self, target: Target, request: Any) -> bytes:
         try:

@@ -41,6 +41,7 @@ from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.store import lock_of, row_of
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
@@ -680,7 +681,14 @@ class _FlowReplay(_Replay):
         wakes = [woken for woken in records.wakes if woken.stage < last.number]
         reached = FlowRecords(records.stages, wakes, records.events)
         with closing(
-            FlowRun(self._saga, self._stored.begun, None, reached, self._app.by_saga)
+            FlowRun(
+                self._saga,
+                self._stored.begun,
+                None,
+                reached,
+                self._app.by_saga,
+                limit=thread_limit(),
+            )
         ) as run:
             following: Next = run.start(last.at_ms)
             while isinstance(following, Send) and (answers := self._lock_answers(following)):

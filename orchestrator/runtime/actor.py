@@ -13,6 +13,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.settings import LogLevel, Transport, unpack_settings
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
@@ -24,6 +25,7 @@ from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.watchdog import Watchdog
+from raytx.orchestrator.time_limit import TimeLimit
 
 # Python's default thresholds suit small programs, and would trigger hundreds of collections per
 # second here.
@@ -68,6 +70,10 @@ class Process:
 
     def make_watchdog(self, stuck_after_ms: int) -> Watchdog:
         return Watchdog(stuck_after_ms)
+
+    def time_limit(self) -> TimeLimit:
+        """Return the limit for the app's code that runs in the calling thread."""
+        return thread_limit()
 
     def start_serving(self) -> None:
         collect_garbage_rarely()

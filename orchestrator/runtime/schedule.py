@@ -9,11 +9,12 @@ from functools import cached_property
 from typing import Any, Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.cron import Cron, CronError, tick_text
-from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError, thread_limit
+from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError
 from raytx.orchestrator.user_code import describe_failure, fresh_context, location_of
 
 _POLICIES = ("all", "last", "none")
@@ -89,7 +90,7 @@ class Schedule:
             return saga.encode_input(self.input(self._cron.local_time(tick_ms)))
 
         try:
-            payload: bytes = thread_limit().call(fresh_context().run, build)
+            payload: bytes = thread_limit().call(CALL_S_MAX, fresh_context().run, build)
         except DefiniteError as error:
             problem = f"returned an invalid input: {error.message}{location_of(self.input)}"
         except TookTooLongError as error:

@@ -339,6 +339,7 @@ class Shard(Actor):
             quarantine_after=self._settings.quarantine_after,
             service_limits=self._settings.service_limits(),
             apply_wait_ms=self._settings.apply_wait_ms,
+            limit=self._process.time_limit(),
         )
 
     def _open_spans(self) -> ShardSpans | None:

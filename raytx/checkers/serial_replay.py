@@ -31,6 +31,7 @@ from raytx.orchestrator.core.flows.run import (
     Sleep,
     wait_identity,
 )
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
@@ -439,9 +440,8 @@ class _Attempt:
             events = logged.events[: next((one.seen for one in waits if one.any_of), None)]
             # After a wait, replay only the stages that this attempt produced, so that every step
             # passes through `_call`.
-            run = FlowRun(
-                flow, begun, data, FlowRecords(stages, logged.wakes, events), self._app.by_saga
-            )
+            records = FlowRecords(stages, logged.wakes, events)
+            run = FlowRun(flow, begun, data, records, self._app.by_saga, limit=thread_limit())
             try:
                 following = run.start(0)
                 while isinstance(following, Send) and self._is_logged(following.record):

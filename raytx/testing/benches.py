@@ -3,22 +3,24 @@
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from math import inf
 from typing import Any, Self
 
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import RefusedRequest
-from raytx.actors.runtime.keys_used import KeysUsed, check_size, modes_of
-from raytx.actors.runtime.locks import Entry, LockRow, LockTable
+from raytx.actors.runtime.batch import RefusedRequest, call_outside, run_handler
+from raytx.actors.runtime.keys_used import KeysUsed
+from raytx.actors.runtime.locks import Entry, LockTable
 from raytx.actors.runtime.query import find_query
+from raytx.actors.runtime.serializable import lock_row
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.actors.runtime.state_migrations import migrated_copy
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import decode_plain, describe
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, invalid_input
+from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
 from raytx.orchestrator.runtime.participant import (
     NOT_IN_MEMORY,
@@ -28,7 +30,8 @@ from raytx.orchestrator.runtime.participant import (
 )
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
-from raytx.orchestrator.time_limit import TimeLimit
+from raytx.orchestrator.time_limit import TookTooLongError
+from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.wire.messages import Caution, Command, Kind
@@ -40,9 +43,9 @@ _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
 class ServiceBench:
     """One service with its state and ledger in memory.
 
-    Requests and results are encoded and decoded as in a deployment. An `ask_x` or `async def`
-    handler runs to completion on the event loop to which the service's asyncio clients are bound,
-    so do not call the bench from a running event loop.
+    Handlers run through the same code as in a deployment, with the same encoding and limits. An
+    `ask_x` or `async def` handler runs to completion on the event loop to which the service's
+    asyncio clients are bound, so do not call the bench from a running event loop.
 
     Each operation of a transaction is prepared or performed once, because the bench has none of the
     ledger's rules for retried and late messages. The bench raises `KeyError` if a test prepares an
@@ -68,8 +71,7 @@ class ServiceBench:
         self.rows: dict[tuple[str, str], LedgerRow] = {}
         self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._locks = LockTable(self.state.layer().value)
-        # The writes of the latest handler.
-        self._scratch = OperationState(self.state.layer())
+        self._operations = service.bound
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:
         """Prepare an operation.
@@ -167,26 +169,26 @@ class ServiceBench:
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         if (transaction, name) in self.rows:
             raise KeyError(f"{name} of {transaction} already has a ledger row")
-        operation = self.service.bound[name]
+        operation = self._operations[name]
         payload = _encoded(request, operation.request_codec)
-        model = _read_request(operation, payload)
         command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
-        if operation.locks:
-            return self._transact(operation, command, model)
-        answer = (
-            run_on_app_loop(operation.call_external(command, model)) if operation.asks else None
-        )
-        result = self._call(partial(operation.start, command), model, answer)
-        if isinstance(result, NotYet):
-            return result
-        encoded = b""
-        if not isinstance(result, Refused):
-            encoded = _encode_result(operation, result)
-            self._keep()
-        self._add_row(command, state, result, encoded)
+        run = self._transact if operation.locks else self._start
+        try:
+            return fresh_context().run(run, operation, command, state)
+        except RefusedRequest as error:
+            raise DefiniteError(*error.args) from None
+
+    def _start(self, operation: Operation, command: Command, state: str) -> Any:
+        request, answer = _read_request(operation, command.request), None
+        if operation.asks:
+            answer = run_on_app_loop(call_outside(operation, command, None))
+        result, encoded, _ = run_handler(operation, command, self._new_state(), request, answer)
+        if not isinstance(result, NotYet):
+            self._add_row(command, state, result, encoded or b"")
         return result
 
-    def _transact(self, operation: Operation, command: Command, request: BaseModel) -> Any:
+    def _transact(self, operation: Operation, command: Command, state: str) -> Any:
+        request = _read_request(operation, command.request)
         if command.kind is not Kind.PREPARE:
             raise KeyError(
                 f"{operation.name} is not a perform operation: use `prepare` and `commit`, or "
@@ -197,32 +199,25 @@ class ServiceBench:
         entry = locks.entries.get(transaction) or Entry(
             transaction, 0, transaction, (0, "", transaction), "", Caution.ALONE, 0
         )
-        used = KeysUsed(committed, locks, entry, entry.held.writes, TimeLimit(0))
-        state = OperationState(used)
+        used = KeysUsed(committed, locks, entry, entry.held.writes, thread_limit())
         try:
-            try:
-                result = operation.start(command, state, request, None)
-            except Exception:
-                # A handler may fail on another transaction's pending writes, and then waits.
-                if not used.is_speculative:
-                    raise
-                result = Refused("DOUBTED", "")
-            if not isinstance(result, Refused):
-                state.merge()
-            needs = used.needs()
-            if blocker := locks.blocker(entry, locks.conflicts(entry, needs)):
-                holder = blocker.entry.transaction
-                return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
-            if isinstance(result, Refused):
-                return result
-            row = ledger.prepared(command, _encode_result(operation, result), 1)
-            lock = LockRow(row, 0, entry.placed, modes_of(needs), needs.writes, 0, needs.ranges)
-            check_size(lock)
-        except RefusedRequest as error:
-            raise DefiniteError(*error.args) from None
-        locks.entries[transaction] = entry
-        locks.hold(entry, lock, needs, ())
-        self._add_row(command, "PREPARED", result, row.result)
+            result, encoded, _ = thread_limit().call(
+                inf, used.run, operation, command, request, None
+            )
+        except (Exception, TookTooLongError):
+            # A handler may fail on another transaction's pending writes, and then waits.
+            if not used.is_speculative:
+                raise
+            result, encoded = None, None
+        needs = used.needs()
+        if blocker := locks.blocker(entry, locks.conflicts(entry, needs)):
+            holder = blocker.entry.transaction
+            return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
+        if encoded is not None:
+            lock = lock_row(command, encoded, needs, entry, 1)
+            locks.entries[transaction] = entry
+            locks.hold(entry, lock, needs, ())
+            self._add_row(command, state, result, encoded)
         return result
 
     def _finish_locking(self, transaction: str, name: str, state: str) -> None:
@@ -262,30 +257,25 @@ class ServiceBench:
         row = self.rows[transaction, name]
         if row.state != "PREPARED":
             raise KeyError(f"{name} of {transaction} is {row.state}, not PREPARED")
-        operation = self.service.bound[name]
+        operation = self._operations[name]
         kind = Kind.COMMIT if state == "COMMITTED" else Kind.ROLLBACK
         command = Command(transaction, name, kind, 1, 1, name)
         sent, returned = self._payloads[transaction, name]
-        request, result = operation.read_stored_request(sent), operation.read_result(returned)
         if operation.is_async:
-            refused: Refused | None = run_on_app_loop(
-                operation.call_external(command, request, result)
-            )
+            call = call_outside(operation, msgspec.structs.replace(command, request=sent), returned)
+            refused: Refused | None = fresh_context().run(run_on_app_loop, call)
             if refused is not None:
                 return refused
         else:
-            self._call(partial(operation.finish, command), request, result)
-            self._keep()
+            request, result = operation.read_stored_request(sent), operation.read_result(returned)
+            scratch = self._new_state()
+            fresh_context().run(operation.finish, command, scratch, request, result)
+            scratch.merge()
         self.rows[transaction, name] = msgspec.structs.replace(row, state=state, finished_ms=1)
         return None
 
-    def _call(self, handler: Any, *arguments: Any) -> Any:
-        """Call a handler. The handler's writes take effect only after `_keep`."""
-        self._scratch = OperationState(self.state.layer())
-        return handler(self._scratch, *arguments)
-
-    def _keep(self) -> None:
-        self._scratch.merge()
+    def _new_state(self) -> OperationState:
+        return OperationState(self.state.layer())
 
 
 class PlainState(OperationState):
@@ -326,14 +316,6 @@ def _encoded(request: Any, *targets: Codec) -> bytes:
         raise invalid_input(f"the request cannot be sent: {error}") from None
 
 
-def _encode_result(operation: Operation, result: Any) -> bytes:
-    try:
-        return operation.encode_result(result)[0]
-    except ValueError as error:
-        problem = f"{operation.name}: its result: {error}"
-        raise DefiniteError(ErrorCode.SERVICE_DEFINITION, problem) from None
-
-
 def _read_request(operation: Operation, payload: bytes) -> BaseModel:
     try:
         return operation.read_request(payload)
@@ -359,6 +341,7 @@ class SqlServiceBench(ServiceBench):
     """
 
     def __init__(self, service: SqlService, url: str) -> None:
+        from raytx.actors.runtime.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
         from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, begin_test  # noqa: PLC0415 - psycopg is an extra
 
         super().__init__(service)
@@ -368,6 +351,10 @@ class SqlServiceBench(ServiceBench):
         timeouts = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
         self._transaction = begin_test(found, timeouts)
         self.db = self._transaction.connection.driver
+        self._operations = with_connection(service.bound)
+        self._savepoint_state = partial(
+            Savepoint, transaction=lambda: self._transaction, timeouts_after=lambda _: timeouts
+        )
 
     def __enter__(self) -> Self:
         return self
@@ -403,16 +390,13 @@ class SqlServiceBench(ServiceBench):
         with self._savepoint():
             return super()._finish(transaction, name, state)
 
-    def _keep(self) -> None:
-        self._transaction.keep()
-
-    def _call(self, handler: Any, *arguments: Any) -> Any:
-        return self._transaction.call(handler, *arguments)
+    def _new_state(self) -> OperationState:
+        return self._savepoint_state(self.state.layer())
 
     def _read(self, read: Callable[..., Any], argument: Any) -> Any:
         with self._savepoint():
             self.db.execute("SET TRANSACTION READ ONLY")
-            return self._call(read, argument)
+            return self._transaction.call(read, argument)
 
     @contextmanager
     def _savepoint(self) -> Iterator[None]:

@@ -128,9 +128,9 @@ LEDGER: Final = (
         "the write-set of a handler that refused is applied",
         (
             Edit(
-                f"{_RUNNER}._prepare",
-                "if isinstance(result, Refused):",
-                "if isinstance(result, Refused):\n        state.merge()",
+                "raytx.actors.runtime.batch:run_handler",
+                "return result, None, None",
+                "state.merge(); return result, None, None",
             ),
         ),
         "trip",
@@ -205,7 +205,7 @@ WAITING: Final = (
             Edit(
                 "raytx.actors.runtime.inquirer:Inquirer._inquire",
                 "self._parts.meter.inquiries += len(held)",
-                "from raytx.orchestrator.wire.messages import Command; "
+                "from raytx.orchestrator.wire.messages import Command, Kind; "
                 "self._parts.obey([CommandBatch(1, '', '', [\n"
                 "    Command(*key, Kind.ROLLBACK, 0, one.epoch, '') for key, one in held.items()\n"
                 "])])",

@@ -279,6 +279,7 @@ def test_a_failing_input_function_harms_only_its_schedule(build, problem: str) -
         given(app).lasting(DAY).run()
 
 
+@pytest.mark.usefixtures("prompt_interruptions")
 def test_a_hanging_input_function_is_interrupted_and_rarely_retried() -> None:
     calls = []
 

@@ -56,7 +56,16 @@ PURE_LIBRARIES = frozenset(
 PURE = ("wire", "retry", "definitions", "core")
 PURE_OWN = frozenset(
     f"orchestrator.{name}"
-    for name in (*PURE, "coroutines", "errors", "flow_log", "limits", "user_code", "values")
+    for name in (
+        *PURE,
+        "coroutines",
+        "errors",
+        "flow_log",
+        "limits",
+        "time_limit",
+        "user_code",
+        "values",
+    )
 )
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
@@ -68,6 +77,9 @@ LAYERS = (
     "orchestrator.import_path",
     "orchestrator.user_code",
     "orchestrator.time_limit",
+    "orchestrator.threads",
+    "orchestrator.interruption",
+    "orchestrator.cpu_limit",
     "orchestrator.coroutines",
     "orchestrator.flow_log",
     "orchestrator.retry",

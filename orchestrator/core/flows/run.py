@@ -32,6 +32,7 @@ from raytx.orchestrator.definitions.tx import Abort, StepFailed, Tx, cause_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
 from raytx.orchestrator.retry import FINISH_RETRY
+from raytx.orchestrator.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TimeLimit, TookTooLongError
 from raytx.orchestrator.user_code import (
     ContextMaker,
     describe_failure,
@@ -97,6 +98,7 @@ class Fail(msgspec.Struct, frozen=True):
     step: str = ""
     is_fault: bool = False
     traceback: str = ""
+    is_interrupted: bool = False
 
 
 Next = Send | Sleep | Commit | Fail
@@ -109,6 +111,8 @@ class FlowRun:
     called. With `stays_open`, the function survives a `Sleep`, and the caller must `wake` or
     `close` it. The events in `records` must be a prefix of the log's, in the same order. `sagas`
     has the newest version of each saga that the flow may start.
+
+    An interrupted function is replayed once, and has failed only if it is interrupted again.
 
     Attributes:
         stages: the stages loaded from the log, followed by those proposed since.
@@ -125,6 +129,7 @@ class FlowRun:
         records: FlowRecords,
         sagas: Mapping[str, Saga],
         *,
+        limit: TimeLimit,
         new_context: ContextMaker = fresh_context,
     ) -> None:
         self.stages = list(records.stages)
@@ -137,6 +142,7 @@ class FlowRun:
         self._function: Coroutine[Any, Any, Any] | None = None
         self._locking: list[FlowStep] = []
         self.stays_open = self.has_log = self._is_asleep = False
+        self._limit, self._may_run_again = limit, True
 
     @property
     def is_asleep(self) -> bool:
@@ -145,9 +151,12 @@ class FlowRun:
 
     def start(self, wall_ms: int) -> Next:
         """Run the function from its first line, through the logged stages."""
-        self._asked = Asked(self._flow.targets, self._flow.by_event, self._sagas, self._begun.key)
+        self._asked = Asked(
+            self._flow.targets, self._flow.by_event, self._sagas, self._begun.key, self._limit
+        )
         self._asked.now_ms, self._asked.has_log = self._begun.began_ms, self.has_log
-        self._loop, self._context = NoEventLoop(self._asked.refuse), self._new_context()
+        self._loop = NoEventLoop(self._asked.refuse, self._limit, CALL_S_MAX)
+        self._context = self._new_context()
         self._function = self._call()
         # The number of the next stage.
         self._position = self.size = self._waits = 0
@@ -194,6 +203,16 @@ class FlowRun:
             following = self._stage(held_back, wall_ms)
         return self._advance(wall_ms, following)
 
+    def answer_speculatively(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
+        """Like `answer`, for results that may show only a part of another transaction.
+
+        The function gets less time, and is not replayed on these results if it is interrupted.
+        """
+        self._loop.seconds, self._may_run_again = SPECULATION_S_MAX, False
+        following = self.answer(answers, wall_ms)
+        self._loop.seconds, self._may_run_again = CALL_S_MAX, True
+        return following
+
     def answer_early(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next | None:
         """Like `answer`, but return None if the function needs a step that is `UNANSWERED`.
 
@@ -201,20 +220,14 @@ class FlowRun:
         need them, its branches have run in a different order than they would on replay. The
         function is therefore replayed up to the last `Send`.
         """
-        number, locking = self._position - 1, {step.name: step for step in self._locking}
+        number = self._position - 1
         following = self.answer(answers, wall_ms)
         if not self._is_premature:
             return following
         del self._answers[number]
-        following = self.restart(wall_ms)
-        while isinstance(following, Send) and following.steps[0].locking:
-            known = []
-            for step in following.steps:
-                before = locking.get(step.name)
-                if before is None or before.answer is None or _logged(before) != _logged(step):
-                    return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, step.site))
-                known.append(before.answer)
-            following = self.answer(known, wall_ms)
+        following = self._replay(wall_ms)
+        if isinstance(following, Send) and following.steps[0].locking:
+            return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, following.steps[0].site))
         return None if isinstance(following, Send) else following
 
     def wake(self, records: FlowRecords, wall_ms: int) -> Next:
@@ -255,6 +268,20 @@ class FlowRun:
             self._input = self._flow.decode_input(self._begun.input)
         return await self._flow.run(Tx(self._begun.transaction, self._asked), self._input)
 
+    def _replay(self, wall_ms: int) -> Next:
+        """Run the function from its first line, with the answers that its locking steps had."""
+        locking = {step.name: step for step in self._locking if step.answer is not None}
+        following = self.restart(wall_ms)
+        while isinstance(following, Send) and any(step.name in locking for step in following.steps):
+            known = []
+            for step in following.steps:
+                before = locking.get(step.name)
+                if before is None or before.answer is None or _logged(before) != _logged(step):
+                    return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, step.site))
+                known.append(before.answer)
+            following = self.answer(known, wall_ms)
+        return following
+
     def _advance(self, wall_ms: int, following: Next | None = None) -> Next:
         while following is None:
             following = self._resume(wall_ms)
@@ -264,7 +291,12 @@ class FlowRun:
         fault = self.close()
         # Fail a flow that had to be interrupted, because it would otherwise stall the shard again
         # at every wait.
-        return fault if fault and self._is_asleep else following
+        following = fault if fault and self._is_asleep else following
+        if type(following) is Fail and following.is_interrupted and self._may_run_again:
+            self._may_run_again = False
+            following = self._replay(wall_ms)
+            self._may_run_again = True
+        return following
 
     def _resume(self, wall_ms: int) -> Next | None:
         """Run the flow's function to its next await.
@@ -505,6 +537,8 @@ class FlowRun:
             payload = self._loop.run(self._context, self._flow.encode_value, value)
             if self.size + len(payload) > FLOW_BYTES_MAX:
                 raise ValueError(f"it has {len(payload)} bytes")  # noqa: TRY301
+        except TookTooLongError as error:
+            return self._failure(error)
         except BaseException as error:  # noqa: BLE001 - a user's validator may raise anything
             message = f"the flow's return value is unusable: {describe_failure(error)}"
             return Fail(ErrorCode.FLOW_FAILED, message + location_of(self._flow.run), is_fault=True)
@@ -530,7 +564,13 @@ class FlowRun:
             message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
             if isinstance(error, TypeError) and any(text in message for text in _AWAITED_NONE):
                 message += _DROP_THE_AWAIT
-            return Fail(ErrorCode.FLOW_FAILED, clipped(message), "", "", True, traceback_end(error))
+            return Fail(
+                ErrorCode.FLOW_FAILED,
+                clipped(message),
+                is_fault=True,
+                traceback=traceback_end(error),
+                is_interrupted=isinstance(error, TookTooLongError),
+            )
         try:
             # Validate again, because a subclass or the function may have set the attributes to
             # anything.

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from raytx.orchestrator.core.chains import rests_on_others
+from raytx.orchestrator.core.chains import may_be_misled, rests_on_others
 from raytx.orchestrator.core.decisions import STEP_TIMEOUTS
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
@@ -21,9 +21,8 @@ from raytx.orchestrator.core.flows.progress import UNLOGGED, FlowProgress, Stage
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
 from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
+from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.coroutines import call_speculatively
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
@@ -71,6 +70,7 @@ class FlowStages:
             txn.input,
             records,
             self._newest,
+            limit=self._call.limit,
             new_context=self._call.new_context,
         )
         flow.run.has_log = True
@@ -177,8 +177,8 @@ class FlowStages:
             self._answer_early(txn)
 
     def _resume(self, txn: Transaction, run: FlowRun, answers: list[StepAnswer]) -> Next:
-        if txn.execution is not None and _may_be_misled(txn.execution):
-            return call_speculatively(run.answer, answers, self._call.wall_ms)
+        if txn.execution is not None and may_be_misled(txn.execution):
+            return run.answer_speculatively(answers, self._call.wall_ms)
         return run.answer(answers, self._call.wall_ms)
 
     def _answer_early(self, txn: Transaction) -> bool:
@@ -208,7 +208,7 @@ class FlowStages:
         if execution is None or not execution.sent:
             self._obey(txn, following)
         elif not isinstance(following, Send):
-            if isinstance(following, Fail) and following.is_fault and _may_be_misled(execution):
+            if isinstance(following, Fail) and following.is_fault and may_be_misled(execution):
                 executions.restart(txn, Caution.STRICT)
                 return
             executions.remember_pattern(txn, freezes=execution.is_frozen)
@@ -309,11 +309,6 @@ class FlowStages:
             traceback=fail.traceback,
         )
         self._protocol.decisions.on_fault(txn, fail.code, fail.message)
-
-
-def _may_be_misled(execution: Execution) -> bool:
-    """Whether the function may have seen only a part of another transaction."""
-    return execution.caution is not Caution.STRICT and bool(execution.unsettled)
 
 
 def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:

@@ -26,7 +26,7 @@ from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import MIGRATING
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
-from raytx.orchestrator.time_limit import interrupt_thread
+from raytx.orchestrator.threads import interrupt_thread
 from raytx.orchestrator.user_code import describe_failure
 
 # How long a running handler or commit may take to return once its actor has been halted.

@@ -13,7 +13,7 @@ from raytx.actors.runtime.async_calls import CLOSE_S_MAX, CallThread
 from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.runtime.app_loop import lend_app_loop, return_app_loop
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
-from raytx.orchestrator.time_limit import interrupt_thread
+from raytx.orchestrator.threads import interrupt_thread
 
 
 class AppLoopThread(CallThread):

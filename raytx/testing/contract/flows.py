@@ -30,6 +30,7 @@ from raytx.orchestrator.core.flows.run import (
     Sleep,
     wait_identity,
 )
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -175,7 +176,9 @@ class FlowCheck:
 
     def _follow(self, path: Path, choices: _Choices) -> Next:
         watched, now_ms = self._nondeterminism.run, BEGAN_MS
-        run = FlowRun(self._flow, path.begun, None, FlowRecords(), self._app.by_saga)
+        run = FlowRun(
+            self._flow, path.begun, None, FlowRecords(), self._app.by_saga, limit=thread_limit()
+        )
         move: Next = watched(partial(run.start, now_ms))
         while isinstance(move, Send | Sleep):
             if move.record is not None:
@@ -189,7 +192,9 @@ class FlowCheck:
             else:
                 now_ms = self._wake(move.record, path, choices)
                 records = FlowRecords().extended(path.records)
-                run = FlowRun(self._flow, path.begun, None, records, self._app.by_saga)
+                run = FlowRun(
+                    self._flow, path.begun, None, records, self._app.by_saga, limit=thread_limit()
+                )
                 move = watched(partial(run.start, now_ms))
         return move
 
@@ -273,7 +278,14 @@ def _replay(app: App, flow: Flow, path: Path, count: int) -> str:
 
     Returns the difference, or "" if there is none.
     """
-    run = FlowRun(flow, path.begun, None, FlowRecords().extended(path.records[:count]), app.by_saga)
+    run = FlowRun(
+        flow,
+        path.begun,
+        None,
+        FlowRecords().extended(path.records[:count]),
+        app.by_saga,
+        limit=thread_limit(),
+    )
     following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
     try:
         move = run.start(BEGAN_MS)

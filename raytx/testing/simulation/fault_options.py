@@ -41,6 +41,7 @@ class Options:
         decline: the probability that a service refuses a step.
         transient: the probability that a handler fails temporarily.
         hang: the probability that an external call hangs, or is late, lost or duplicated.
+        interrupt: the probability that a flow or a request builder is interrupted as too slow.
         kills: the number of processes that are killed.
         freezes: the number of processes that are stopped for a while.
         zombies: how often a successor starts while the old process is still alive.
@@ -127,6 +128,7 @@ class Options:
     skips: int = 0
     linger_ms: int = 0
     bad_release: str = ""
+    interrupt: float = 0.0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -193,6 +195,7 @@ def draw(rng: SeededRandom) -> Options:
         decline=maybe("decline", 0.3, 0.1, 0.4),
         transient=maybe("transient", 0.3, 0.1, 0.5),
         hang=maybe("hang", 0.3, 0.1, 0.5),
+        interrupt=maybe("interrupt", 0.15, 0.05, 0.3),
         kills=number("kills", 0, 0, 0, 1, 1, 2),
         freezes=number("freezes", 0, 0, 0, 0, 1, 2),
         zombies=number("zombies", 0, 0, 0, 0, 1, 2),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -16,6 +16,7 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.time_limit import TimeLimit, TookTooLongError
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
 from raytx.orchestrator.wire.messages import Command, Inquiry, OutcomeStatus, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record, TakeReply
@@ -30,7 +31,30 @@ from raytx.testing.simulation.calm_phase import (
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
 
+T = TypeVar("T")
+
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)
+
+
+class _RandomInterruptions(TimeLimit):
+    """Also interrupts correct code, but never twice in one millisecond, which would be a fault."""
+
+    def __init__(self, shard: SimulatedShard, real: TimeLimit) -> None:
+        self._cluster, self._real, self._last_ms = shard.cluster, real, -1
+
+    def call(self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:
+        cluster = self._cluster
+        try:
+            return self._real.call(seconds, work, *arguments)
+        finally:
+            may_hit = cluster.faulty and cluster.now_ms != self._last_ms
+            if may_hit and cluster.rng.hits("interrupt", cluster.options.interrupt):
+                self._last_ms = cluster.now_ms
+                cluster.note("interrupt", "the app's code")
+                raise TookTooLongError
+
+    def interrupt(self) -> None:
+        self._real.interrupt()
 
 
 class SimulatedShard(SimulatedProcess):
@@ -95,6 +119,9 @@ class SimulatedShard(SimulatedProcess):
                 and not (one.woken_ms or (one.flow and one.flow.wakes))
             }
         return answer
+
+    def time_limit(self) -> TimeLimit:
+        return _RandomInterruptions(self, super().time_limit())
 
     def schedule_errors(self) -> list[str]:
         reports = (scheduler.report() for scheduler in self.actor._schedulers)

@@ -8,7 +8,7 @@ work with the examples of any app.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import islice, permutations
+from itertools import islice, product
 from operator import attrgetter
 from typing import Any
 
@@ -58,17 +58,19 @@ class StepChecks:
         locks = self._runner.locks
         if locks is None or not locks.changed:
             return
-        held = {
-            (entry, lock.row.step): lock
-            for entry in locks.entries.values()
-            for lock in entry.rows.values()
-            if lock.execution == entry.execution
-        }
-        for (reader, step), (writer, other) in permutations(held, 2):
+        # Others see only the net effect of an entry's steps, because they commit together.
+        writes: dict[Entry, Writes] = {entry: {} for entry in locks.entries.values()}
+        readers = []
+        for entry, net in writes.items():
+            rows = [lock for lock in entry.rows.values() if lock.execution == entry.execution]
+            for lock in sorted(rows, key=attrgetter("position")):
+                net.update(lock.writes)
+                readers.append((entry, lock.row.step))
+        for (reader, step), writer in product(readers, writes):
             state = self._ran.get((reader.transaction, step))
             if state is None or reader is writer:
                 continue
-            for key in state.affected_by(held[writer, other].writes, batch):
+            for key in state.affected_by(writes[writer], batch):
                 if not _is_behind(*sorted((reader, writer), key=attrgetter("order"), reverse=True)):
                     self._report(
                         f"lets {reader.transaction} {step} read {key!r}, which "

@@ -167,6 +167,7 @@ def test_the_ledger_keeps_no_result_that_rested_on_an_undecided_transaction() ->
 
 
 @pytest.mark.parametrize("line", ["del a", "until a 0"])
+@pytest.mark.usefixtures("prompt_interruptions")
 def test_a_handler_that_fails_or_loops_on_pending_writes_is_doubted(line, monkeypatch) -> None:
     rig, events = rig_with("put a 0"), []
     monkeypatch.setattr(batch, "log_event", lambda name, **_: events.append(name))
@@ -185,6 +186,17 @@ def test_a_strict_step_is_doubted_only_if_an_earlier_result_has_changed(older, e
     rig.send(prepare(3, "get b", "del absent", step="t", position=1, **strict))
     rig.send(prepare(2, older))
     assert (3, expected) in rig.send(commit(1), commit(2))
+
+
+@pytest.mark.parametrize("is_one_batch", [False, True])
+def test_an_error_on_a_value_that_an_earlier_step_derived_is_doubted(is_one_batch) -> None:
+    rig = rig_with("put a 0")
+    rig.send(chained(1, "put a 5"))
+    first, second = chained(2, "add a 1"), chained(2, "add a x", step="t", position=1)
+    if not is_one_batch:
+        rig.send(first)
+    replies = rig.replies(first, second) if is_one_batch else rig.replies(second)
+    assert [one.status for one in replies if one.step == "t"] == [Status.DOUBTED]
 
 
 def test_an_error_caused_by_a_speculative_request_is_doubted() -> None:

@@ -252,6 +252,7 @@ async def test_a_query_reads_the_keys_in_order(
     assert decode_plain(keys.answer) == {"text": ",".join(names[1:])}
 
 
+@pytest.mark.usefixtures("prompt_interruptions")
 async def test_a_query_that_never_returns_is_interrupted(
     actor: ServiceActor, monkeypatch: pytest.MonkeyPatch
 ) -> None:

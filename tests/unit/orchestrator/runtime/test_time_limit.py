@@ -1,34 +1,46 @@
-"""Calls that take too long are interrupted, and no others are."""
+"""Calls that compute for too long are interrupted at a safe place, and no others are."""
 
 from __future__ import annotations
 
 import bdb
+import copy
+import logging
 import sys
 import threading
 import time
-from collections.abc import Iterator
+import traceback
 from contextlib import suppress
 from functools import partial
+from itertools import count
 
 import pytest
+from loguru import logger
 
-from raytx.orchestrator.time_limit import CHECKS, TimeLimit
+from raytx.orchestrator import cpu_limit
+from raytx.orchestrator.cpu_limit import CpuLimit
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.time_limit import TookTooLongError
+
+SECONDS = 0.01
 
 
 @pytest.fixture
-def limit() -> Iterator[TimeLimit]:
-    """A limit of one millisecond, which a thread checks continuously."""
-    made, over = TimeLimit(0.001), threading.Event()
+def limit(monkeypatch):
+    """A limit that a thread checks continuously, and that grants no extra time to a first call."""
+    monkeypatch.setattr(cpu_limit, "FIRST_S_MIN", 0)
+    made, over = CpuLimit(), threading.Event()
 
     def check() -> None:
-        while not over.is_set():
+        while not over.wait(0.002):
             made.check()
 
     thread = threading.Thread(target=check)
     thread.start()
+    tracer = sys.gettrace()
     yield made
     over.set()
     thread.join()
+    assert (sys.gettrace(), sys.exception()) == (tracer, None)
 
 
 def endless() -> int:
@@ -36,50 +48,125 @@ def endless() -> int:
         pass
 
 
-def test_a_call_that_never_returns_is_interrupted_without_affecting_the_next_call(
-    limit: TimeLimit,
-) -> None:
-    for number in range(1, 20):
-        assert limit.run(endless) is None
-        assert limit.run(lambda number=number: number) in {number, None}
+def compute(seconds: float) -> int:
+    until_s = time.thread_time() + seconds
+    while time.thread_time() < until_s:
+        pass
+    return 7
 
 
-def test_a_call_that_returns_just_at_the_limit_does_not_affect_later_code(limit: TimeLimit) -> None:
-    ended = 0
-    until_s = time.monotonic() + 1
-    while time.monotonic() < until_s:
-
-        def work() -> int:
-            end_s = time.monotonic() + 0.001
-            while time.monotonic() < end_s:
-                pass
-            return 7
-
-        # The exception can reach this point only if `run` lets it escape.
-        found = limit.run(work)
-        assert found in {7, None}
-        ended += found is None
-    assert ended
+def recursion(depth: int = 200) -> int:
+    return depth and recursion(depth - 1) + recursion(depth - 1)
 
 
-def test_other_exceptions_reach_the_caller(limit: TimeLimit) -> None:
+def calls_a_library() -> None:
+    tree = [[{"leaf": [number]} for number in range(30)] for _ in range(30)]
+    while True:
+        copy.deepcopy(tree)
+
+
+def calls_raytx() -> None:
+    while True:
+        clipped("text")
+
+
+def is_called_by_a_library() -> int:
+    return max(count(), key=lambda number: -number)
+
+
+def generates() -> int:
+    return sum(0 for _ in count())
+
+
+@pytest.mark.parametrize(
+    "work", [endless, recursion, calls_a_library, calls_raytx, is_called_by_a_library, generates]
+)
+def test_a_call_that_never_returns_is_interrupted_without_affecting_the_next_call(limit, work):
+    for number in range(3):
+        with pytest.raises(TookTooLongError) as caught:
+            limit.call(SECONDS, work)
+        assert "test_time_limit.py, line" in caught.value.where
+        assert limit.call(10, lambda number=number: number) == number
+
+
+def test_a_call_that_returns_just_at_the_limit_does_not_affect_later_code(limit) -> None:
+    # The exception can reach this point only if `run` lets it escape.
+    found = {limit.run(0.001, partial(compute, number / 1_000)) for number in range(40)}
+    assert found | {limit.run(0.001, endless)} == {7, None}
+
+
+def test_other_exceptions_reach_the_caller(limit) -> None:
     with pytest.raises(ZeroDivisionError):
-        limit.run(lambda: 1 // 0)
+        limit.run(SECONDS, lambda: 1 // 0)
 
 
-def test_the_interpreters_state_is_restored_afterwards(limit: TimeLimit) -> None:
-    """Python 3.11 hangs in a traced call after an asynchronous exception was cancelled."""
-    for _ in range(50):
-        limit.run(endless)
-        limit.run(lambda: time.sleep(0.001))
-    traced = []
-    before = sys.getprofile()
-    sys.setprofile(lambda _frame, event, _argument: traced.append(event))
+def test_waiting_and_other_threads_do_not_count(limit) -> None:
+    def waits() -> str:
+        other = threading.Thread(target=compute, args=[20 * SECONDS])
+        other.start()
+        for _ in range(10):
+            time.sleep(SECONDS)
+        other.join()
+        return "returned"
+
+    assert limit.call(SECONDS, waits) == "returned"
+
+
+def test_a_query_that_keeps_waiting_is_interrupted_in_the_end(limit, monkeypatch) -> None:
+    def polls() -> None:
+        while True:
+            time.sleep(0.001)
+
+    monkeypatch.setattr(cpu_limit, "WAIT_S_MAX", 1)
+    assert limit.run(1_000, polls) is None
+
+
+def test_a_slow_log_sink_does_not_count(limit) -> None:
+    def logs() -> str:
+        logger.bind(slow=True).error("one line")
+        return clipped("returned")
+
+    sink = logger.add(lambda _: compute(0.5), filter=lambda record: "slow" in record["extra"])
     try:
-        threading.current_thread()
+        assert limit.call(0.1, logs) == "returned"
     finally:
-        sys.setprofile(before)
-    assert "call" in traced
+        logger.remove(sink)
+
+
+def test_only_a_function_that_has_run_away_before_gets_the_short_limit(limit, monkeypatch) -> None:
+    monkeypatch.setattr(cpu_limit, "FIRST_S_MIN", 0.5)
+    assert limit.run(SECONDS, partial(compute, 0.2)) == 7
+    assert limit.run(SECONDS, endless) is None
+    assert limit.run(SECONDS, partial(compute, 0.2)) == 7
+    assert limit.run(SECONDS, partial(compute, 1_000)) is None
+    monkeypatch.setattr(cpu_limit, "FIRST_S_MIN", 2_000)
+    assert limit.run(SECONDS, partial(compute, 1_000)) is None
+
+
+def test_an_interruption_leaves_no_lock_held_and_no_cleanup_undone(limit) -> None:
+    log, handler, lock = logging.Logger("busy"), logging.Handler(), threading.Lock()  # noqa: LOG001
+    handler.emit, handler.lock = (lambda _: None), threading.Lock()
+    log.addHandler(handler)
+    depth = 0
+
+    def logs() -> None:
+        nonlocal depth
+        while True:
+            with lock:
+                try:
+                    depth += 1
+                    log.warning("a line")
+                finally:
+                    depth -= 1
+
+    for _ in range(20):
+        with pytest.raises(TookTooLongError) as caught:
+            limit.call(SECONDS, logs)
+        files = {
+            step.filename for step in traceback.extract_tb(caught.value.__context__.__traceback__)
+        }
+        assert logging.__file__ not in files
+        assert (lock.locked(), handler.lock.locked(), depth) == (False, False, 0)
 
 
 def catches_everything() -> None:
@@ -108,25 +195,12 @@ def gives_up() -> int:
 
 
 @pytest.mark.parametrize("work", [catches_everything, catches_everything_twice, gives_up])
-def test_a_call_cannot_escape_the_time_limit_by_catching_the_interruption(
-    limit: TimeLimit, work
-) -> None:
-    tracer = sys.gettrace()
-    assert limit.run(work) is None
-    assert (sys.gettrace(), sys.exception()) == (tracer, None)
+def test_a_call_cannot_escape_the_time_limit_by_catching_the_interruption(limit, work) -> None:
+    assert limit.run(SECONDS, work) is None
 
 
-def test_a_call_that_a_debugger_has_stopped_is_not_interrupted() -> None:
-    limit = TimeLimit(1)
-
-    def check_often() -> str:
-        thread = threading.Thread(target=lambda: [limit.check() for _ in range(CHECKS + 1)])
-        thread.start()
-        thread.join()
-        return "returned"
-
-    assert limit.call(partial(Continuing().runcall, check_often)) == "returned"
-    assert limit.run(check_often) is None
+def test_a_call_that_runs_in_a_debugger_is_not_interrupted(limit) -> None:
+    assert limit.call(SECONDS, Continuing().runcall, compute, 20 * SECONDS) == 7
 
 
 class Continuing(bdb.Bdb):

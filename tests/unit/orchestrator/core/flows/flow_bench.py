@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from raytx import Event, Flow, Refused, Saga, SerializableService, Service, State
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.storage.memory.journal import Journal
@@ -109,7 +110,10 @@ class FlowBench:
     """
 
     def __init__(self, flow: Flow | Callable[..., Any], **options: Any) -> None:
-        self.now_ms, self.options = 1_700_000_000_000, {"open_max": 40} | options
+        self.now_ms, self.options = (
+            1_700_000_000_000,
+            {"open_max": 40, "limit": thread_limit()} | options,
+        )
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 7 * DAY_MS)
         self.silent: set[str] = set()
         self.failing: set[str] = set()

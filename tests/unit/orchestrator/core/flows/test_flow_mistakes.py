@@ -195,6 +195,7 @@ async def catches_its_mistake(tx, _) -> None:
         (catches_its_mistake, "`timeout` must be a timedelta"),
     ],
 )
+@pytest.mark.usefixtures("prompt_interruptions")
 def test_a_flow_that_never_yields_is_interrupted_and_fails_alone(function, says: str) -> None:
     bench = FlowBench(function)
     outcome = bench.answers[bench.submit()]

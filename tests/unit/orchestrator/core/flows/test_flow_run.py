@@ -21,6 +21,7 @@ from raytx import (
     WaitTimeout,
 )
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Send, Sleep
+from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, StepAnswer, Woken
 
@@ -65,7 +66,9 @@ def flow_of(function, **changes):
 
 def run_of(function, **records):
     begun = Begun(ID, "key", b"", "order", 1, encode_plain({"n": 1}), BEGAN_MS, 0, 0)
-    return FlowRun(flow_of(function), begun, Number(n=1), FlowRecords(**records), {})
+    return FlowRun(
+        flow_of(function), begun, Number(n=1), FlowRecords(**records), {}, limit=thread_limit()
+    )
 
 
 def answer(run, send, *numbers):

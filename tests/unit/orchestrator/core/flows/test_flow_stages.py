@@ -207,7 +207,7 @@ def test_reversed_rollbacks_go_stage_by_stage(is_recovered: bool) -> None:
     if is_recovered:
         bench.sent = []
         bench.restart()
-    assert (bench.steps(ROLLBACK), bench.inquire("a")) == (["d", "b", "c"], "")
+    assert (bench.steps(ROLLBACK), bench.inquire("a")) == (["d", "b", "c"], "PREPARE")
     bench.reply(bench.sent[-1], Status.VIOLATION)
     assert bench.steps(ROLLBACK) == ["d", "b", "c", "a"]
 
