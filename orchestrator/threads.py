@@ -84,8 +84,9 @@ else:
         """
         return partial(_set_trace, _thread_state(), _call_when_traced)
 
-    @_Tracer
-    def _call_when_traced(function: Function, *_: Any) -> int:
+    def _on_trace(function: Function, *_: Any) -> int:
         sys.settrace(None)
         function()
         return 0
+
+    _call_when_traced = _Tracer(_on_trace)
