@@ -1,4 +1,4 @@
-"""Bugs in the transaction log's rules or in its memory engine."""
+"""Bugs in the transaction log. Those with the workload "log" test the conformance suite."""
 
 from __future__ import annotations
 
@@ -6,54 +6,55 @@ from typing import Final
 
 from seeded.patching import Bug, Edit
 
-_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
-_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
+_LOG_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
+_APPEND_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
+_RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
+_LOG_CONTENTS = "raytx.orchestrator.storage.memory.log_tables:LogContents"
 _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
-_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
-_ANY_OWNER = Edit(
-    f"{_BATCH}.apply", " or owner.epoch != epoch or owner.incarnation != incarnation", ""
-)
-_SAME_EPOCH = Edit(f"{_STORE}._new_owners", "owner.epoch + 1", "owner.epoch or 1")
-_LAST_DECISION = Edit(f"{_BATCH}._decided", "if transaction.decided is None:", "if True:")
-ANY_INPUT = Edit(f"{_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else")
-_CANCEL_UNBOUND = Edit(
-    f"{_BATCH}._store_begun",
-    "self._changes.keys.append(",
-    "record.saga and self._changes.keys.append(",
-)
-_ANY_SEQUENCE = Edit(f"{_STORE}._is_fresh", "if request.sequence <= last:", "if False:")
-_ANY_ID = Edit(f"{_BATCH}._begins_now", "return epoch_of(", "return True or epoch_of(")
-_NONE_EXEMPT = Edit(f"{_WATERMARK}._exempt_below", "return sorted(", "return [] and sorted(")
+_MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
+_LOG_WRITER = "raytx.orchestrator.transaction_log.group_commit:LogWriter"
+_LOG_PROCESS = "raytx.orchestrator.transaction_log.actor:LogProcess"
 
 LOG: Final = (
-    Bug("no epoch check at the log", "appends of a fenced shard are stored", (_ANY_OWNER,)),
+    Bug(
+        "decided transactions are not recovered",
+        "recovery looks for undecided transactions only",
+        (
+            Edit(
+                f"{_LOG_STORE}._take",
+                "partition in asked",
+                "partition in asked and not transaction.decided",
+            ),
+        ),
+    ),
+    Bug(
+        "resolved steps are not recovered",
+        "an ended transaction is not recovered, though a ledger does not agree yet",
+        (Edit(f"{_LOG_STORE}._take", "self._open | self._unsettled", "self._open"),),
+        "trip",
+    ),
+    Bug(
+        "no epoch check at the log",
+        "appends of a fenced shard are stored",
+        (
+            Edit(
+                f"{_APPEND_BATCH}.apply",
+                " or owner.epoch != epoch or owner.incarnation != incarnation",
+                "",
+            ),
+        ),
+    ),
     Bug(
         "epoch not raised at takeover",
         "a successor gets the epoch of its predecessor",
-        (_SAME_EPOCH,),
-    ),
-    Bug(
-        "the second decision wins",
-        "a shard proposes ABORT over a COMMIT in flight, and the log takes the last one",
-        (
-            Edit(
-                "raytx.orchestrator.core.decisions:Decisions.decide_abort",
-                "if txn.deciding is not None or txn.decided is not None:",
-                "if txn.decided is not None:",
-            ),
-            _LAST_DECISION,
-        ),
+        (Edit(f"{_LOG_STORE}._new_owners", "owner.epoch + 1", "owner.epoch or 1"),),
     ),
     Bug(
         "fingerprint ignored at the log",
         "a submit with the same key and another input gets the outcome of the first",
         (
-            ANY_INPUT,
-            Edit(
-                "raytx.orchestrator.core.recovery:Recovery.fitting",
-                "subscriber.fits(stored.begun.fingerprint) or",
-                "True or",
-            ),
+            Edit(f"{_APPEND_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),
+            Edit(f"{_RECOVERY}.fitting", "subscriber.fits(stored.begun.fingerprint) or", "True or"),
         ),
     ),
     Bug(
@@ -61,7 +62,7 @@ LOG: Final = (
         "a key whose transaction was aborted is bound to a new one",
         (
             Edit(
-                f"{_BATCH}._begun",
+                f"{_APPEND_BATCH}._begun",
                 "if bound is not None:",
                 "if bound is not None and self._load(bound).state is not TransactionState.ABORTED:",
             ),
@@ -70,31 +71,25 @@ LOG: Final = (
     Bug(
         "a cancel does not bind its key",
         "a submit that was overtaken by its cancel runs",
-        (_CANCEL_UNBOUND,),
+        (
+            Edit(
+                f"{_APPEND_BATCH}._store_begun",
+                "self._changes.keys.append(",
+                "record.saga and self._changes.keys.append(",
+            ),
+        ),
     ),
     Bug(
         "an old append is processed",
         "an append that a later one has overtaken is processed",
-        (_ANY_SEQUENCE,),
-    ),
-    Bug(
-        "Begun of an old epoch",
-        "an id may have any epoch, and every process numbers its ids from the start",
-        (
-            _ANY_ID,
-            Edit(
-                "raytx.orchestrator.core.coordinator:Coordinator._new_id",
-                "return make_id(at_ms, partition, self._open.epochs[partition], self._counter)",
-                "return make_id(1, partition, 1, self._counter)",
-            ),
-        ),
+        (Edit(f"{_LOG_STORE}._is_fresh", "if request.sequence <= last:", "if False:"),),
     ),
     Bug(
         "compaction loses a decision",
         "a decided transaction is forgotten before it has ended",
         (
             Edit(
-                "raytx.orchestrator.storage.memory.log_tables:LogContents.expired",
+                f"{_LOG_CONTENTS}.expired",
                 "one.ended_ms < watermark_ms and not _is_held(one)",
                 "one.decided",
             ),
@@ -104,12 +99,15 @@ LOG: Final = (
     Bug(
         "the watermark passes what is open",
         "the watermark rises above transactions that have not ended",
-        (Edit(f"{_WATERMARK}.advance", "if holding is not None:", "if False:"), _NONE_EXEMPT),
+        (
+            Edit(f"{_WATERMARK}.advance", "if holding is not None:", "if False:"),
+            Edit(f"{_WATERMARK}._exempt_below", "return sorted(", "return [] and sorted("),
+        ),
     ),
     Bug(
         "no transaction is exempt",
         "the list of open transactions below the watermark is not published",
-        (_NONE_EXEMPT,),
+        (Edit(f"{_WATERMARK}._exempt_below", "return sorted(", "return [] and sorted("),),
         "trip",
     ),
     Bug(
@@ -117,7 +115,7 @@ LOG: Final = (
         "appends are answered before they are synced",
         (
             Edit(
-                f"{_TABLES}.commit",
+                f"{_MEMORY_TABLES}.commit",
                 "self._journal.commit",
                 '(self._journal.entries.append if self.name == "log" else self._journal.commit)',
             ),
@@ -126,56 +124,78 @@ LOG: Final = (
     Bug(
         "two processes write one log",
         "the log does not check whether a successor has opened its file",
-        (Edit(f"{_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name != "log"'),),
+        (
+            Edit(
+                f"{_MEMORY_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name != "log"'
+            ),
+        ),
     ),
-)
-
-# The same bugs in isolation, and a few more. The conformance suite catches them on SQLite.
-REAL_LOG: Final = (
-    Bug("real log: no epoch check", "appends of a fenced shard are stored", (_ANY_OWNER,), "log"),
+    Bug(
+        "real log: no epoch check",
+        "appends of a fenced shard are stored",
+        (
+            Edit(
+                f"{_APPEND_BATCH}.apply",
+                " or owner.epoch != epoch or owner.incarnation != incarnation",
+                "",
+            ),
+        ),
+        "log",
+    ),
     Bug(
         "real log: epoch not raised",
         "a successor gets the epoch of its predecessor",
-        (_SAME_EPOCH,),
+        (Edit(f"{_LOG_STORE}._new_owners", "owner.epoch + 1", "owner.epoch or 1"),),
         "log",
     ),
     Bug(
         "real log: the second decision wins",
         "a later decision replaces the first",
-        (_LAST_DECISION,),
+        (Edit(f"{_APPEND_BATCH}._decided", "if transaction.decided is None:", "if True:"),),
         "log",
     ),
     Bug(
         "real log: fingerprint ignored",
         "a submit with the same key and another input joins the first",
-        (ANY_INPUT,),
+        (Edit(f"{_APPEND_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),),
         "log",
     ),
     Bug(
         "real log: a cancel does not bind its key",
         "the key of a cancel is free again after its batch",
-        (_CANCEL_UNBOUND,),
+        (
+            Edit(
+                f"{_APPEND_BATCH}._store_begun",
+                "self._changes.keys.append(",
+                "record.saga and self._changes.keys.append(",
+            ),
+        ),
         "log",
     ),
     Bug(
         "real log: an old append is processed",
         "an append that a later one has overtaken is processed",
-        (_ANY_SEQUENCE,),
+        (Edit(f"{_LOG_STORE}._is_fresh", "if request.sequence <= last:", "if False:"),),
         "log",
     ),
     Bug(
         "real log: sequences in memory only",
         "after a restart the log processes an append again",
-        (Edit(f"{_STORE}._append", "self._save_sequences(requests, changes)", "pass"),),
+        (Edit(f"{_LOG_STORE}._append", "self._save_sequences(requests, changes)", "pass"),),
         "log",
     ),
-    Bug("real log: Begun of an old epoch", "an id may be of any epoch", (_ANY_ID,), "log"),
+    Bug(
+        "real log: Begun of an old epoch",
+        "an id may be of any epoch",
+        (Edit(f"{_APPEND_BATCH}._begins_now", "return epoch_of(", "return True or epoch_of("),),
+        "log",
+    ),
     Bug(
         "real log: Ended without a decision",
         "a transaction may end undecided",
         (
             Edit(
-                f"{_BATCH}._end",
+                f"{_APPEND_BATCH}._end",
                 "if transaction.decided is None: return UNKNOWN",
                 "if transaction.decided is None:\n        return STORED",
             ),
@@ -187,7 +207,7 @@ REAL_LOG: Final = (
         "a restarted log has forgotten what was decided and has not ended",
         (
             Edit(
-                f"{_STORE}._load",
+                f"{_LOG_STORE}._load",
                 "self._index = TimeIndex()",
                 "self._index = TimeIndex()\n"
                 "    for transaction in self._open.values():\n"
@@ -195,5 +215,117 @@ REAL_LOG: Final = (
             ),
         ),
         "log",
+    ),
+    Bug(
+        "real log: resolved against the decision",
+        "the log does not compare a resolution with its decision",
+        (
+            Edit(
+                f"{_APPEND_BATCH}._resolve",
+                "transaction.decided.decision is record.decision)",
+                "True)",
+            ),
+        ),
+        "log",
+    ),
+    Bug(
+        "real log: a resolution is not read back",
+        "a restarted log has forgotten what was resolved",
+        (
+            Edit(
+                f"{_LOG_STORE}._load",
+                "self._index = TimeIndex()",
+                "self._index = TimeIndex()\n"
+                "    for transaction in self._open.values():\n"
+                "        transaction.resolved = None",
+            ),
+        ),
+        "log",
+    ),
+    Bug(
+        "the log does not start the next group",
+        "appends that arrived during a commit wait for another call",
+        (Edit(f"{_LOG_WRITER}._answer", "self._start_next()", ""),),
+    ),
+    Bug(
+        "a group's replies go to the wrong appends",
+        "a shard gets the results of another append",
+        (Edit(f"{_LOG_WRITER}.append", "waiting.append(future)", "waiting.insert(0, future)"),),
+    ),
+    Bug(
+        "an early event does not wake its flow",
+        "a wait is not due although its event has arrived",
+        (Edit(f"{_APPEND_BATCH}._sleep", "wake_ms = WAKE_SIGNALLED", "pass"),),
+        "trade",
+    ),
+    Bug(
+        "a wake ignores the event",
+        "the flow sees a timeout instead of its event",
+        (Edit(f"{_APPEND_BATCH}._wake", "by_event=by_event", "by_event=False"),),
+        "trade",
+    ),
+    Bug(
+        "a repeated wake is refused",
+        "a shard that lost the first answer never resumes the flow",
+        (Edit(f"{_APPEND_BATCH}._wake", "if is_repeat else", "if False else"),),
+        "trade",
+    ),
+    Bug(
+        "a woken flow is not exempt",
+        "services purge the rows of a flow that is older than the watermark",
+        (
+            Edit(
+                f"{_WATERMARK}._exempt_below",
+                "if txn < oldest",
+                "if txn < oldest and not (txn in self._open and self._open[txn].has_slept)",
+            ),
+        ),
+        "trade",
+    ),
+    Bug(
+        "a repeated stage is stored twice",
+        "a replay sees the stage twice",
+        (Edit(f"{_APPEND_BATCH}._stage", "if record.number < transaction.stages:", "if False:"),),
+        "trade",
+    ),
+    Bug(
+        "a cancelled sleeper sleeps on",
+        "a decision does not make a sleeper due",
+        (
+            Edit(
+                f"{_APPEND_BATCH}._decided",
+                "self._make_due(record.transaction, WAKE_CANCELLED)",
+                "pass",
+            ),
+        ),
+        "trade",
+    ),
+    Bug(
+        "another body of an event is accepted",
+        "a second body is not reported as a conflict",
+        (Edit(f"{_APPEND_BATCH}._store_event", "if is_repeat else", "if True else"),),
+        "trade",
+    ),
+    Bug(
+        "an event is accepted after its timeout",
+        "the sender is told that an event arrived which no wait gets",
+        (
+            Edit(
+                "raytx.orchestrator.transaction_log.append:_untimely",
+                "if _is_late(flow, event):",
+                "if False:",
+            ),
+        ),
+        "trade",
+    ),
+    Bug(
+        "a load ignores idempotency keys",
+        "a lookup of a transaction that has ended finds nothing",
+        (Edit(f"{_LOG_PROCESS}.load", "*log.bound_to(request.keys).values()", ""),),
+    ),
+    Bug(
+        "a load refuses one large transaction",
+        "the shard cannot ask for less, and never gets it",
+        (Edit(f"{_LOG_PROCESS}.load", "len(ids) > 1 and", ""),),
     ),
 )

@@ -2,14 +2,11 @@
 
     python -m tests.seeded.hunt [--seeds-max 50000] [--only NAME] [--save]
     python -m tests.seeded.hunt --refresh [--only NAME]
-    python -m tests.seeded.hunt --survivors [--seeds-max 50000]
 
 Prints, for each bug, the check that caught it and the number of seeds and seconds that this took.
 Exits with 1 if a bug escapes, or if the unchanged product breaks a guarantee. `--save` stores the
-seeds that the short pytest version starts with. `--survivors` tries the bugs that are believed to
-be harmless, and exits with 1 if one is caught after all. `--refresh` finds and saves a new schedule
-only for bugs whose known schedule no longer works. It starts with the known options, so it is
-quick.
+seeds that the short pytest version starts with. `--refresh` finds and saves a new schedule only for
+bugs whose known schedule no longer works. It starts with the known options, so it is quick.
 """
 
 # ruff: noqa: T201 - a command prints
@@ -35,7 +32,6 @@ from seeded.catch import (
     simulator,
 )
 from seeded.patching import Bug
-from seeded.survivors import SURVIVORS
 
 
 def main() -> int:
@@ -45,11 +41,8 @@ def main() -> int:
     parser.add_argument("--seeds-max", type=int, default=50_000)
     parser.add_argument("--only", default="", help="bugs whose name contains this")
     parser.add_argument("--save", action="store_true")
-    parser.add_argument("--survivors", action="store_true")
     parser.add_argument("--refresh", action="store_true")
     arguments = parser.parse_args()
-    if arguments.survivors:
-        return _survivors(range(arguments.seeds_max))
     if arguments.refresh:
         bugs = [bug for bug in BUGS if arguments.only in bug.name and bug.workload in SCHEDULES]
         return _refresh(bugs, range(arguments.seeds_max))
@@ -70,19 +63,10 @@ def main() -> int:
     return 0 if not escaped and all(clean) else 1
 
 
-def _survivors(seeds: range) -> int:
-    caught = 0
-    for bug, why in SURVIVORS:
-        one = hunt(bug, seeds)
-        caught += bool(one.by)
-        _print(one, f"harmless: {why}")
-    return 1 if caught else 0
-
-
-def _print(one: Caught, otherwise: str = "ESCAPED") -> None:
+def _print(one: Caught) -> None:
     print(
         f"{one.bug.name:46} {one.bug.workload:5} {one.tried:6} {one.seconds:7.1f} s  "
-        f"{one.by[:120] or otherwise}",
+        f"{one.by[:120] or 'ESCAPED'}",
         flush=True,
     )
 

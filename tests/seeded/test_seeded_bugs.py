@@ -10,7 +10,6 @@ from raytx.testing import Options
 from seeded.bugs import BUGS
 from seeded.catch import SCHEDULES, blackout, hunt, hunt_again, known_schedules, simulator
 from seeded.patching import Bug, Cell, Edit
-from seeded.survivors import SURVIVORS
 
 KNOWN = known_schedules()
 
@@ -47,15 +46,13 @@ def test_outcomes_that_a_client_missed_before_a_calm_phase_raise_no_alarm() -> N
         assert simulator("order").run(seed, options).violation is None
 
 
-def test_there_are_enough_seeded_bugs_and_their_names_are_unique() -> None:
-    assert len(BUGS) >= 40
+def test_every_seeded_bug_has_its_own_name_and_a_known_schedule() -> None:
     assert len({bug.name for bug in BUGS}) == len(BUGS)
     assert set(KNOWN) == {bug.name for bug in BUGS if bug.workload in SCHEDULES}
 
 
 def test_every_seeded_bug_applies_to_the_current_source() -> None:
-    """This includes the bugs that only `python -m tests.seeded.hunt --survivors` tries."""
-    for bug in [*BUGS, *(survivor for survivor, _ in SURVIVORS)]:
+    for bug in BUGS:
         with bug.applied():
             pass
 

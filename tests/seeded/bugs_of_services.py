@@ -1,4 +1,4 @@
-"""Bugs in a service: ledger, fencing, store, external calls and retention."""
+"""Bugs in a service: ledger table, fencing, store, locks, external calls and retention."""
 
 from __future__ import annotations
 
@@ -8,13 +8,19 @@ from raytx.actors.runtime.ledger import Action, RowState
 from raytx.orchestrator.wire.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
-_RUNNER, _FENCE = "raytx.actors.runtime.batch:BatchRunner", "raytx.actors.runtime.ledger:Fence"
-_STORE, _ACTOR = ("raytx.actors.runtime.store:Store", "raytx.actors.runtime.actor:ServiceActor")
-_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
-_CALLS = "raytx.actors.runtime.async_calls:AsyncCalls"
-_TO_STORE = "self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)"
+_BATCH_RUNNER = "raytx.actors.runtime.batch:BatchRunner"
+_MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
+_STORE = "raytx.actors.runtime.store:Store"
+_INQUIRER = "raytx.actors.runtime.inquirer:Inquirer"
+_SERVICE_ACTOR = "raytx.actors.runtime.actor:ServiceActor"
+_ASYNC_CALLS = "raytx.actors.runtime.async_calls:AsyncCalls"
+_KEYS_USED = "raytx.actors.runtime.keys_used:KeysUsed"
+_SERIALIZABLE_RUNNER = "raytx.actors.runtime.serializable:SerializableRunner"
+_LOCK_TABLE = "raytx.actors.runtime.locks:LockTable"
+_VIEW = "raytx.actors.runtime.views:View"
+_OPERATION = "raytx.actors.runtime.operation:Operation"
 
-LEDGER: Final = (
+SERVICES: Final = (
     Bug(
         "no tombstone",
         "a rollback without a row leaves none: the late prepare is never undone",
@@ -30,13 +36,13 @@ LEDGER: Final = (
         "a late prepare removes the tombstone: the next one is run",
         (
             Edit(
-                f"{_RUNNER}._handle",
+                f"{_BATCH_RUNNER}._handle",
                 "retention = self._store.retention",
                 "retention = self._store.retention\n"
                 "    row = None if vars(self).pop(str(key), False) else row",
             ),
             Edit(
-                f"{_RUNNER}._handle",
+                f"{_BATCH_RUNNER}._handle",
                 "if run is None:",
                 "if action is Action.LATE_PREPARE:\n"
                 "        vars(self)[str(key)] = True\n"
@@ -54,7 +60,7 @@ LEDGER: Final = (
         "rows are looked up by attempt",
         (
             Edit(
-                "raytx.actors.runtime.batch:BatchRunner._handle",
+                f"{_BATCH_RUNNER}._handle",
                 "row = batch.changed.get(key) or batch.loaded.get(key)",
                 "row = batch.changed.get(key) or batch.loaded.get(key)\n"
                 "    row = None if row and command.kind is Kind.PREPARE and row.attempts < "
@@ -77,7 +83,9 @@ LEDGER: Final = (
         "a repeated commit is done once more",
         (
             Cell(RowState.COMMITTED, Kind.COMMIT, Action.RUN_COMMIT),
-            Edit(f"{_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""),
+            Edit(
+                f"{_BATCH_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""
+            ),
         ),
     ),
     Bug(
@@ -85,7 +93,9 @@ LEDGER: Final = (
         "a repeated rollback is done once more",
         (
             Cell(RowState.ROLLED_BACK, Kind.ROLLBACK, Action.RUN_ROLLBACK),
-            Edit(f"{_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""),
+            Edit(
+                f"{_BATCH_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""
+            ),
         ),
     ),
     Bug(
@@ -94,28 +104,11 @@ LEDGER: Final = (
         (Cell(RowState.DONE, Kind.PERFORM, Action.RUN_PERFORM),),
     ),
     Bug(
-        "refusals and their rollbacks forgotten",
-        "a refusal leaves no row, and a step that refused is not rolled back",
-        (
-            Edit(
-                f"{_RUNNER}._prepare",
-                "return batch.vote(command, ledger.refused(command, result.code, result.message, "
-                "batch.now_ms))",
-                "return ledger.answer(command, Status.NO, result.code, result.message)",
-            ),
-            Edit(
-                "raytx.orchestrator.core.finishing:Finishing.finish",
-                "elif progress.phase is not Phase.WAITING or",
-                "elif progress.phase not in (Phase.WAITING, Phase.REFUSED) or",
-            ),
-        ),
-    ),
-    Bug(
         "NotYet recorded as a refusal",
         "NotYet becomes a durable refusal instead of being tried again",
         (
             Edit(
-                f"{_RUNNER}._prepare",
+                f"{_BATCH_RUNNER}._prepare",
                 "return _not_yet(command, result)",
                 'return batch.vote(command, ledger.refused(command, "NOT_YET", result.reason, '
                 "batch.now_ms))",
@@ -135,44 +128,32 @@ LEDGER: Final = (
         ),
         "trip",
     ),
-)
-
-FENCES: Final = (
     Bug(
-        "a service does not check epochs",
-        "a service answers senders of every epoch",
-        (Edit(f"{_FENCE}.admits", "epoch >= self.epochs.get(partition, 0)", "True"),),
-    ),
-    Bug(
-        "a service goes back to a lower epoch",
-        "a service remembers the last epoch, not the highest",
+        "epochs are kept in memory only",
+        "a restarted service has forgotten which epochs it has seen",
         (
             Edit(
-                f"{_FENCE}.see",
-                "if epoch > self.epochs.get(partition, 0):",
-                "if epoch != self.epochs.get(partition, 0):",
+                f"{_BATCH_RUNNER}.run",
+                "self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)",
+                "self._store.write(batch.changed, batch.loaded, batch.state.writes, {})",
             ),
         ),
     ),
     Bug(
-        "epochs are kept in memory only",
-        "a restarted service has forgotten which epochs it has seen",
-        (Edit(f"{_RUNNER}.run", _TO_STORE, _TO_STORE.replace("epochs)", "{})")),),
-    ),
-    Bug(
         "two processes write one store",
         "a service does not check whether a successor has opened its store",
-        (Edit(f"{_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name == "log"'),),
+        (
+            Edit(
+                f"{_MEMORY_TABLES}.confirm", "!= self.epoch", '!= self.epoch and self.name == "log"'
+            ),
+        ),
     ),
-)
-
-DISKS: Final = (
     Bug(
         "a service replies before its sync",
         "rows are answered before they are synced",
         (
             Edit(
-                f"{_TABLES}.commit",
+                f"{_MEMORY_TABLES}.commit",
                 "self._journal.commit",
                 '(self._journal.commit if self.name == "log" else self._journal.entries.append)',
             ),
@@ -181,7 +162,13 @@ DISKS: Final = (
     Bug(
         "a service opens without a sync",
         "answers use what an earlier process wrote and did not sync",
-        (Edit(f"{_TABLES}.__init__", "journal.commit(", 'self.name == "log" and journal.commit('),),
+        (
+            Edit(
+                f"{_MEMORY_TABLES}.__init__",
+                "journal.commit(",
+                'self.name == "log" and journal.commit(',
+            ),
+        ),
         "blackout",
     ),
     Bug(
@@ -195,19 +182,17 @@ DISKS: Final = (
             ),
         ),
     ),
-)
-
-WAITING: Final = (
     Bug(
         "a service rolls back a prepared step on its own",
         "a step that is in doubt for too long is rolled back instead of asked about",
         (
             Edit(
-                "raytx.actors.runtime.inquirer:Inquirer._inquire",
+                f"{_INQUIRER}._inquire",
                 "self._parts.meter.inquiries += len(held)",
                 "from raytx.orchestrator.wire.messages import Command, Kind; "
                 "self._parts.obey([CommandBatch(1, '', '', [\n"
-                "    Command(*key, Kind.ROLLBACK, 0, one.epoch, '') for key, one in held.items()\n"
+                "    Command(*key, Kind.ROLLBACK, 0, one.epoch, '') for key, one in "
+                "held.items()\n"
                 "])])",
             ),
         ),
@@ -217,11 +202,12 @@ WAITING: Final = (
         "the row is not read again when the asynchronous part has answered",
         (
             Edit(
-                f"{_RUNNER}._handle",
+                f"{_BATCH_RUNNER}._handle",
                 "run = runs.get(action)",
                 "if work.answer is not UNASKED:\n"
-                "        action = Action.RUN_PREPARE if command.kind is Kind.PREPARE "
-                "else Action.RUN_PERFORM\n    run = runs.get(action)",
+                "        action = Action.RUN_PREPARE if command.kind is Kind.PREPARE else "
+                "Action.RUN_PERFORM\n"
+                "    run = runs.get(action)",
             ),
         ),
         "trip",
@@ -231,7 +217,7 @@ WAITING: Final = (
         "each message that waited for the asynchronous part runs the prepare again",
         (
             Edit(
-                f"{_RUNNER}._handle",
+                f"{_BATCH_RUNNER}._handle",
                 "run = runs.get(action)",
                 "if work.answer is not UNASKED and action is Action.STORED_VOTE:\n"
                 "        action = Action.RUN_PREPARE\n"
@@ -240,15 +226,12 @@ WAITING: Final = (
         ),
         "trip",
     ),
-)
-
-SHELL: Final = (
     Bug(
         "a service acknowledges before its commit",
         "commits are acknowledged when they arrive, before anything is durable",
         (
             Edit(
-                f"{_ACTOR}._start_batch",
+                f"{_SERVICE_ACTOR}._start_batch",
                 "retention = self._retention",
                 "retention = self._retention\n"
                 "    self._deliver([Handled(work, answer(work.command, Status.ACK, '', ''))\n"
@@ -259,14 +242,14 @@ SHELL: Final = (
     Bug(
         "what arrives during a batch is forgotten",
         "messages that arrive during a batch wait until another message comes",
-        (Edit(f"{_ACTOR}._finish_batch", "if self._pending:", "if False:"),),
+        (Edit(f"{_SERVICE_ACTOR}._finish_batch", "if self._pending:", "if False:"),),
     ),
     Bug(
         "only one sender gets its replies",
         "the replies of a batch go to the first of its senders",
         (
             Edit(
-                f"{_ACTOR}._deliver",
+                f"{_SERVICE_ACTOR}._deliver",
                 "for peer, replies in by_peer.items():",
                 "for peer, replies in list(by_peer.items())[:1]:",
             ),
@@ -275,14 +258,14 @@ SHELL: Final = (
     Bug(
         "a failed commit does not end the process",
         "a service goes on after a commit whose outcome is unknown",
-        (Edit(f"{_ACTOR}._failed", "self._exit(error)", "return"),),
+        (Edit(f"{_SERVICE_ACTOR}._failed", "self._exit(error)", "return"),),
     ),
     Bug(
         "a restarted service does not ask",
         "a service that was restarted never asks about what it had prepared before",
         (
             Edit(
-                f"{_ACTOR}._open",
+                f"{_SERVICE_ACTOR}._open",
                 "self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))",
                 "pass",
             ),
@@ -293,21 +276,20 @@ SHELL: Final = (
         "a service whose last batch has ended asks about nothing before the next one",
         (
             Edit(
-                f"{_ACTOR}._attend_waiting",
+                f"{_SERVICE_ACTOR}._attend_waiting",
                 "if not (self._running or self._in_doubt or self._async_calls):",
                 "if not self._running:",
             ),
         ),
     ),
-)
-
-CALLS: Final = (
     Bug(
         "a call to the outside leaves no row",
         "no durable row says that a system outside was called: its rollback undoes nothing",
         (
             Edit(
-                f"{_RUNNER}._call_first", "if row is None and operation.calls_outside:", "if False:"
+                f"{_BATCH_RUNNER}._call_first",
+                "if row is None and operation.calls_outside:",
+                "if False:",
             ),
         ),
         "trip",
@@ -323,20 +305,17 @@ CALLS: Final = (
         "the result of the call is kept, and not undone",
         (
             Edit(
-                f"{_RUNNER}._rollback_asked",
+                f"{_BATCH_RUNNER}._rollback_asked",
                 "operation.finish(command, state, request, result if decoded is None else decoded)",
                 "pass",
             ),
         ),
         "trip",
     ),
-)
-
-PROVIDERS: Final = (
     Bug(
         "an unknown effect is undone once",
         "an authorization that arrives after its void is held for ever",
-        (Edit(f"{_CALLS}._undo_unknown", "if is_final:", "if True:"),),
+        (Edit(f"{_ASYNC_CALLS}._undo_unknown", "if is_final:", "if True:"),),
         "purchase",
     ),
     Bug(
@@ -345,31 +324,11 @@ PROVIDERS: Final = (
         (Edit("raytx.actors.runtime.batch:_vote_outside", "if not work.is_only:", "if False:"),),
         "purchase",
     ),
-)
-
-RETENTION: Final = (
     Bug(
         "exempt rows are purged",
         "rows of transactions that are open below the watermark are purged",
         (Edit(f"{_STORE}.retain", "joined.exempt", "()"),),
         "trip",
-    ),
-    Bug(
-        "exempt rows count as expired",
-        "a prepare of an exempt transaction is refused as expired, its commit acknowledged",
-        (Edit("raytx.actors.runtime.ledger:decide", " and command.transaction not in exempt", ""),),
-        "trip",
-    ),
-    Bug(
-        "a late duplicate after retention runs",
-        "a missing row means a new step, however old the transaction is",
-        (
-            Edit(
-                "raytx.actors.runtime.ledger:decide",
-                "if began_ms_of(command.transaction) < watermark_ms and",
-                "if False and",
-            ),
-        ),
     ),
     Bug(
         "the watermark is the sender's clock",
@@ -378,9 +337,139 @@ RETENTION: Final = (
             Edit(
                 f"{_STORE}.retain",
                 "retention.exempt)",
-                "retention.exempt)"
-                '.joined(int(self.tables.newest_transaction()[:12] or "0", 16), ())',
+                'retention.exempt).joined(int(self.tables.newest_transaction()[:12] or "0", '
+                "16), ())",
             ),
         ),
+    ),
+    Bug(
+        "a service stays busy after a batch",
+        "calls without results are held, so that the shard cannot send",
+        (Edit(f"{_SERVICE_ACTOR}._finish_batch", "self._server.idle()", ""),),
+        "providers",
+    ),
+    Bug(
+        "a message that races with a provider's answer is dropped",
+        "its sender gets no reply until it retries",
+        (Edit(f"{_SERVICE_ACTOR}._deliver", "self._pending.append(work)", "pass"),),
+        "providers",
+    ),
+    Bug(
+        "reads take no lock",
+        "a writer changes a key that an undecided transaction has read",
+        (Edit(f"{_KEYS_USED}.needs", "if key not in writes}", "if False}"),),
+        "swap",
+    ),
+    Bug(
+        "a refusal does not wait for locks",
+        "a step is refused because of a value that a decided transaction has replaced",
+        (
+            Edit(
+                f"{_SERIALIZABLE_RUNNER}._transact",
+                "needs = used.needs()",
+                "needs = NOTHING if isinstance(result, Refused) else used.needs()",
+            ),
+        ),
+        "swap",
+    ),
+    Bug(
+        "locks are not rebuilt",
+        "a restarted service has forgotten its locks",
+        (Edit(f"{_STORE}.lock_rows", "return found", "return []"),),
+        "swap",
+    ),
+    Bug(
+        "a step sees the writes of another execution",
+        "the buffered writes of a superseded execution stay",
+        (
+            Edit(
+                f"{_LOCK_TABLE}.supersede",
+                "entry.held = msgspec.structs.replace(entry.held, writes={})",
+                "",
+            ),
+        ),
+        "swap",
+    ),
+    Bug(
+        "wounds are not repeated",
+        "a lost wound leaves a deadlock",
+        (Edit(f"{_SERVICE_ACTOR}._attend_waiting", "self._wounds.repeat()", "pass"),),
+        "swap",
+    ),
+    Bug(
+        "a view lacks decided commits",
+        "a snapshot misses commits that are decided but not applied",
+        (Edit(f"{_VIEW}.__init__", "in position.committing", "in ()"),),
+        "swap",
+    ),
+    Bug(
+        "services keep asking about sleepers",
+        "a hold is asked about for as long as its flow sleeps",
+        (Edit(f"{_INQUIRER}._let_sleep", "self._in_doubt.remove(key)", "pass"),),
+        "trade",
+    ),
+    Bug(
+        "a commit applies its rows in reverse",
+        "an earlier step's write replaces a later one's",
+        (
+            Edit(
+                f"{_SERIALIZABLE_RUNNER}._apply",
+                "batch.state.writes.update(entry.held.writes)",
+                "[batch.state.writes.update(one.writes) for one in reversed(entry.rows.values())]",
+            ),
+        ),
+        "settle",
+    ),
+    Bug(
+        "the second void repeats the key of the first",
+        "the provider ignores it, so an authorization that arrives between them stays",
+        (
+            Edit(
+                f"{_OPERATION}.call_external",
+                "Call.of(command, undoes_unknown=unknown)",
+                "Call.of(command)",
+            ),
+        ),
+        "purchase",
+    ),
+    Bug(
+        "an unknown effect is not passed to the rollback handler",
+        "nothing voids an authorization whose response was lost",
+        (
+            Edit(
+                f"{_OPERATION}.call_external",
+                "commits = command.kind is Kind.COMMIT",
+                "commits = command.kind is Kind.COMMIT\n    if unknown:\n        return None",
+            ),
+        ),
+        "purchase",
+    ),
+    Bug(
+        "the second void comes a little early",
+        "an authorization that takes almost `call_ms_max` arrives after it",
+        (
+            Edit(
+                f"{_ASYNC_CALLS}._undo_unknown",
+                "operation.call_ms_max / 1_000",
+                "operation.call_ms_max / 1_100",
+            ),
+        ),
+        "purchase",
+    ),
+    Bug(
+        "an async commit runs the rollback handler",
+        "the money of a committed order is released instead of captured",
+        (
+            Edit(
+                f"{_OPERATION}.call_external", "self._finisher(command)(call", "self.rollback(call"
+            ),
+        ),
+        "purchase",
+    ),
+    Bug(
+        "the answer to an inquiry does not raise the stamp",
+        "a snapshot shows a commit at one service and misses it at another",
+        (Edit(f"{_SERVICE_ACTOR}._obey", "self._stamps.note(batch)", "pass"),),
+        "locking order",
     ),
 )

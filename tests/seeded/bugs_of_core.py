@@ -1,0 +1,148 @@
+"""Bugs in the core that reorder effects or add code, or that only one check can find."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from seeded.patching import Bug, Edit
+
+_COORDINATOR = "raytx.orchestrator.core.coordinator:Coordinator"
+_PREPARES = "raytx.orchestrator.core.prepares:Prepares"
+_FLOW_STAGES = "raytx.orchestrator.core.flow_stages:FlowStages"
+_RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
+_FINISHING = "raytx.orchestrator.core.finishing:Finishing"
+_DECISIONS = "raytx.orchestrator.core.decisions:Decisions"
+
+CORE: Final = (
+    Bug(
+        "prepares are sent before Begun is durable",
+        "the first prepares leave while Begun is on its way to the log",
+        (
+            Edit(
+                f"{_COORDINATOR}._submit",
+                "self._call.append(admitted.begun)",
+                "self._call.append(admitted.begun)\n        self._protocol.start(admitted)",
+            ),
+        ),
+    ),
+    Bug(
+        "commits are sent before COMMIT is durable",
+        "commits leave while COMMIT is on its way to the log",
+        (
+            Edit(
+                f"{_PREPARES}._commit_saga",
+                "self._decisions.decide(txn, decided)",
+                "self._decisions.decide(txn, decided)\n"
+                "    for each in txn.steps.values():\n"
+                "        if not each.step.is_performed:\n"
+                "            self._decisions._finishing._send_finish(txn, each, "
+                "type(each.kind).COMMIT)",
+            ),
+        ),
+    ),
+    Bug(
+        "the outcome is reported before it is durable",
+        "the caller gets COMMITTED while COMMIT is on its way to the log",
+        (
+            Edit(
+                f"{_PREPARES}._commit_saga",
+                "self._decisions.decide(txn, decided)",
+                "from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus\n"
+                "    self._decisions.decide(txn, decided)\n"
+                "    for caller in txn.callers:\n"
+                "        self._call.effects.outcomes.append((caller, "
+                "OutcomeMessage(caller.number, txn.id, OutcomeStatus.COMMITTED)))",
+            ),
+        ),
+    ),
+    Bug(
+        "a stage is sent before it is durable",
+        "its prepares leave while the stage is on its way to the log",
+        (
+            Edit(
+                f"{_FLOW_STAGES}._obey",
+                "flow.staging = following.steps",
+                "flow.records.stages.append(following.record)\n"
+                "        self._send(txn, following.steps) if following.steps else None",
+            ),
+            Edit(f"{_FLOW_STAGES}.on_staged", "flow = _flow_of(txn)", "return"),
+        ),
+        "trade",
+    ),
+    Bug(
+        "a participant in doubt learns a decision that is not durable",
+        "a participant that asks gets the decision that is on its way to the log",
+        (
+            Edit(
+                "raytx.orchestrator.core.inquiries:answer_open",
+                "if _is_orphan(txn, inquiry):",
+                "if txn.deciding:\n"
+                "        return settle(inquiry, txn.deciding, txn.epoch)\n"
+                "    if _is_orphan(txn, inquiry):",
+            ),
+        ),
+    ),
+    Bug(
+        "a wound takes locks away while the decision is in flight",
+        "a step is rolled back although the log may store a COMMIT",
+        (
+            Edit(
+                "raytx.orchestrator.core.inquiries:answer_open",
+                "if _is_orphan(txn, inquiry):",
+                "if _is_orphan(txn, inquiry) or (inquiry.wound and txn.deciding):",
+            ),
+        ),
+        "swap",
+    ),
+    Bug(
+        "the deadline begins again",
+        "every recovery allows the whole duration again",
+        (
+            Edit(
+                f"{_RECOVERY}._transaction_of",
+                "now_ms + _time_left_ms(txn, stored, self._call.wall_ms)",
+                "now_ms + begun.duration_ms",
+            ),
+        ),
+    ),
+    Bug(
+        "other input after a restart",
+        "a recovered transaction builds its requests from a default, not from the stored input",
+        (
+            Edit(
+                f"{_RECOVERY}._load_input",
+                "txn.input = txn.saga.decode_input(txn.begun.input)",
+                "txn.input = txn.saga.sample(0)",
+            ),
+        ),
+    ),
+    Bug(
+        "outcome without results",
+        "after a recovery, COMMITTED is reported before the results are known",
+        (
+            Edit(
+                f"{_FINISHING}.report_outcome",
+                " or (txn.state is _COMMITTING and not txn.results_known)",
+                "",
+            ),
+        ),
+    ),
+    Bug(
+        "executions do not contain the epoch",
+        "a new shard repeats the execution numbers of its predecessor",
+        (
+            Edit(
+                "raytx.orchestrator.core.executions:execution_of",
+                "first_execution(txn.epoch)",
+                "first_execution(1)",
+            ),
+        ),
+        "trade",
+    ),
+    Bug(
+        "a bad release aborts a flow that has slept",
+        "the flow is aborted instead of parked",
+        (Edit(f"{_DECISIONS}.on_fault", "not txn.parks_on_fault", "True"),),
+        "trade",
+    ),
+)
