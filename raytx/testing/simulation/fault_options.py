@@ -76,6 +76,9 @@ class Options:
         linger_ms: how long flows sleep after the faults before the clock skips to their timeouts.
         bad_release: "changed" temporarily deploys modified code for the flows, and "missing"
             temporarily deploys a release without them.
+        ticks: whether the app's schedules run.
+        migrations: how often a reload deploys a further migration, if the workload has any.
+        erasures: how often an operator erases ended transactions. This needs a real database.
     """
 
     shards: int = 1
@@ -129,6 +132,9 @@ class Options:
     linger_ms: int = 0
     bad_release: str = ""
     interrupt: float = 0.0
+    ticks: bool = True
+    migrations: int = 0
+    erasures: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import marshal
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +18,7 @@ from raytx.orchestrator.core.flows import resident_flows, wake_quota
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import actor as log_actor
@@ -47,6 +48,7 @@ from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.waits import EventSender
 from raytx.testing.simulation.workload import (
+    Submit,
     Workload,
     flows_of,
     queries_for_snapshots,
@@ -66,6 +68,8 @@ IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
 CALM_SPREAD_MS = 25
 # The number of recent requests and inputs from which a snapshot's queries take their values.
 RECENT_MAX = 4
+# Transactions are drawn like planned faults, so that shrinking can omit them too.
+_TRANSACTION = "transaction"
 # Remove the query server's time limit, so that real time does not decide how many queries one job
 # answers.
 _USUAL_LIMITS = ((query_server, "TURN_S", inf),)
@@ -109,6 +113,8 @@ class Run:
         violation: guarantee and text; None where all guarantees held.
         marks: rows of the failure catalogue that occurred.
         lead_up: a short part of the trace, if there is a violation and the app's code has failed.
+        transactions: the draws of the transactions that were not omitted.
+        submits: the callers' submits.
     """
 
     seed: int
@@ -121,6 +127,8 @@ class Run:
     violation: tuple[str, str] | None
     marks: Marks = field(default_factory=Marks)
     lead_up: Sequence[tuple[int, str, str]] = ()
+    transactions: Sequence[Draw] = ()
+    submits: Sequence[Submit] = ()
 
     @property
     def digest(self) -> bytes:
@@ -134,13 +142,8 @@ class Run:
 # most objects are still alive then.
 @collector_paused()
 def run_schedule(
-    workload: Workload,
-    initial: InitialState,
-    seed: int,
-    options: Options | None = None,
-    without: Collection[Draw] = (),
+    workload: Workload, initial: InitialState, rng: SeededRandom, options: Options | None
 ) -> Run:
-    rng = SeededRandom(seed, without)
     options = options or workload.draw(rng)
     cluster = SimulatedCluster(initial, options, rng)
     violation, lead_up = None, []
@@ -152,9 +155,9 @@ def run_schedule(
     cluster.stores.close()
     statuses = [answer.outcome.status for answer in cluster.answers]
     run = Run(
-        seed,
+        rng.seed,
         options,
-        rng.fired,
+        [one for one in rng.fired if one[0] != _TRANSACTION],
         statuses.count(OutcomeStatus.COMMITTED),
         statuses.count(OutcomeStatus.ABORTED),
         bool(cluster.worked),
@@ -162,6 +165,8 @@ def run_schedule(
         violation,
         cluster.coverage.marks,
         lead_up,
+        [one for one in rng.fired if one[0] == _TRANSACTION],
+        cluster.submits,
     )
     cluster.dismantle()
     return run
@@ -180,12 +185,13 @@ def _limits(limits: Sequence[tuple[ModuleType, str, float]]) -> Iterator[None]:
 
 
 def _run(cluster: SimulatedCluster, workload: Workload) -> None:
-    cluster.horizon.include_ticks(cluster.app, cluster.wall_ms)
+    if cluster.options.ticks:
+        cluster.horizon.include_ticks(cluster.app, cluster.wall_ms)
     cluster.boot()
     cluster.faulty = True
     cluster.watched = cluster.options.crash > 0
     _plan_load(cluster, workload)
-    _plan_faults(cluster)
+    _plan_faults(cluster, workload)
     operator = SimulatedOperator(cluster)
     if cluster.options.signal:
         EventSender(cluster)
@@ -195,6 +201,8 @@ def _run(cluster: SimulatedCluster, workload: Workload) -> None:
     settle(cluster)
     if cluster.options.calm:
         _run_calm_phase(cluster, workload)
+    for text in workload.wrong_errors(cluster):
+        cluster.violation(Guarantee.SERIALIZABLE, text)
 
 
 def heal(cluster: SimulatedCluster) -> None:
@@ -238,6 +246,8 @@ def at_rest(cluster: SimulatedCluster) -> bool:
     """Return whether every caller is answered and every transaction has ended."""
     log, client = cluster.log, cluster.client
     if log is None or not log.serving or client is None or cluster.planned:
+        return False
+    if cluster.migrations and not all(map(cluster.is_serving, cluster.app.by_service)):
         return False
     # A caller may be waiting for a flow that sleeps beyond the end of the run.
     if client.waiting and (cluster.horizon.end_ms == NEVER_MS or cluster.has_requests_under_way()):
@@ -368,14 +378,16 @@ def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
 
 def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
     rng, options = cluster.rng, cluster.options
-    for number in range(options.transactions):
-        at_ms = rng.between("load", 0, options.spread_ms)
-        _plan_key(cluster, workload, number, at_ms)
+    numbers = [
+        number
+        for number in range(options.transactions)
+        if _plan_key(cluster, workload, number, rng.between("load", 0, options.spread_ms))
+    ]
     if options.snapshots or options.followers:
         _plan_bystanders(cluster, workload)
     if options.driver_dies:
         at_ms = rng.between("driver", 0, options.phase_ms)
-        cluster.plan(at_ms, lambda: _driver_dies(cluster, workload))
+        cluster.plan(at_ms, lambda: _driver_dies(cluster, workload, numbers))
 
 
 def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
@@ -412,23 +424,27 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
         cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
 
 
-def _plan_key(cluster: SimulatedCluster, workload: Workload, number: int, at_ms: int) -> None:
-    """Schedule a submit, and the requests of other callers with the same key."""
+def _plan_key(cluster: SimulatedCluster, workload: Workload, number: int, at_ms: int) -> bool:
+    """Schedule a submit and other requests with its key; return False if shrinking omits them."""
     rng, options = cluster.rng, cluster.options
+    # An omitted transaction still makes its draws, so that the other transactions stay the same.
+    is_kept = rng.planned(_TRANSACTION)
+    plan = cluster.plan if is_kept else lambda _ms, _action: None
     key, saga = f"{rng.seed}-{number}", workload.draw_saga(rng, options.mix)
-    cluster.plan(at_ms, _submit(cluster, workload, saga, key, number))
+    plan(at_ms, _submit(cluster, workload, saga, key, number))
     if rng.hits("repeat", options.repeat):
         for _ in range(rng.between("repeats", 1, 4)):
             other = number + 1 if rng.hits("other payload", options.other_payload) else number
             later_ms = at_ms + rng.between("repeated", 0, 1_500)
-            cluster.plan(later_ms, _submit(cluster, workload, saga, key, other))
+            plan(later_ms, _submit(cluster, workload, saga, key, other))
     if rng.hits("cancel", options.cancel):
         later_ms = max(at_ms + rng.between("cancelled", -5, 600), 0)
-        cluster.plan(later_ms, lambda: cluster.client.cancel(key))
+        plan(later_ms, lambda: cluster.client.cancel(key))
     if rng.hits("lookup", options.lookup):
         later_ms = at_ms + rng.pick("looked up", (0, 5, 300, 1_500))
         for _ in range(rng.between("lookups", 1, 2)):
-            cluster.plan(later_ms, lambda: cluster.client.look_up(key))
+            plan(later_ms, lambda: cluster.client.look_up(key))
+    return is_kept
 
 
 def _submit(
@@ -438,18 +454,18 @@ def _submit(
     return lambda: cluster.client.submit(saga.name, key, payload, cluster.options.deadline_ms)
 
 
-def _driver_dies(cluster: SimulatedCluster, workload: Workload) -> None:
+def _driver_dies(cluster: SimulatedCluster, workload: Workload, numbers: list[int]) -> None:
     """Kill the callers' process. The replacement process retries some of the keys."""
     if not cluster.rng.planned("driver dies"):
         return
     cluster.crash(cluster.client)
-    for number in range(cluster.options.transactions):
+    for number in numbers:
         if cluster.rng.between("again", 0, 1):
             key = f"{cluster.rng.seed}-{number}"
             cluster.plan(1_000, _submit(cluster, workload, workload.saga, key, number))
 
 
-def _plan_faults(cluster: SimulatedCluster) -> None:
+def _plan_faults(cluster: SimulatedCluster, workload: Workload) -> None:
     options = cluster.options
     for kind, count, fault in (
         ("kill", options.kills, _kill),
@@ -458,6 +474,7 @@ def _plan_faults(cluster: SimulatedCluster) -> None:
         ("cut", options.cuts, _cut),
         ("deployment", options.deployments, _deployment),
         ("reload", options.reloads, _reload),
+        ("migration", options.migrations, partial(_reload, migrated=workload.migrated)),
         ("skip", options.skips, _skip),
         ("release", int(bool(options.bad_release)), _release),
         ("full", int(options.disk_full_ms > 0), _full),
@@ -505,8 +522,9 @@ def _cut(cluster: SimulatedCluster) -> None:
 def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
     """Kill every role except `spared` at once, and restart the deployment as a new run."""
     cluster.run = f"run-{cluster.now_ms}"
-    if cluster.options.reshard:
+    if cluster.options.reshard and cluster.rng.planned("reshard"):
         cluster.shards = cluster.rng.between("shards", 1, 3)
+        cluster.note("reshard", f"to {cluster.shards}")
     cluster.coverage.everything_dies()
     for process in list(cluster.processes.values()):
         if process.role != spared:
@@ -516,11 +534,15 @@ def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
         cluster.after(cluster.rng.between("restart", *RESTART_MS), None, start)
 
 
-def _reload(cluster: SimulatedCluster) -> None:
+def _reload(cluster: SimulatedCluster, migrated: Callable[[int], App] | None = None) -> None:
     """Drain for a while, then restart the deployment while its client keeps running."""
 
     def restart() -> None:
         cluster.planned -= 1
+        if migrated is not None:
+            cluster.migrations += 1
+            cluster.app = migrated(cluster.migrations)
+            cluster.note("migration", f"number {cluster.migrations}")
         _deployment(cluster, spared="client")
         cluster.plan(cluster.rng.between("follow", *RESTART_MS), partial(_follow, cluster))
 

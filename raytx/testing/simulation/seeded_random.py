@@ -26,12 +26,15 @@ class SeededRandom:
     """Random choices that follow from the seed alone.
 
     `fired` lists the faults that happened. Faults in `without` are suppressed even though the seed
-    selects them. The simulator uses `without` to reduce a failing schedule.
+    selects them, and so are all faults outside `only`, if that is given. The simulator uses `only`
+    to reduce a failing schedule.
     """
 
-    def __init__(self, seed: int, without: Collection[Draw] = ()) -> None:
+    def __init__(
+        self, seed: int, without: Collection[Draw] = (), only: Collection[Draw] | None = None
+    ) -> None:
         self.seed, self._salt = seed, seed * _SEED_FACTOR
-        self._without = frozenset(without)
+        self._without, self._only = frozenset(without), only
         self._count: dict[str, int] = {}
         self.fired: list[Draw] = []
 
@@ -65,7 +68,7 @@ class SeededRandom:
 
     def _happens(self, kind: str) -> bool:
         draw = (kind, self._count[kind])
-        if draw in self._without:
+        if draw in self._without or (self._only is not None and draw not in self._only):
             return False
         self.fired.append(draw)
         return True

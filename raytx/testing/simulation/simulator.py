@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 
 from raytx.orchestrator.runtime.app import App
@@ -19,7 +19,9 @@ from raytx.testing.simulation.storage import InitialState, empty_journals
 from raytx.testing.simulation.workload import Workload
 from raytx.testing.simulation.world import WALL_MS
 
-_SHRINK_RUNS_MAX = 400
+# Simpler schedules to try, each with its options and the draws that may happen.
+_Candidates = list[tuple[Options, list[Draw]]]
+_SHRINK_RUNS_MAX = 600
 LINES_MAX = 400
 _ARRIVALS = frozenset(
     {
@@ -71,32 +73,50 @@ class Simulator:
 
     def run(self, seed: int, options: Options | None = None, without: Iterable[Draw] = ()) -> Run:
         """Run one schedule; the same arguments always give the same trace."""
-        return run_schedule(self.workload, self.books, seed, options, frozenset(without))
+        return run_schedule(self.workload, self.books, SeededRandom(seed, set(without)), options)
 
     def shrink(self, run: Run) -> Run:
-        """Return a run with the same violation and as few faults as possible."""
+        """Return a run with the same violation and as few transactions and faults as possible."""
         assert run.violation is not None
-        best, without = run, frozenset[Draw]()
-        size = max(len(best.fired) // 2, 1)
-        runs = 0
-        while runs < _SHRINK_RUNS_MAX:
-            smaller = None
-            for start in range(0, len(best.fired), size):
-                left_out = without | set(best.fired[start : start + size])
-                runs += 1
-                found = self.run(run.seed, run.options, left_out)
-                same = found.violation is not None and found.violation[0] == run.violation[0]
-                if same and len(found.fired) < len(best.fired):
-                    smaller, without = found, left_out
-                    break
-            if smaller is not None:
-                best = smaller
-                size = max(min(size, len(best.fired) // 2), 1)
-            elif size == 1:
-                break
-            else:
-                size = max(size // 2, 1)
-        return best
+        guarantee, runs = run.violation[0], 0
+        while True:
+            before = run
+            for simplify in (_without_transactions, _without_faults, _with_defaults):
+                # After a success, go on from the same candidate of the smaller run.
+                index = 0
+                while runs < _SHRINK_RUNS_MAX and index < len(candidates := simplify(run)):
+                    options, kept = candidates[index]
+                    rng, runs = SeededRandom(run.seed, only=set(kept)), runs + 1
+                    found = run_schedule(self.workload, self.books, rng, options)
+                    if found.violation is not None and found.violation[0] == guarantee:
+                        run = found
+                    else:
+                        index += 1
+            if run is before:
+                return run
+
+
+def _without_transactions(run: Run) -> _Candidates:
+    return [(run.options, [*kept, *run.fired]) for kept in _parts_left_out(run.transactions)]
+
+
+def _without_faults(run: Run) -> _Candidates:
+    return [(run.options, [*kept, *run.transactions]) for kept in _parts_left_out(run.fired)]
+
+
+def _with_defaults(run: Run) -> _Candidates:
+    """Reset each option, because slow messages and failing handlers are not listed as faults."""
+    simpler = (replace(run.options, **{name: value}) for name, value in asdict(Options()).items())
+    return [(one, [*run.fired, *run.transactions]) for one in simpler if one != run.options]
+
+
+def _parts_left_out(draws: Sequence[Draw]) -> Iterator[list[Draw]]:
+    """Leave out all draws, then each half, each quarter, and so on."""
+    size = len(draws)
+    while size:
+        for start in range(0, len(draws), size):
+            yield [*draws[:start], *draws[start + size :]]
+        size //= 2
 
 
 @dataclass(slots=True)

@@ -65,6 +65,8 @@ class World(ABC):
     log_epoch = 0
     # The defect, if any, in the release that shards currently load; see `Options.bad_release`.
     bad_release = ""
+    # The number of migrations that reloads have deployed.
+    migrations = 0
     # This is set only during a phase without faults.
     calm: CalmPhase | None = None
 

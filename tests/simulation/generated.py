@@ -1,0 +1,363 @@
+"""Generated workloads: random flows and sagas, whose steps run random programs.
+
+A transaction's input is a number, from which `plan_of` derives everything that it does. Run
+`python -m tests.simulation.hunt` for a long search.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import cache, lru_cache, partial
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel
+
+from raytx import (
+    Abort,
+    App,
+    Event,
+    Flow,
+    RollbackOrder,
+    Saga,
+    Schedule,
+    Step,
+    StepFailed,
+    Tx,
+    WaitTimeout,
+)
+from raytx.orchestrator.definitions.saga import Context
+from raytx.orchestrator.errors import ErrorCode
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.world import World
+from simulation.programs import (
+    PIECES,
+    Carrier,
+    Depot,
+    ImpossibleStateError,
+    Machine,
+    Op,
+    Program,
+    Receipt,
+    Result,
+    agreed,
+    draw_ops,
+)
+
+LOCKING, COMPENSATING = ("left", "left", "right"), ("depot", "depot", "depot", "carrier")
+SAGAS = 12
+DAY_MS = 24 * 3_600_000
+# The numbers of one block share a style, so that a schedule's transactions resemble each other.
+BLOCK = 100
+
+
+class Input(BaseModel):
+    number: int
+
+
+NEWS, VERDICT = Event("news", Result), Event("verdict", Result)
+
+
+class Task(NamedTuple):
+    """One step. If it `depends`, earlier results change its request and, in a flow, its name."""
+
+    service: str
+    program: Program
+    depends: bool
+    is_optional: bool
+
+
+class Stage(NamedTuple):
+    """A method of `Tx`. Each branch of a "gather" lists the tasks that it runs in turn."""
+
+    kind: str
+    branches: Sequence[Sequence[int]] = ()
+    catches: bool = False
+    ms: int = 0
+    choice: int = 0
+
+
+class Plan(NamedTuple):
+    tasks: list[Task]
+    stages: Sequence[Stage] = ()
+
+
+@lru_cache(maxsize=4_096)
+def plan_of(saga: str, number: int) -> Plan:
+    draw, style = random.Random(f"{saga} {number}"), random.Random(number // BLOCK)
+    if saga != "flow":
+        return Plan(_tasks(draw, style, [service for service, _ in _shape(saga)], ("no",)))
+    services: list[str] = []
+
+    def some(most: int, share: float) -> range:
+        return range(draw.randint(1, most) if draw.random() < share else 0)
+
+    def gather(choices: Sequence[str]) -> Stage:
+        branches = []
+        for length in draw.choice(((1,), (1,), (1,), (1, 1), (1, 1), (2, 1), (1, 2, 1))):
+            branches.append(range(len(services), len(services) + length))
+            services.extend(draw.choices(choices, k=length))
+        catches = choices is COMPENSATING and draw.random() < 0.7
+        return Stage("gather", branches, catches, choice=draw.choice((0, 0, 1, 2)))
+
+    def other(*kinds: str) -> Stage:
+        ms = draw.choice((0, 20, 600, 600, 3 * DAY_MS, 40 * DAY_MS))
+        return Stage(draw.choice(kinds), (), draw.random() < 0.8, ms, draw.randrange(1_000))
+
+    holds, waits, sends = (style.choice((0, 0.15, 0.6)) for _ in range(3))
+    stages = [gather(COMPENSATING) for _ in some(2, holds)]
+    stages += [
+        other("wait", "wait", "receive", "receive", "sleep", "until") for _ in some(3, waits)
+    ]
+    draw.shuffle(stages)
+    # A flow may neither wait nor run a compensating step between its locking steps.
+    stages += [gather(LOCKING) for _ in some(3, 0.9)]
+    if draw.random() < holds / 2:
+        services += draw.choice(LOCKING), draw.choice(COMPENSATING)
+        stages.append(Stage("gather", ([len(services) - 2], [len(services) - 1])))
+    stages += [gather(COMPENSATING) for _ in some(2, holds / 2)]
+    for _ in some(2, sends / 2):
+        stages.insert(draw.randint(0, len(stages)), other("start", "signal", "after_commit"))
+    stages += [other("abort") for _ in some(1, 0.2)]
+    return Plan(_tasks(draw, style, services, ("no", "no", "never")), stages)
+
+
+def _tasks(
+    draw: random.Random, style: random.Random, services: list[str], moods: Sequence[str]
+) -> list[Task]:
+    """A transaction may also read pieces of the counter, or add 1 to all of them."""
+    keys, counts = style.choice((1, 2, 4, 8)), style.choice((0, 0.3, 1))
+    role = draw.choice(("add", "look")) if draw.random() < counts else ""
+    pieces: list[list[Op]] = [[] for _ in services]
+    for service in ("left", "right") if role == "add" and {*LOCKING} <= {*services} else ():
+        places = [index for index, one in enumerate(services) if one == service]
+        for piece in PIECES:
+            pieces[draw.choice(places)].append(Op("add", piece))
+    tasks = []
+    for service, adds in zip(services, pieces, strict=True):
+        ops = adds + draw_ops(draw, keys) * (not role or draw.random() < 0.3)
+        if role == "look" and service in LOCKING:
+            ops += [Op("look", piece) for piece in draw.sample(PIECES, draw.randint(1, 2))]
+        mood = draw.choice(moods) if service in COMPENSATING and draw.random() < 0.2 else "yes"
+        program = Program(ops=ops, salt=draw.randrange(1_000), loops=draw.random() < 0.5, mood=mood)
+        tasks.append(Task(service, program, draw.random() < 0.4, not adds and draw.random() < 0.15))
+    return tasks
+
+
+def _request(task: Task, owner: str, results: Sequence[Result]) -> Program:
+    program = task.program
+    counter = agreed((one.counter for one in results), loops=program.loops)
+    changes: dict[str, Any] = {"owner": owner} if task.service in COMPENSATING else {}
+    if task.depends:
+        changes |= {"salt": program.salt + sum(one.digest for one in results), "expected": counter}
+    return program.model_copy(update=changes)
+
+
+class _FlowRun:
+    def __init__(self, tx: Tx, number: int) -> None:
+        self.tx, self.number, self.plan = tx, number, plan_of("flow", number)
+        self.results: list[Result] = []
+        self.holds: list[str] = []
+
+    async def gather(self, stage: Stage, _index: int) -> None:
+        holds: list[str] = []
+        branches = [self._branch(one, holds) for one in stage.branches]
+        if len(branches) == 1:
+            # Without a gather, the steps before a failed step stay.
+            self.results += await self._alone(branches[0], holds)
+            return
+        for results in await self.tx.gather(*branches, limit=stage.choice or None):
+            self.results += results
+        self.holds += holds
+
+    async def _alone(self, branch: Any, holds: list[str]) -> list[Result]:
+        try:
+            return await branch
+        finally:
+            self.holds += holds
+
+    async def _branch(self, indexes: Sequence[int], holds: list[str]) -> list[Result]:
+        results: list[Result] = []
+        for index in indexes:
+            task, seen = self.plan.tasks[index], [*self.results, *results]
+            is_odd = sum(one.digest for one in seen) % 2
+            if task.is_optional and is_odd:
+                continue
+            name = f"s{index}" + "_odd" * (task.depends and is_odd)
+            request = _request(task, f"{self.tx.transaction}/{name}", seen)
+            timeout = timedelta(milliseconds=1_500) if request.mood == "never" else None
+            step = self.tx.step(f"{task.service}.run", request, name=name, timeout=timeout)
+            results.append(await step)
+            holds += [name] * (task.service == "depot")
+        return results
+
+    async def wait(self, stage: Stage, index: int) -> None:
+        # An event satisfies only one wait, so only a wait that has timed out is repeated.
+        wait = partial(self.tx.wait, VERDICT, timeout=_length(stage), item=str(index or ""))
+        try:
+            self.results.append(Result(digest=(await wait()).digest))
+        except WaitTimeout:
+            if stage.choice % 3:
+                raise
+            await wait()
+
+    async def receive(self, stage: Stage, _index: int) -> None:
+        for _ in range(1 + stage.choice % 3):
+            received = await self.tx.receive(NEWS, timeout=_length(stage))
+            self.results.append(Result(digest=received.body.digest + len(received.item)))
+
+    async def sleep(self, stage: Stage, _index: int) -> None:
+        await self.tx.sleep(_length(stage))
+
+    async def until(self, stage: Stage, _index: int) -> None:
+        await self.tx.sleep_until(self.tx.now + _length(stage))
+
+    async def start(self, stage: Stage, _index: int, saga: str = "") -> str:
+        saga = saga or ("flow", f"saga{stage.choice % SAGAS}")[stage.choice % 5 % 2]
+        number = self.number // BLOCK * BLOCK + stage.choice % BLOCK
+        # Some keys are shared with other parents, and some are unique.
+        key = f"{saga}/{number}/{self.tx.transaction * stage.catches}/{self.number % 2}"
+        at = self.tx.now + _length(stage) if stage.choice % 3 == 0 else None
+        self.tx.start(saga, Input(number=number), key=key, at=at)
+        return key
+
+    async def signal(self, stage: Stage, index: int) -> None:
+        key = await self.start(stage._replace(catches=True), index, "flow")
+        self.tx.signal(NEWS, Result(digest=stage.choice), key=key, item=f"from {index}")
+
+    async def after_commit(self, _stage: Stage, _index: int) -> None:
+        self.tx.after_commit("carrier.receipt", Receipt(transaction=self.tx.transaction, holds=[]))
+
+    async def abort(self, stage: Stage, _index: int) -> None:
+        if (digest := stage.choice + sum(one.digest for one in self.results)) % 3:
+            raise Abort("CHANGED_MIND", str(digest))
+
+
+def _length(stage: Stage) -> timedelta:
+    return timedelta(milliseconds=stage.ms if stage.kind == "receive" else stage.ms or 1)
+
+
+async def _run(tx: Tx, data: Input) -> list[int]:
+    run = _FlowRun(tx, data.number)
+    for index, stage in enumerate(run.plan.stages):
+        with suppress(*(StepFailed, WaitTimeout) * stage.catches):
+            await getattr(run, stage.kind)(stage, index)
+        agreed((one.counter for one in run.results), loops=data.number % 2 == 0)
+    if any(task.service == "depot" for task in run.plan.tasks):
+        tx.after_commit("depot.receipt", Receipt(transaction=tx.transaction, holds=run.holds))
+    return [one.digest for one in run.results]
+
+
+@cache
+def _shape(saga: str) -> list[tuple[str, list[int]]]:
+    """Return each step's service and the earlier steps that it follows."""
+    draw = random.Random(saga)
+    before, behind = (draw.choices(COMPENSATING, k=draw.choice((0, 0, 1, 2))) for _ in range(2))
+    services = [*before, *draw.choices(LOCKING, k=draw.randint(1, 4)), *behind]
+    return [
+        (service, [earlier for earlier in range(index) if draw.random() < 0.5])
+        for index, service in enumerate(services)
+    ]
+
+
+def _build(saga: str, index: int, context: Context) -> Program:
+    task = plan_of(saga, context.input.number).tasks[index]
+    results = [Result(**context.results[f"s{one}"]) for one in _shape(saga)[index][1]]
+    return _request(task, f"{context.transaction}/s{index}", results)
+
+
+def _receipt(holds: list[str], **when: bool) -> Step:
+    def request(context: Context) -> Receipt:
+        return Receipt(transaction=context.transaction, holds=holds)
+
+    return Step(
+        name=next(iter(when)), service="depot", operation="receipt", request=request, **when
+    )
+
+
+def _saga(number: int) -> Saga:
+    name = f"saga{number}"
+    steps = [
+        Step(
+            name=f"s{index}",
+            service=service,
+            operation="run",
+            request=partial(_build, name, index),
+            after=[f"s{one}" for one in after],
+            compensation="undo" if service in COMPENSATING else None,
+        )
+        for index, (service, after) in enumerate(_shape(name))
+    ]
+    if holds := [step.name for step in steps if step.service == "depot"]:
+        steps += _receipt(holds, after_commit=True), _receipt([], after_abort=True)
+    order = list(RollbackOrder)[number % 2]
+    return Saga(name=name, input=Input, steps=steps, example=_example, rollback_order=order)
+
+
+def _example(number: int) -> dict[str, int]:
+    return {"number": number}
+
+
+def _services(migrations: int) -> list[Any]:
+    machines = [Machine(name, migrations) for name in ("left", "right")]
+    return [*machines, Depot("depot", migrations), Carrier()]
+
+
+flow = Flow(
+    name="flow",
+    input=Input,
+    run=_run,
+    services=_services(0),
+    events=[NEWS, VERDICT],
+    steps=[_receipt([], after_abort=True)],
+    example=_example,
+)
+hourly = Schedule("hourly", flow, cron="0 * * * *", input=lambda at: _example(BLOCK * at.hour))
+app = App(flow.services, [flow, *map(_saga, range(SAGAS))], schedules=[hourly])
+
+
+class GeneratedWorkload(Workload):
+    """Adds crowds, migrations and erasures to the faults that `raytx test` draws."""
+
+    def __init__(self) -> None:
+        super().__init__(app, "flow")
+
+    def draw(self, rng: SeededRandom) -> Options:
+        options = super().draw(rng)
+        return replace(
+            options,
+            transactions=rng.pick("crowd", (2, 3, 4, 6, 8) * 6 + (12, 16, 24) * 3 + (40, 64)),
+            first_example=BLOCK * rng.between("block", 0, 1_000_000),
+            mix=rng.pick("share of sagas", (0.0, 0.5, 0.5, 1.0)),
+            # At the usual rates, hardly any transaction with this many steps would commit.
+            decline=options.decline / 4,
+            transient=options.transient / 2,
+            ticks=rng.between("ticks", 0, 9) == 0,
+            reloads=options.reloads or rng.pick("more reloads", (0,) * 9 + (1,)),
+            migrations=rng.pick("migrations", (0,) * 8 + (1, 2)),
+            erasures=rng.pick("erasures", (0, 1, 3)),
+        )
+
+    def migrated(self, migrations: int) -> App:
+        return _release(migrations)
+
+    def wrong_errors(self, world: World) -> Iterator[str]:
+        """This app has no bugs, so only a state that cannot exist makes its code fail."""
+        yield from (text for text in world.mistakes if ImpossibleStateError.__name__ in text)
+        for txn, decided in world.decisions.items():
+            if decided.code in (ErrorCode.FLOW_FAILED, ErrorCode.BUILDER_FAILED):
+                yield f"{txn} was aborted with {decided.code}: {decided.message}"
+
+
+@cache
+def _release(migrations: int) -> App:
+    return replace(app, services=_services(migrations))
+
+
+@cache
+def simulator(*, on_disk: bool = False) -> Simulator:
+    return Simulator(GeneratedWorkload(), on_disk=on_disk)

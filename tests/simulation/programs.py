@@ -1,0 +1,242 @@
+"""Services that interpret random programs over the whole `State` API.
+
+Values are text with one leading "+" for each migration of the service. Results do not show the
+prefix unless it is wrong, so a serial replay on the last release finds any value of an old form.
+
+Keys that begin with "z" are kept by every program. At the serializable services, these are the
+`PIECES` of one counter, which differ only while a transaction is half done.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from itertools import islice
+from math import inf
+from typing import Any, NamedTuple, NoReturn
+from zlib import crc32
+
+from pydantic import BaseModel
+
+from raytx import Call, NotYet, Refused, SerializableService, Service, ServiceAudit, State
+from raytx.orchestrator.cpu_limit import thread_limit
+
+PIECES = ("z0", "z1")
+READS = ("get", "item", "in", "scan", "scan", "scan", "page", "len", "bool", "keys", "items")
+WRITES = ("put", "put", "add", "add", "pop", "del", "take", "default", "update", "popitem", "clear")
+
+
+class Op(NamedTuple):
+    kind: str
+    key: str
+    after: str | None = None
+    limit: int | None = None
+    reverse: bool = False
+
+
+class Program(BaseModel):
+    ops: list[Op] = []
+    salt: int = 0
+    # The counter's value according to earlier steps, and the reaction to another value.
+    expected: int | None = None
+    loops: bool = False
+    # These fields are for the compensating services.
+    owner: str = ""
+    mood: str = "yes"
+
+
+class Result(BaseModel):
+    digest: int = 0
+    counter: int | None = None
+
+
+class Receipt(BaseModel):
+    transaction: str
+    holds: list[str]
+
+
+class Listing(BaseModel):
+    items: dict[str, str] = {}
+
+
+class ImpossibleStateError(Exception):
+    """No serial order has this state, so raytx must never count this error as the app's."""
+
+
+def draw_ops(draw: random.Random, keys: int) -> list[Op]:
+    def key() -> str:
+        return draw.choice("aab") + str(draw.randrange(keys))
+
+    kinds = draw.choice((READS, WRITES, WRITES[:4], READS + WRITES, (*READS, *WRITES, "refuse")))
+    return [
+        Op(
+            draw.choice(kinds),
+            key(),
+            draw.choice((None, None, key())),
+            draw.choice((None, 0, 1, 1, 2)),
+            draw.random() < 0.5,
+        )
+        for _ in range(draw.choice((1, 1, 1, 2, 3)))
+    ]
+
+
+def agreed(counters: Iterable[int | None], *, loops: bool) -> int | None:
+    """Return the counter's value; raise or loop if its pieces differ."""
+    values = set(counters) - {None}
+    if len(values) > 1:
+        if loops:
+            _loop()
+        raise ImpossibleStateError(f"half of a transaction: {sorted(values)}")
+    return next(iter(values), None)
+
+
+def _loop() -> NoReturn:
+    """Act as an endless loop, except that its time limit passes at once."""
+    if (limit := thread_limit()).seconds < inf:
+        limit.interrupt()
+    raise ImpossibleStateError("an endless loop has no time limit")
+
+
+def _migrate(key: str, value: str) -> dict[str, str]:
+    return {key: "+" + value}
+
+
+class _Interpreter:
+    def __init__(self, name: str, migrations: int = 0) -> None:
+        self.name, self.state_migrations = name, [_migrate] * migrations
+        self.tag = "+" * migrations + "="
+        super().__init__()
+
+    def digest(self, *seen: Any) -> int:
+        return crc32(repr(seen).replace(f"'{self.tag}", "'").encode()) % 1_000
+
+    def read(self, state: State, key: str) -> str:
+        return state.get(key, f"{self.tag}0").removeprefix(self.tag)
+
+    def add(self, state: State, key: str) -> None:
+        state[key] = f"{self.tag}{int(self.read(state, key)) + 1}"
+
+    def listing(self, state: State, prefix: str) -> Listing:
+        return Listing(items={key: text.removeprefix(self.tag) for key, text in state.scan(prefix)})
+
+    def interpret(self, state: State, program: Program) -> Result | Refused:
+        seen, counters = [], [program.expected]
+        for op in program.ops:
+            digest = self.digest(seen, program.salt)
+            if op.kind == "look":
+                counters.append(int(self.read(state, op.key)))
+            elif op.kind != "refuse":
+                seen.append(self._apply(state, op, f"{self.tag}{digest}"))
+            elif self.digest(digest, state.get(op.key)) % 2:
+                return Refused("ODD", str(digest))
+        return Result(digest=self.digest(seen), counter=agreed(counters, loops=program.loops))
+
+    def _apply(self, state: State, op: Op, value: str) -> Any:
+        key, prefix = op.key, op.key[0]
+
+        def take() -> list[Any]:
+            taken = list(state.scan(prefix, op.after, 1, reverse=op.reverse))
+            for found, _ in taken:
+                del state[found]
+            return taken
+
+        def keeping(remove: Any) -> Any:
+            kept, removed = dict(state.scan("z")), remove()
+            state.update(kept)
+            return removed
+
+        return {
+            "get": lambda: state.get(key),
+            "item": lambda: key in state and state[key],
+            "in": lambda: key in state,
+            "scan": lambda: list(state.scan(prefix, op.after, op.limit, reverse=op.reverse)),
+            "page": lambda: list(islice(state.scan("", op.after, reverse=op.reverse), op.limit)),
+            "len": lambda: len(state),
+            "bool": lambda: bool(state),
+            "keys": lambda: list(islice(state, op.limit)),
+            "items": lambda: list(islice(state.items(), op.limit)),
+            "put": lambda: state.__setitem__(key, value),
+            "add": lambda: self.add(state, key),
+            "pop": lambda: state.pop(key, None),
+            "del": lambda: key in state and state.__delitem__(key),
+            "take": take,
+            "default": lambda: state.setdefault(key, value),
+            "update": lambda: state.update(dict.fromkeys((key, op.after or key), value)),
+            "popitem": lambda: keeping(lambda: bool(state) and state.popitem()),
+            "clear": lambda: keeping(state.clear),
+        }[op.kind]()
+
+
+class Machine(_Interpreter, SerializableService):
+    def transact_run(self, state: State, program: Program) -> Result | Refused:
+        return self.interpret(state, program)
+
+    def query_all(self, state: State, request: Listing) -> Listing:
+        return self.listing(state, "")
+
+
+class Depot(_Interpreter, Service):
+    """Runs a program in every handler, and records each hold. Only the holds are visible."""
+
+    commutes = True
+
+    def prepare_run(self, state: State, program: Program) -> Result | Refused | NotYet:
+        self._change(state, program, "held")
+        return _answer(program)
+
+    def commit_run(self, state: State, program: Program, result: Result) -> None:
+        self._change(state, program, "sold")
+
+    def rollback_run(self, state: State, program: Program, result: Result) -> None:
+        self._change(state, program, "")
+        del state[f"zhold/{program.owner}"]
+
+    def perform_receipt(self, state: State, receipt: Receipt) -> Result:
+        key = f"zreceipt/{receipt.transaction}"
+        state[key] = state.get(key, self.tag) + str(sorted(receipt.holds))
+        return Result()
+
+    def query_holds(self, state: State, request: Listing) -> Listing:
+        return self.listing(state, "zhold/")
+
+    def audit(self, state: State, rows: Iterable[Any], *, purged: bool = False) -> ServiceAudit:
+        """Compare each transaction's committed holds with the holds that its code has used."""
+        wrong = [f"{key} is {text}" for key, text in state.items() if not text.startswith(self.tag)]
+        for key, receipts in self.listing(state, "zreceipt/").items.items():
+            holds = self.listing(state, f"zhold/{key.removeprefix('zreceipt/')}/").items
+            sold = [hold.rpartition("/")[2] for hold, now in holds.items() if now == "sold"]
+            if receipts != str(sold):
+                wrong.append(f"{key} is {receipts}, but {sold} were sold")
+        return ServiceAudit({}, wrong)
+
+    def _change(self, state: State, program: Program, hold: str) -> None:
+        """The checksum shows whether the writes of each earlier handler were atomic."""
+
+        def checksum() -> str:
+            return self.tag + str(self.digest(*state.scan("a"), *state.scan("b")))
+
+        if state.get("zsum", checksum()) != checksum():
+            raise ImpossibleStateError("half of a handler's writes")
+        self.interpret(state, program)
+        state["zsum"], state[f"zhold/{program.owner}"] = checksum(), self.tag + hold
+
+
+class Carrier(Service):
+    """Books at a provider, which may refuse or never decide."""
+
+    name = "carrier"
+
+    async def prepare_run(self, call: Call, program: Program) -> Result | Refused | NotYet:
+        return _answer(program)
+
+    async def commit_run(self, call: Call, program: Program, result: Result) -> None: ...
+
+    async def rollback_run(self, call: Call, program: Program, result: Result | None) -> None: ...
+
+    async def perform_receipt(self, call: Call, receipt: Receipt) -> Result:
+        return Result()
+
+
+def _answer(program: Program) -> Result | Refused | NotYet:
+    answers = {"yes": Result(digest=program.salt), "no": Refused("NO"), "never": NotYet("later")}
+    return answers[program.mood]
