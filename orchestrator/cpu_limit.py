@@ -116,8 +116,7 @@ class CpuLimit(TimeLimit):
             self._interruption = Interruption(_CALL)
             self._interruption.apply(Force.AT_RAYTX)
         else:
-            was_caught = self._interruption.stopped is not None
-            self._interruption.apply(Force.ANYWHERE if was_caught else Force.AT_LOOPS)
+            self._interruption.tighten()
 
     def _end_observed_call(self) -> None:
         while self._is_checking:

@@ -8,6 +8,7 @@ can therefore end a process that is stuck in a library or in a function written 
 from __future__ import annotations
 
 import sys
+import time
 import traceback
 from collections.abc import Sequence
 from enum import IntEnum
@@ -21,6 +22,9 @@ from raytx.orchestrator.user_code import app_line, app_test
 
 # Code that calls this many of the app's functions without passing a loop is taken for a recursion.
 _CALLS_MAX: Final = 1_000
+# Code that continues for longer after the exception, in CPU time or in all, must have caught it.
+_CLEANUP_CPU_S_MAX: Final = 0.1
+_CLEANUP_S_MAX: Final = 3.0
 
 
 class Force(IntEnum):
@@ -62,6 +66,7 @@ class Interruption:
         self._base, self._force = base, Force.AT_RAYTX
         self._stack = Stack((), base)
         self._calls = 0
+        self._stopped_cpu_s = self._stopped_s = 0.0
         # The frames that have one of this object's trace functions.
         self._traced: set[FrameType] = set()
 
@@ -76,6 +81,17 @@ class Interruption:
                 frame.f_trace = _Trap(self._traced, frame)
         sys.settrace(_ignore if force is Force.ANYWHERE else self._on_call)
 
+    def tighten(self) -> None:
+        """Use more force, unless the app may still be running its `finally` and `with` blocks."""
+        if self.stopped is None:
+            self.apply(Force.AT_LOOPS)
+        elif (
+            self._force is Force.ANYWHERE
+            or time.thread_time() - self._stopped_cpu_s >= _CLEANUP_CPU_S_MAX
+            or time.monotonic() - self._stopped_s >= _CLEANUP_S_MAX
+        ):
+            self.apply(Force.ANYWHERE)
+
     def raise_now(self) -> NoReturn:
         """Raise `TookTooLongError` here, and then at every further line of the app's code."""
         self.apply(Force.ANYWHERE)
@@ -84,6 +100,7 @@ class Interruption:
     def stop(self, frame: FrameType) -> NoReturn:
         if self.stopped is None:
             self.stopped, self.where = frame.f_code, app_line(traceback.extract_stack(frame))
+            self._stopped_cpu_s, self._stopped_s = time.thread_time(), time.monotonic()
         raise TookTooLongError(self.where)
 
     def end(self) -> None:

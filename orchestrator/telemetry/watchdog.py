@@ -12,7 +12,6 @@ import asyncio
 import faulthandler
 import os
 import signal
-import sys
 import threading
 import time
 import traceback
@@ -20,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.threads import stack_of
 
 # Work counts as stuck after this many checks without progress, spread over `stuck_after_ms`.
 CHECKS = 30
@@ -187,10 +187,8 @@ class _NoGuard:
 
 
 def _stack(thread: int) -> str:
-    # Despite its underscore, this function is documented. It is the only way to get another
-    # thread's stack.
-    frame = sys._current_frames().get(thread)  # noqa: SLF001
-    return "" if frame is None else "".join(traceback.format_stack(frame))
+    frames = stack_of(thread)
+    return "".join(traceback.format_stack(frames[0])) if frames else ""
 
 
 def _end(what: str, stuck_ms: int, stack: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bdb
 import copy
 import logging
+import subprocess
 import sys
 import threading
 import time
@@ -16,7 +17,7 @@ from itertools import count
 import pytest
 from loguru import logger
 
-from raytx.orchestrator import cpu_limit
+from raytx.orchestrator import cpu_limit, interruption
 from raytx.orchestrator.cpu_limit import CpuLimit
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.time_limit import TookTooLongError
@@ -167,6 +168,44 @@ def test_an_interruption_leaves_no_lock_held_and_no_cleanup_undone(limit) -> Non
         }
         assert logging.__file__ not in files
         assert (lock.locked(), handler.lock.locked(), depth) == (False, False, 0)
+
+
+def test_a_cleanup_that_waits_is_not_taken_for_a_caught_interruption(limit, monkeypatch) -> None:
+    monkeypatch.setattr(interruption, "_CLEANUP_S_MAX", 1_000)
+    lock, cleaned = threading.Lock(), []
+
+    def cleans_up() -> None:
+        with lock:
+            try:
+                endless()
+            finally:
+                # Wait for several checks, as a thread may on a busy machine.
+                time.sleep(5 * SECONDS)
+                cleaned.append(True)
+
+    with pytest.raises(TookTooLongError):
+        limit.call(SECONDS, cleans_up)
+    assert (lock.locked(), cleaned) == (False, [True])
+
+
+COLLECTS_WHILE_LOOKING = """
+import gc, threading
+from raytx.orchestrator.threads import stack_of
+
+for allocations in range(1, 30):
+    gc.collect(0)
+    garbage = [threading.local()]
+    garbage.append(garbage)
+    del garbage
+    gc.set_threshold(allocations)
+    stack_of(threading.get_ident())
+    gc.set_threshold(700)
+assert gc.isenabled()
+"""
+
+
+def test_a_garbage_collection_cannot_deadlock_a_look_at_a_stack() -> None:
+    subprocess.run([sys.executable, "-c", COLLECTS_WHILE_LOOKING], check=True, timeout=60)
 
 
 def catches_everything() -> None:
