@@ -51,6 +51,8 @@ _OWN = f"{_ROOT}/"
 _WITH_APPS = (f"{_OWN}actors/", f"{_OWN}loadgen/")
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
+# The installed packages that define an app. The empty name stands for code that is not installed.
+_APP_PACKAGES = {""}
 
 T = TypeVar("T")
 ContextMaker = Callable[[], Context]
@@ -198,11 +200,18 @@ def is_app_file(file: str) -> bool:
     return not _is_raytx(file) and not _is_standard(file)
 
 
+def note_app_file(file: str) -> None:
+    """Count the installed package that has this file, if there is one, as the app's own code."""
+    if not _is_raytx(file):
+        _APP_PACKAGES.add(_package(file))
+
+
 def app_test(files: Sequence[str]) -> Callable[[str], bool]:
     """Return a test for the app's own files, given the files of a stack, outermost first.
 
-    The app may itself be an installed package. In that case, it is the first package that raytx
-    has called, unless that is pydantic, which calls the app's validators.
+    The app may have parts in other installed packages than the one that defines it. A stack without
+    the app's own files is therefore attributed to the first package that raytx has called, unless
+    that is pydantic, which calls the app's validators.
     """
     if any(map(_is_own, files)):
         return _is_own
@@ -289,7 +298,7 @@ def _has_own_line(error: BaseException) -> bool:
 
 
 def _is_own(file: str) -> bool:
-    """Whether a file belongs to the app, and not to raytx or an installed package."""
+    """Whether a file belongs to the app, and not to raytx or a library."""
     return not _is_raytx(file) and not _is_library(file)
 
 
@@ -304,7 +313,7 @@ def _is_standard(file: str) -> bool:
 
 
 def _is_library(file: str) -> bool:
-    return _is_standard(file) or bool(_package(file))
+    return _is_standard(file) or _package(file) not in _APP_PACKAGES
 
 
 def _package(file: str) -> str:

@@ -27,7 +27,12 @@ from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.runtime.schedule import Schedule
-from raytx.orchestrator.user_code import describe_failure, failed_in_app, use_decimal_context
+from raytx.orchestrator.user_code import (
+    describe_failure,
+    failed_in_app,
+    note_app_file,
+    use_decimal_context,
+)
 from raytx.orchestrator.values.class_names import MAIN, note_app_module
 
 
@@ -58,6 +63,7 @@ class App:
     _decimals: AppDecimals = field(init=False, repr=False, default_factory=AppDecimals)
 
     def __post_init__(self) -> None:
+        note_app_file(sys._getframe(2).f_code.co_filename)  # noqa: SLF001 - the caller of `__init__`
         _check_members("services", "operations", self.services, ErrorCode.SERVICE_DEFINITION)
         _check_members("sagas", "steps", self.sagas, ErrorCode.SAGA_DEFINITION)
         for service in self.services:

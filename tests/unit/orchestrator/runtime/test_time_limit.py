@@ -188,6 +188,34 @@ def test_a_cleanup_that_waits_is_not_taken_for_a_caught_interruption(limit, monk
     assert (lock.locked(), cleaned) == (False, [True])
 
 
+TRACED = """
+def traced(function):
+    def call():
+        for _ in range(1):
+            return function()
+    return call
+"""
+INSTALLED_APP = """
+from raytx import App
+
+@traced
+def endless():
+    while True:
+        pass
+
+app = App([], [])
+"""
+
+
+def test_an_installed_app_is_told_from_the_library_that_decorates_it(limit) -> None:
+    names = {}
+    for package, source in ("tracing", TRACED), ("installed_shop", INSTALLED_APP):
+        exec(compile(source, f"/venv/site-packages/{package}/code.py", "exec"), names)
+    with pytest.raises(TookTooLongError) as caught:
+        limit.call(SECONDS, names["endless"])
+    assert "installed_shop" in caught.value.where
+
+
 COLLECTS_WHILE_LOOKING = """
 import gc, threading
 from raytx.orchestrator.threads import stack_of
