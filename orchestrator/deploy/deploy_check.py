@@ -58,6 +58,7 @@ from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.records import (
+    WHOLE_TRANSACTION,
     Begun,
     Decision,
     FlowEnd,
@@ -349,6 +350,11 @@ class _Replay:
         self._refusal = partial(_refusal, stored.begun)
         self._decision = stored.decided.decision if stored.decided else None
         self._parked = {one.step for one in stored.parked} | {one.step for one in stored.resolved}
+        self._failing_services = {
+            one.service
+            for one in stored.parked
+            if (one.step, one.code) == (WHOLE_TRANSACTION, ErrorCode.SERVICE_ERROR)
+        }
         self._is_quarantined = any(
             one.code in (ErrorCode.QUARANTINED, ErrorCode.SUSPECT) for one in stored.parked
         )
@@ -500,8 +506,9 @@ class _Replay:
         new = self._as_read(step, request, must_fit=previous.fits if previous else is_complete)
         if previous is None or previous.request in (b"", request):
             return
-        if is_complete and not previous.fits:
-            # The service would have refused the previous code's request, so this change is a fix.
+        has_failed = step.service in self._failing_services and not step.is_performed
+        if is_complete and (has_failed or not previous.fits):
+            # The service cannot run the previous code's request, so this change is a fix.
             return
         old = self._as_read(step, previous.request)
         if decode_plain(old) != decode_plain(new) and self._is_pure(step, context):
@@ -557,7 +564,8 @@ class _Replay:
         except ValidationError as error:
             why = describe(error)
         except RaytxError as error:
-            why = error.message.removeprefix(f"{self._saga.name}: ")
+            cause = error.__context__
+            why = describe(cause) if isinstance(cause, ValidationError) else error.message
         except BaseException as error:
             if not is_app_error(error):
                 raise

@@ -223,6 +223,26 @@ def test_a_builder_that_has_parked_its_step_does_not_block_a_deploy(hostel: Host
     assert parked in hostel.refusal(failing, DEARER)
 
 
+@pytest.mark.parametrize(
+    ("code", "service", "is_repair"),
+    [
+        (ErrorCode.SERVICE_ERROR, "till", True),
+        (ErrorCode.SERVICE_ERROR, "another", False),
+        (ErrorCode.SERVICE_UNAVAILABLE, "till", False),
+    ],
+)
+def test_a_request_that_has_parked_its_transaction_may_be_repaired(
+    hostel: Hostel, code: ErrorCode, service: str, *, is_repair: bool
+) -> None:
+    hostel.source = SOURCE.replace('"number": 1', '"number": 1 // (request.amount - 100)')
+    (parked,) = hostel.run("ends")
+    hostel.append(Parked.park(parked, "", 1, code=code, message="too cheap", service=service))
+    if is_repair:
+        hostel.check(DEARER)
+    else:
+        assert parked in hostel.refusal(DEARER)
+
+
 @pytest.mark.parametrize("built", ['Letter(text="Welcome")', '{"text": "Welcome"}'])
 def test_a_step_after_a_waiting_step_must_keep_its_request(hostel: Hostel, built: str) -> None:
     builder = ('Letter(text="Welcome")', built)
