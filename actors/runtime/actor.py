@@ -102,7 +102,7 @@ class ServiceActor(Actor):
         self._in_doubt = InDoubtTracker(self._settings.in_doubt_after_ms)
         self._retention = Retention()
         self._pending: list[Work] = []
-        self._running = False
+        self._running = self._is_migrating = False
         # Every batch sets this event, so that an idle service does not need to wake up
         # periodically.
         self._active = asyncio.Event()
@@ -203,7 +203,7 @@ class ServiceActor(Actor):
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
 
         `lock_waits` lists the oldest steps that are waiting for a lock, each with the lock's key
-        and holder.
+        and holder. While `is_migrating` is true, `detail` has the progress of a state migration.
         """
         opened = self._state == "serving"
         return self._status(
@@ -212,6 +212,7 @@ class ServiceActor(Actor):
             restarts=self._store.tables.restarts if opened else 0,
             waiting_for=self._store.tables.waiting_for if opened else "",
             lock_waits=self._oldest_waits() if opened else [],
+            is_migrating=self._is_migrating,
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -295,9 +296,15 @@ class ServiceActor(Actor):
         if stored != migration_record(self._service):
             # Register first, so that an outdated copy of the database is refused unchanged.
             await self._register()
-            report = partial(setattr, self, "_detail")
+            report = self._report_migration
             migrator = Migrator(self._service, self._store, self._writer, self._owner, report)
-            self._store = await migrator.migrate(pending, self._process.wall_ms())
+            try:
+                self._store = await migrator.migrate(pending, self._process.wall_ms())
+            finally:
+                self._is_migrating = False
+
+    def _report_migration(self, progress: str) -> None:
+        self._detail, self._is_migrating = progress, True
 
     def _make_background_jobs(self) -> None:
         parts = ServiceParts(

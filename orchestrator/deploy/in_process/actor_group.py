@@ -24,7 +24,6 @@ from raytx.orchestrator.deploy.record import START_S_MAX, unreachable
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import MIGRATING
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
 from raytx.orchestrator.threads import interrupt_thread
 from raytx.orchestrator.user_code import describe_failure
@@ -211,7 +210,7 @@ class ActorGroup:
                 status = msgspec.msgpack.decode(await self.call(name, "status"))
                 if status["state"] == "refused":
                     raise refusal_of(name, status)
-                if str(status["detail"]).startswith(MIGRATING):
+                if status.get("is_migrating"):
                     self._start_until_s = self.loop.time() + START_S_MAX
         return incarnation.has_served
 

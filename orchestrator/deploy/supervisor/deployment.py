@@ -62,7 +62,6 @@ from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.runtime.participant import MIGRATING
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import (
@@ -421,8 +420,11 @@ class Launcher:
         self, statuses: Mapping[str, dict[str, Any]], progress: Callable[[str], None]
     ) -> bool:
         """Show the progress of state migrations, and return whether any is running."""
-        details = {name: _describe(status) for name, status in statuses.items()}
-        lines = [f"{name} is {one}" for name, one in details.items() if one.startswith(MIGRATING)]
+        lines = [
+            f"{name} is {one['detail']}"
+            for name, one in statuses.items()
+            if one.get("is_migrating")
+        ]
         if lines and time.monotonic() >= self._report_due_s:
             self._report_due_s = time.monotonic() + PROGRESS_S
             progress("; ".join(lines))

@@ -222,6 +222,28 @@ async def test_a_transaction_runs_and_appears_in_the_status(rig_of):
     assert [(row.step, row.state) for row in rows] == [("pay", "COMMITTED")]
 
 
+async def test_the_status_says_whether_a_migration_is_running(rig_of, monkeypatch):
+    rig = rig_of()
+    await rig.one(message(P))
+    await rig.host.close()
+    began, may_end = threading.Event(), threading.Event()
+
+    def slowly(key, value):
+        began.set()
+        may_end.wait()
+        return {key: value}
+
+    monkeypatch.setattr(Purse, "state_migrations", [slowly])
+    rig = rig_of()
+    try:
+        await until(began.is_set)
+        assert (await rig.status())["is_migrating"]
+    finally:
+        may_end.set()
+    await rig.one(message(C))
+    assert not (await rig.status())["is_migrating"]
+
+
 async def test_many_callers_get_their_own_replies(rig_of):
     rig = rig_of()
     numbers = range(1, 2_200)
