@@ -166,9 +166,8 @@ def test_a_ledger_without_tombstones_is_detected_and_the_schedule_reduced() -> N
         first = next(run for run in runs if run.violation is not None)
         small = simulator.shrink(first)
         assert small.violation is not None
-        assert len(small.fired) <= len(first.fired)
-        without = set(first.fired) - set(small.fired)
-        assert simulator.run(small.seed, small.options, without).digest == small.digest
+        assert len(small.fired) < len(first.fired)
+        assert simulator.shrink(first).digest == small.digest
     assert simulator.run(small.seed, options).violation is None
 
 

@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from raytx.actors.runtime.operation import Refused
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot
 from raytx.orchestrator.client.connection import Connection, Request
@@ -16,6 +18,7 @@ from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
+from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
@@ -90,6 +93,17 @@ class SimulatedClient(SimulatedProcess):
         """Pause or resume as an operator: first in the log, then in every shard."""
         self.loop.run(self.loop.create_task, self._pause(act))
 
+    def forget(self, request: ForgetRequest) -> None:
+        self._start(self._forget(request))
+
+    async def _forget(self, request: ForgetRequest) -> None:
+        call = partial(self.call, "log", "forget", encode(request))
+        reply = msgspec.msgpack.decode(await call_until_answered(call, RETRY_S), type=ForgetReply)
+        statuses = zip(request.transactions, reply.statuses, strict=False)
+        stored = {txn for txn, status in statuses if status is ForgetStatus.STORED}
+        self.cluster.note("erased", " ".join(sorted(stored)))
+        self.cluster.erasures.promised |= stored
+
     async def _pause(self, act: Act) -> None:
         await call_until_answered(partial(self.call, "log", "pause", encode(act)), RETRY_S)
         # A shard that misses this call learns of the pause from its next append.
@@ -134,6 +148,8 @@ class SimulatedClient(SimulatedProcess):
             # Faults last a few seconds, so there was time for many undisturbed attempts.
             cluster.violation(Guarantee.LIVE, f"a snapshot fails after the last fault: {error}")
         except DefiniteError as error:
+            if error.code == ErrorCode.STORE_REFUSED and cluster.has_refused_zombie():
+                return
             # A query may raise because its arguments are generated. Any other error is a bug in the
             # snapshot.
             if not any(

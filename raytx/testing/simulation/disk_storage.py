@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.sqlite.disk_failure import complete_copy_path, replace_failed
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
@@ -77,7 +78,13 @@ class DiskStores(SqlStores):
 
     def _read(self, name: str) -> StoreSnapshot:
         kind = SqliteLogSnapshot if name == "log" else SqliteServiceSnapshot
-        return kind(_path(name), self.disks[name].files)
+        disk = self.disks[name]
+        if disk.files.identity(complete_copy_path(_path(name))):
+            # The checks cannot wait for the next owner, so finish the replacement on a fork.
+            disk = disk.fork(name)
+            disk.capacity = None
+            replace_failed(disk.files, _path(name))
+        return kind(_path(name), disk.files)
 
     def _at(self, name: str, _path_of: str, operation: Operation) -> None:
         """Possibly crash the process or fail the disk, just before the disk is changed."""

@@ -46,6 +46,8 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
         yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
+        remains = cluster.erasures.remains(cluster.stores, readers)
+        yield from ((Guarantee.INTACT, text) for text in remains)
         # Check the histories only on journals, because a database keeps neither earlier states nor
         # purged rows.
         services = cluster.app.by_service if cluster.stores.log_journal else ()
@@ -167,7 +169,7 @@ def _isolation_and_waits(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
     """Check that transactions and snapshots are strictly serializable, and no event is lost."""
-    records = cluster.stores.read_records()
+    records = cluster.erasures.records(cluster.stores)
     yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, cluster.signals))
     # A replay needs the whole history, which a database no longer has after a purge.
     if len(records) == log.meta["last_record"]:
@@ -250,6 +252,8 @@ def _contents(
         outcome = answer.outcome
         entry = log.transactions.get(outcome.transaction)
         if outcome.status is OutcomeStatus.REJECTED or entry is None:
+            continue
+        if outcome.transaction in cluster.erasures.rows:
             continue
         if not answer.cancel and entry.begun.fingerprint and entry.begun.input != answer.input:
             yield (

@@ -36,7 +36,9 @@ def differences_from_serial_run(
     """Replay the whole log, and compare the result with the serializable services' `states`."""
 
     def rows_of(transactions: Sequence[str]) -> Iterator[LedgerRow]:
-        return chain(*(reader.rows(one) for reader in readers.values() for one in transactions))
+        for txn in transactions:
+            stored = chain(*(reader.rows(txn) for reader in readers.values()))
+            yield from world.erasures.rows.get(txn, stored)
 
     snapshots = [one.taken for one in world.snapshots]
     replays = [

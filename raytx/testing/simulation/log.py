@@ -4,8 +4,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
+from typing import TypeVar
 
 import msgspec
 
@@ -19,6 +21,7 @@ from raytx.orchestrator.transaction_log.actor import (
     TransactionLog,
 )
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.erasure import ForgetRequest
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.records import (
     AppendReply,
@@ -30,6 +33,8 @@ from raytx.testing.simulation.calm_phase import APPEND, APPENDED
 from raytx.testing.simulation.failure_coverage import SLOW_MS
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
+
+T = TypeVar("T")
 
 _NO_OWNER = Owner(-1, 0, "")
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
@@ -49,6 +54,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         # For each append, the records whose epoch was already superseded when it first arrived.
         self._superseded: dict[SimulatedCall, list[bool]] = {}
         self.actor = TransactionLog(LogSpec("", "", self.cluster.run, self.settings()), self)
+        self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)  # type: ignore[method-assign]
 
     def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
         cluster = self.cluster
@@ -57,6 +63,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         cluster.log_epoch = tables.epoch
         # Treat a clock jump as elapsed time, so that more data expires during a schedule.
         self._store = LogStore(tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms)
+        self._store.forget = partial(self._forget, self._store.forget)  # type: ignore[method-assign]
         self.wrote()
         return self._store
 
@@ -132,6 +139,18 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                     Guarantee.FENCED,
                     f"the log accepts a record of {call.caller} with a superseded epoch",
                 )
+
+    def _start_erasing(self, start: Callable[[], None]) -> None:
+        """Name the services, because a simulated deployment has no manifest."""
+        start()
+        eraser = self.actor._eraser
+        assert eraser is not None
+        eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)  # type: ignore[method-assign]
+
+    def _forget(self, forget: Callable[..., T], request: ForgetRequest, now_ms: int) -> T:
+        ended = [txn for txn in request.transactions if txn in self.cluster.ended]
+        self.cluster.erasures.keep(self.cluster.stores, ended)
+        return forget(request, now_ms)
 
     def _purge(self, store: LogStore) -> None:
         """Purge earlier than the actor would, because the protocol must not rely on a delay."""

@@ -1,4 +1,4 @@
-"""A simulated operator: retries, cancels, resolves parked and other steps, pauses and resumes."""
+"""A simulated operator: retries, cancels, resolves steps, pauses, resumes and erases."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.wire.erasure import ForgetRequest
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import (
     Act,
@@ -38,6 +39,8 @@ class SimulatedOperator:
         self._paused: set[tuple[str, str]] = set()
         cluster.on_stored.append(self.stored)
         cluster.plan_faults("act", cluster.options.acts, self._act)
+        if cluster.stores.log_journal is None:
+            cluster.plan_faults("erasure", cluster.options.erasures, self._erase)
 
     def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         """Check appended records: no resolution contradicts the decision, and none is lost."""
@@ -110,6 +113,15 @@ class SimulatedOperator:
         self._paused.add(what)
         self._change(kind, *what)
         self._resume_after(cluster.rng.between("paused for", 50, 3_000), *what)
+
+    def _erase(self) -> None:
+        """Ask to erase about half of the transactions. The log must refuse the open ones."""
+        cluster, rng = self._cluster, self._cluster.rng
+        chosen = [
+            txn for txn in cluster.stores.read_log().transactions if rng.between("gone", 0, 1)
+        ]
+        request = ForgetRequest(chosen, WHO, WHY, cluster.wall_ms, rng.between("compact", 0, 1) > 0)
+        cluster.plan(0, lambda: cluster.client.forget(request))
 
     def _ask(self, kind: ActKind, transaction: str, step: str) -> None:
         client = self._cluster.client

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from raytx.actors.runtime.operation import Call
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
+from raytx.orchestrator.wire.erasure import ERASED_TEXT
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.orchestrator.wire.records import Decided, Decision
@@ -212,7 +213,7 @@ class Outside:
                 # The transaction's row may have been purged, so the effect cannot be checked.
                 continue
             row = row_of(readers[effect.service], effect.transaction, effect.step)
-            if row is None or row.state not in _SETTLED or row.request != decode_plain(request):
+            if row is None or row.state not in _SETTLED or not _has_request(row, request):
                 where = (
                     f"{effect.service} made an external call for {effect.transaction} {effect.step}"
                 )
@@ -241,6 +242,10 @@ def row_of(reader: LedgerReader, transaction: str, step: str) -> LedgerRow | Non
 
 
 _SETTLED = frozenset({"COMMITTED", "ROLLED_BACK", "REFUSED"})
+
+
+def _has_request(row: LedgerRow, request: bytes) -> bool:
+    return row.request in (decode_plain(request), ERASED_TEXT)
 
 
 def _describe(row: LedgerRow | None) -> str:

@@ -126,7 +126,7 @@ class Network(World):
         process = self._make_process(role, number)
         previous = self.roles.get(role)
         if previous is not None and previous.alive:
-            self.zombies[role] = previous
+            self.zombies[role], previous.is_superseded = previous, True
         self.roles[role] = self.processes[process.name] = process
         self._all_processes.append(process)
         self.note("start", process.name)
@@ -364,6 +364,13 @@ class Network(World):
                 Guarantee.KEPT, f"{transaction} is reported as applied, but ledgers have {wrong}"
             )
 
+    def has_refused_zombie(self) -> bool:
+        """Whether the log has refused a superseded service, whose successor registered first."""
+        refused = [
+            one for one in self._all_processes if getattr(one.actor, "_state", "") == "refused"
+        ]
+        return bool(refused) and all(one.is_superseded for one in refused)
+
     def is_zombie(self, name: str) -> bool:
         process = self.processes.get(name)
         return process is not None and self.roles.get(process.role) is not process
@@ -383,7 +390,7 @@ class SimulatedProcess(Process):
         self.role = role
         self.name = f"{role}/{number}"
         self.alive = True
-        self.frozen = self.serving = False
+        self.frozen = self.serving = self.is_superseded = False
         # The time at which the process was last resumed.
         self.continued_ms = 0
         # Events that became due while the process was stopped.

@@ -22,8 +22,8 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import actor as log_actor
+from raytx.orchestrator.transaction_log import erasures, watermark
 from raytx.orchestrator.transaction_log import store as log_store
-from raytx.orchestrator.transaction_log import watermark
 from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus
 from raytx.orchestrator.wire.records import (
     AppendResult,
@@ -68,6 +68,8 @@ IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
 CALM_SPREAD_MS = 25
 # The number of recent requests and inputs from which a snapshot's queries take their values.
 RECENT_MAX = 4
+# A schedule whose tick is much later than this rightly waits for an operator.
+TICK_LATE_MS_MAX = 20 * 24 * 3_600_000
 # Transactions are drawn like planned faults, so that shrinking can omit them too.
 _TRANSACTION = "transaction"
 # Remove the query server's time limit, so that real time does not decide how many queries one job
@@ -249,6 +251,8 @@ def at_rest(cluster: SimulatedCluster) -> bool:
         return False
     if cluster.migrations and not all(map(cluster.is_serving, cluster.app.by_service)):
         return False
+    if _log(cluster).meta.get(erasures.FINISHED) != _log(cluster).meta.get(erasures.STORED):
+        return False
     # A caller may be waiting for a flow that sleeps beyond the end of the run.
     if client.waiting and (cluster.horizon.end_ms == NEVER_MS or cluster.has_requests_under_way()):
         return False
@@ -317,7 +321,10 @@ def _check_asleep(cluster: SimulatedCluster) -> None:
 
 def _skip(cluster: SimulatedCluster) -> None:
     later = [wake_ms for wake_ms in wakes_ms(cluster) if wake_ms > cluster.wall_ms]
-    cluster.skip_to(min(later, default=0))
+    limits = [
+        tick_ms + TICK_LATE_MS_MAX for tick_ms in cluster.horizon.next_ticks_ms(_log(cluster))
+    ]
+    cluster.skip_to(min([min(later, default=0), *limits]))
 
 
 def _unfinished(cluster: SimulatedCluster) -> str:

@@ -17,6 +17,7 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
+from raytx.testing.simulation.erasures import Erasures
 from raytx.testing.simulation.failure_coverage import FailureCoverage
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.guarantees import Guarantee
@@ -104,6 +105,7 @@ class World(ABC):
         self.mistakes: dict[str, int] = {}
         self.deadlocks = Deadlocks()
         self.outside = Outside()
+        self.erasures = Erasures()
         self.horizon = Horizon()
         self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
 
