@@ -7,7 +7,7 @@ A transaction's input is a number, from which `plan_of` derives everything that 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -33,7 +33,6 @@ from raytx.orchestrator.definitions.saga import Context
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.world import World
 from simulation.programs import (
     PIECES,
     Carrier,
@@ -345,12 +344,10 @@ class GeneratedWorkload(Workload):
     def migrated(self, migrations: int) -> App:
         return _release(migrations)
 
-    def wrong_errors(self, world: World) -> Iterator[str]:
+    def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
         """This app has no bugs, so only a state that cannot exist makes its code fail."""
-        yield from (text for text in world.mistakes if ImpossibleStateError.__name__ in text)
-        for txn, decided in world.decisions.items():
-            if decided.code in (ErrorCode.FLOW_FAILED, ErrorCode.BUILDER_FAILED):
-                yield f"{txn} was aborted with {decided.code}: {decided.message}"
+        signs = (ImpossibleStateError.__name__, ErrorCode.FLOW_FAILED, ErrorCode.BUILDER_FAILED)
+        return (text for text in errors if any(sign in text for sign in signs))
 
 
 @cache

@@ -46,8 +46,9 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
         yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
-        remains = cluster.erasures.remains(cluster.stores, readers)
-        yield from ((Guarantee.INTACT, text) for text in remains)
+        if cluster.erasures.promised:
+            remains = cluster.erasures.remains(cluster.stores.read_records(), readers)
+            yield from ((Guarantee.INTACT, text) for text in remains)
         # Check the histories only on journals, because a database keeps neither earlier states nor
         # purged rows.
         services = cluster.app.by_service if cluster.stores.log_journal else ()
@@ -169,7 +170,9 @@ def _isolation_and_waits(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
     """Check that transactions and snapshots are strictly serializable, and no event is lost."""
-    records = cluster.erasures.records(cluster.stores)
+    records = [
+        cluster.erasures.records.get(one.sequence, one) for one in cluster.stores.read_records()
+    ]
     yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, cluster.signals))
     # A replay needs the whole history, which a database no longer has after a purge.
     if len(records) == log.meta["last_record"]:

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -148,8 +148,15 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)  # type: ignore[method-assign]
 
     def _forget(self, forget: Callable[..., T], request: ForgetRequest, now_ms: int) -> T:
-        ended = [txn for txn in request.transactions if txn in self.cluster.ended]
-        self.cluster.erasures.keep(self.cluster.stores, ended)
+        """Copy the content of the ended transactions before it is erased."""
+        stores, kept = self.cluster.stores, self.cluster.erasures
+        new = (self.cluster.ended.keys() & request.transactions) - kept.rows.keys()
+        records = (one for one in stores.read_records() if one.record.transaction in new)
+        kept.records |= {one.sequence: one for one in records}
+        for name in self.cluster.app.by_service:
+            with closing(stores.read_service(name)) as reader:
+                for txn in new:
+                    kept.rows.setdefault(txn, []).extend(reader.rows(txn))
         return forget(request, now_ms)
 
     def _purge(self, store: LogStore) -> None:

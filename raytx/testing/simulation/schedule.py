@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from types import ModuleType
 
@@ -203,7 +203,8 @@ def _run(cluster: SimulatedCluster, workload: Workload) -> None:
     settle(cluster)
     if cluster.options.calm:
         _run_calm_phase(cluster, workload)
-    for text in workload.wrong_errors(cluster):
+    aborts = (f"{txn}: {one.code}: {one.message}" for txn, one in cluster.decisions.items())
+    for text in workload.wrong_errors(chain(cluster.mistakes, aborts)):
         cluster.violation(Guarantee.SERIALIZABLE, text)
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.checkers.serial_replay import TakenSnapshot
@@ -30,9 +30,6 @@ from raytx.testing.simulation.fault_options import (
     with_waits,
 )
 from raytx.testing.simulation.seeded_random import SeededRandom
-
-if TYPE_CHECKING:
-    from raytx.testing.simulation.world import World
 
 NO_ARGUMENTS = encode_plain({})
 _REQUESTS_PER_QUERY = 2
@@ -127,8 +124,8 @@ class Workload:
         """Return the release of the app whose services have this many further migrations."""
         return self.app
 
-    def wrong_errors(self, world: World) -> Iterator[str]:  # noqa: ARG002 - for subclasses
-        """Yield the errors of the app's code that only a broken isolation can cause."""
+    def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:  # noqa: ARG002 - for subclasses
+        """Yield the errors and aborts that only broken isolation can cause in this app."""
         return iter(())
 
 
