@@ -3,13 +3,15 @@
 `docs/explanation/protocol.md` explains the protocol. Start reading the code with these modules:
 
 - `coordinator` handles every event of a shard and returns the resulting `effects`.
-- `states` has the state machines, and `transaction` an open transaction with its steps.
-- `two_phase_commit`, `prepares`, `decisions` and `finishing` choose a transaction's next action.
+- `states` has the state machines, `transaction` an open transaction, and `step_progress` a step.
+- `two_phase_commit` names the parts of the protocol, in the order in which a vote passes them.
+- `driver` is the interface of `sagas` and `flows`, which choose a transaction's steps.
 
-Locking steps are in `executions`, and `flows` connects flows to the same protocol.
+Locking steps are in `executions`, `chains` and `locking_votes`.
 
 The other files can be read when they are needed: `admission` (refusals before a transaction
-begins), `recovery` (after a restart), `inquiries`, `not_yet`, `rollback_order`, `operator_actions`,
-`delivery` with `attempts`, `service_limits` and `circuit_breaker` (slow and failing services),
-`fencing` (two processes that claim one partition), `open_transactions`, `timers` and `counters`.
+begins), `recovery` and `trials` (after a restart), `parking`, `inquiries`, `not_yet`, `requests`,
+`operator_actions`, `delivery` with `attempts`, `service_limits`, `circuit_breaker` and
+`failing_steps` (slow and failing services), `fencing` (two processes that claim one partition),
+`open_transactions`, `timers` and `counters`.
 """

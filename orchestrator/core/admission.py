@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
@@ -36,9 +35,7 @@ NO_NEEDS = Needs()
 
 
 def needs_of(saga: Saga) -> Needs:
-    targets = saga.targets.values() if isinstance(saga, Flow) else ()
-    operations = dict.fromkeys((one.service, one.operation) for one in targets)
-    operations |= dict.fromkeys((step.service, step.operation) for step in saga.steps)
+    operations = saga.operations()
     return Needs(
         tuple(dict.fromkeys(service for service, _ in operations)),
         tuple(operations),

@@ -7,7 +7,8 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.not_yet import note_wait, review_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.transaction import StepProgress, Transaction
+from raytx.orchestrator.core.step_progress import StepProgress
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -25,12 +26,11 @@ class Attempts:
         self._service_limits = delivery.service_limits
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        progress.answered_attempt = progress.attempt
-        progress.earlier_tries, progress.outside_calls = progress.tries, 0
+        progress.note_transient()
         if reply.status is Status.NOT_SERVING:
             self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
-        progress.waits = False
+        progress.set_waiting(waits=False)
         # A commit or rollback must succeed, so its step is eventually parked if the service keeps
         # answering `NotYet`.
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
@@ -43,8 +43,7 @@ class Attempts:
 
         The message is resent later only in case the service's external call hangs.
         """
-        progress.answered_attempt, progress.working = progress.attempt, True
-        progress.outside_calls = reply.calls
+        progress.note_working(reply.calls)
         self._service_limits.on_working(progress, self._call.now_ms)
         policy = (
             progress.step.prepare_retry

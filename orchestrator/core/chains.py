@@ -12,14 +12,14 @@ runs the later steps again, and sends new votes under new tickets.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
+from raytx.orchestrator.core.step_progress import StepProgress
+from raytx.orchestrator.core.transaction import Execution, Transaction
 from raytx.orchestrator.wire.messages import Caution, Reply
 from raytx.orchestrator.wire.records import Decided, Decision
 
@@ -39,8 +39,6 @@ class Chains:
     def __init__(self, delivery: Delivery, open_transactions: OpenTransactions) -> None:
         self.chained = 0
         self._delivery, self._by_id = delivery, open_transactions.by_id
-        # `LockingVotes` sets this callback. It is called when a transaction's conditions are met.
-        self.advance: Callable[[Transaction], None]
         self._due: deque[Transaction] = deque()
         self._is_advancing = False
 
@@ -56,7 +54,7 @@ class Chains:
             execution.tickets[service] = ticket
             for other in execution.entries[service] if known else ():
                 if other.has_voted:
-                    other.after, execution.unsettled[other] = {}, None
+                    other.vote.after, execution.unsettled[other] = {}, None
                     timeout_ms = other.step.prepare_retry.attempt_timeout_ms
                     self._delivery.retry_at(txn, other, timeout_ms)
         return ticket >= known
@@ -65,9 +63,9 @@ class Chains:
         """Record a vote's ticket, and watch the transactions that its conditions name."""
         execution, service = txn.execution, progress.step.service
         assert execution is not None
-        progress.ticket, progress.is_read_only = reply.ticket, reply.is_read_only
+        progress.vote.ticket, progress.vote.is_read_only = reply.ticket, reply.is_read_only
         if not (reply.after or execution.unsettled):
-            progress.due_ms = NEVER_MS
+            progress.stop_timer()
             return
         unmet, wait_ms = {}, progress.step.prepare_retry.attempt_timeout_ms
         for identity, ticket in reply.after:
@@ -83,12 +81,12 @@ class Chains:
             if theirs is not None:
                 theirs.watchers.append((txn, execution, progress))
         if unmet:
-            progress.after, execution.unsettled[progress] = unmet, None
+            progress.vote.after, execution.unsettled[progress] = unmet, None
             self._delivery.retry_at(txn, progress, wait_ms)
             return
-        progress.due_ms = NEVER_MS
+        progress.stop_timer()
         if progress in execution.unsettled:
-            progress.after = {}
+            progress.vote.after = {}
             del execution.unsettled[progress]
 
     def guarded(self, execution: Execution, decided: Decided) -> Decided:
@@ -113,19 +111,19 @@ class Chains:
             execution.passed = {
                 service: ticket
                 for service, ticket in execution.tickets.items()
-                if all(one.is_read_only for one in execution.entries[service])
+                if all(one.vote.is_read_only for one in execution.entries[service])
             }
         if not execution.watchers:
             return
         watchers, execution.watchers = execution.watchers, []
         for txn, theirs, progress in watchers:
-            ticket = progress.after.get(execution.transaction)
+            ticket = progress.vote.after.get(execution.transaction)
             if ticket is None or ticket != execution.passed.get(progress.step.service):
                 continue
-            del progress.after[execution.transaction]
+            del progress.vote.after[execution.transaction]
             theirs.relies_on[execution] = None
-            if not progress.after and txn.execution is theirs and txn.is_undecided:
-                progress.due_ms = NEVER_MS
+            if not progress.vote.after and txn.execution is theirs and txn.is_undecided:
+                progress.stop_timer()
                 del theirs.unsettled[progress]
                 self._due.append(txn)
         self._advance_due()
@@ -134,7 +132,7 @@ class Chains:
         """Freeze an execution. The steps behind it leave the chain unless it concludes soon."""
         execution.is_frozen = True
         for txn, theirs, progress in execution.watchers:
-            if txn.execution is theirs and txn.is_undecided and progress.after:
+            if txn.execution is theirs and txn.is_undecided and progress.vote.after:
                 self._delivery.retry_at(txn, progress, RECHECK_MS)
 
     def on_decided(self, execution: Execution, decided: Decided) -> None:
@@ -145,7 +143,7 @@ class Chains:
 
     def ahead_of(self, progress: StepProgress) -> list[Transaction]:
         """Return the open transactions that a step's vote is still waiting for."""
-        return [txn for txn in map(self._by_id.get, progress.after) if txn is not None]
+        return [txn for txn in map(self._by_id.get, progress.vote.after) if txn is not None]
 
     def leads_to_waiter(self, txn: Transaction, known: dict[str, bool]) -> bool:
         """Whether the transaction waits for a lock, or its conditions lead to one that does.
@@ -179,7 +177,7 @@ class Chains:
             while self._due:
                 txn = self._due.popleft()
                 if self._by_id.get(txn.id) is txn and txn.is_undecided:
-                    self.advance(txn)
+                    txn.driver.advance(txn)
         finally:
             self._is_advancing = False
 
@@ -196,7 +194,7 @@ def is_conclusive(execution: Execution) -> bool:
         for progress in steps if steps[0].has_voted else ():
             if progress.phase is not Phase.SENT:
                 continue
-            if progress.refusal is None and not progress.error_code:
+            if progress.vote.refusal is None and not progress.error_code:
                 return False
             break
     return True

@@ -2,8 +2,8 @@
 
 The coordinator keeps the shard's open transactions in memory and delegates the work on them.
 `TwoPhaseCommit` advances a transaction, `Recovery` handles transactions loaded from the log, and
-`OperatorActions` handles operators' requests. `FlowStages` runs flows, `Sleepers` puts them to
-sleep and wakes them, and `Signals` accepts their events.
+`OperatorActions` handles operators' requests. The two drivers choose the steps, `Sleepers`
+wakes the transactions that sleep, and `Signals` accepts events.
 
 This module has no clock, randomness, I/O or logging. `now_ms` is Unix time that never runs
 backwards within a process, because the shell reads the wall clock once and then adds monotonic
@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from raytx.orchestrator.core import admission, inquiries
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import (
     CoreCall,
     Effects,
@@ -32,19 +33,18 @@ from raytx.orchestrator.core.effects import (
 )
 from raytx.orchestrator.core.executions import Executions, LockWaitReport, lock_waits
 from raytx.orchestrator.core.failing_steps import FailingStep, failing_steps
-from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
-from raytx.orchestrator.core.flows.stages import FlowStages
 from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.recovery import Recovery
+from raytx.orchestrator.core.sagas import SagaDriver
 from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
 from raytx.orchestrator.core.states import RunState, Trust
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import Saga, check_key
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
@@ -76,8 +76,6 @@ from raytx.orchestrator.wire.records import (
     Decided,
     DueSleeper,
     Ended,
-    FlowRecords,
-    LoggedStep,
     Parked,
     Pauses,
     Record,
@@ -144,24 +142,21 @@ class Coordinator:
         self._call = CoreCall(limit)
         self._delivery = Delivery(self._call, self._timers, service_limits)
         shared = self._call, self._delivery, self._open
-        self._protocol = TwoPhaseCommit(
-            *shared, serializable=serializable, apply_wait_ms=apply_wait_ms
+        self._protocol = protocol = TwoPhaseCommit(
+            *shared,
+            serializable=serializable,
+            apply_wait_ms=apply_wait_ms,
+            quarantine_after=quarantine_after,
         )
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
+        self._flows = FlowDriver(protocol, self._newest)
+        self._drivers = Drivers(SagaDriver(protocol, deployed), self._flows)
         self._recovery = Recovery(
-            *shared,
-            self._protocol,
-            sagas,
-            services=deployed,
-            external=external,
-            quarantine_after=quarantine_after,
+            *shared, protocol, sagas, drivers=self._drivers, external=external
         )
         self._paused = admission.Paused(NOTHING_PAUSED)
         self._operator_actions = OperatorActions(
             self._call, self._open, self._protocol, self._recovery
-        )
-        self._stages = FlowStages(
-            self._call, self._delivery, self._protocol, self._recovery, self._newest
         )
         self._sleepers = Sleepers(*shared, self._protocol, self._recovery, open_max=open_max)
         self._signals = Signals(self._call, sagas)
@@ -207,9 +202,10 @@ class Coordinator:
             txn = self._open.by_id.get(identity)
             if txn is not None and txn.armed_ms <= now_ms:
                 if txn.fault is not None and txn.fault.retry_ms <= now_ms:
-                    self._recovery.retry_held(txn)
+                    self._recovery.retry_parked(txn)
                 self._protocol.on_due(txn)
-        self._recovery.tick()
+        self._recovery.resume_next()
+        self._protocol.trials.tick()
         self._sleepers.tick()
         self._ask_for_sleepers()
         return effects
@@ -265,9 +261,7 @@ class Coordinator:
         elif txn.run_state is RunState.NEW:
             self._call.ask_to_retry(caller, "the transaction is not durable yet")
         else:
-            records = txn.flow.records if txn.flow else None
-            stored = StoredTransaction(txn.begun, txn.state, txn.decided, flow=records)
-            self._signals.signal(caller, request, stored, is_brief=False)
+            self._signals.signal_open(caller, request, txn)
         return effects
 
     def loaded(self, lookup: Lookup, stored: StoredTransaction | None, now_ms: int) -> Effects:
@@ -589,11 +583,7 @@ class Coordinator:
     ) -> Transaction:
         wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
-        flow: FlowProgress | None = None
-        after_abort: tuple[LoggedStep, ...] = ()
-        if isinstance(saga, Flow):
-            flow = FlowProgress(FlowRecords())
-            after_abort = tuple(LoggedStep(s.name, s.service, s.operation) for s in saga.steps)
+        driver = self._drivers.of(saga)
         begun = Begun(
             self._new_id(partition),
             request.key,
@@ -606,13 +596,13 @@ class Coordinator:
             duration_ms,
             business_key,
             request.traceparent,
-            flow is not None,
-            after_abort,
+            saga.is_flow,
+            driver.steps_to_log(saga),
             labels,
             request.origin,
             request.start_ms,
         )
-        txn = Transaction(begun, saga, self._open.epochs[partition], flow)
+        txn = driver.open(begun, saga, self._open.epochs[partition])
         txn.deadline_ms = self._call.now_ms + duration_ms
         self._open.add(txn)
         return txn
@@ -694,10 +684,7 @@ class Coordinator:
         self._open.forget(txn)
         record = txn.begun
         if result.status is _STORED:
-            # The log has put the delayed transaction to sleep.
-            records = FlowRecords([record.delay()], wake_ms=record.start_ms)
-            self._answer(StoredTransaction(record, txn.state, flow=records), subscribers)
-            self._sleepers.expect(record.start_ms - self._call.wall_ms)
+            self._sleepers.on_delayed(record, subscribers)
         elif result.status is AppendStatus.ALREADY_SENT:
             self._call.accept(subscribers[0].caller, "")
             for subscriber in subscribers[1:]:
@@ -720,29 +707,21 @@ class Coordinator:
         if result.status is not _STORED:
             self._on_decided(record, result)
         elif record.wait is None:
-            self._stages.on_staged(txn, record)
+            self._flows.on_staged(txn, record)
         else:
             self._sleepers.on_asleep(txn, record, record.wait)
             self._signals.release(txn.id)
 
     def _on_signalled(self, record: Signalled, result: AppendResult) -> None:
-        self._signals.on_appended(record, result)
-        if result.status not in (_STORED, AppendStatus.BETWEEN_WAITS):
-            return
         txn = self._open.by_id.get(record.transaction)
-        if txn is None:
+        self._signals.on_appended(record, result, txn)
+        if txn is None and result.status in (_STORED, AppendStatus.BETWEEN_WAITS):
             self._sleepers.ask_soon()
-        elif (
-            result.status is _STORED
-            and txn.flow is not None
-            and not txn.flow.records.event(record.event, record.item)
-        ):
-            txn.flow.records.events.append(record)
 
     def _on_decided(self, record: Decided | Staged, result: AppendResult) -> None:
         """Handle the decision that the log returned in reply to a decision or a refused stage."""
         txn = self._open.by_id.get(record.transaction)
-        if isinstance(record, Decided) and record.flow is not None:
+        if isinstance(record, Decided):
             self._sleepers.on_decided(record, result.decided)
             self._signals.release(record.transaction)
         if txn is None:

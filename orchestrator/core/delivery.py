@@ -7,8 +7,9 @@ from typing import Any
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
 from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.timers import Timers
-from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Caution, Command, Kind, Reply
@@ -31,13 +32,8 @@ class Delivery:
         self.paused: frozenset[str] = frozenset()
         self._call, self._timers = call, timers
 
-    def send_first(
-        self, txn: Transaction, progress: StepProgress, kind: Kind, request: bytes = b""
-    ) -> None:
+    def send_first(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the first commit, rollback or perform of a step."""
-        progress.kind, progress.request = kind, request
-        progress.attempt = progress.answered_attempt = 0
-        progress.outside_calls = progress.earlier_tries = progress.polls = 0
         if not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
             self.send(txn, progress)
 
@@ -46,12 +42,10 @@ class Delivery:
         kind, step, now_ms = progress.kind, progress.step, self._call.now_ms
         if self.paused and self.blocked_by_pause(txn, progress, kind):
             return
-        progress.attempt = attempt = progress.attempt + 1
-        progress.working = False
         policy = step.prepare_retry if kind is _PREPARE else step.finish_retry
-        progress.due_ms = due_ms = now_ms + self.service_limits.on_send(progress, policy, now_ms)
-        if due_ms < txn.armed_ms:
-            self.arm(txn, due_ms)
+        self.service_limits.on_send(progress, policy, now_ms)
+        if progress.due_ms < txn.armed_ms:
+            self.arm(txn, progress.due_ms)
         caution, is_speculative, restarts = _NO_CAUTION, False, 0
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
@@ -64,7 +58,7 @@ class Delivery:
                 txn.id,
                 step.name,
                 kind,
-                attempt,
+                progress.attempt,
                 txn.epoch,
                 step.operation,
                 progress.request,
@@ -74,7 +68,7 @@ class Delivery:
                 progress.execution,
                 caution,
                 txn.woken_ms > 0 or txn.begun.origin is not None,
-                progress.position,
+                progress.vote.position,
                 is_speculative,
                 restarts,
             )
@@ -88,14 +82,19 @@ class Delivery:
             self.log_step(txn, "attempt_timeout", progress, None)
         self.send(txn, progress)
 
+    def repeat(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send a locking prepare again, without counting another attempt."""
+        with progress.same_attempt():
+            self.send(txn, progress)
+
     def withdraw(self, txn: Transaction, progress: StepProgress) -> None:
         """Stop sending a step's message, including a copy that the shell has queued."""
-        progress.due_ms = progress.timeout_ms = NEVER_MS
-        self.service_limits.stop_waiting(progress)
+        progress.stop_timers()
+        progress.stop_awaiting()
         self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
 
     def retry_at(self, txn: Transaction, progress: StepProgress, after_ms: int) -> None:
-        progress.due_ms = self._call.now_ms + after_ms
+        progress.set_timer(self._call.now_ms + after_ms)
         self.arm(txn, progress.due_ms)
 
     def arm(self, txn: Transaction, due_ms: int) -> None:
@@ -115,10 +114,7 @@ class Delivery:
         """
         if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
             return False
-        progress.error_code, progress.error_message = (
-            ErrorCode.PAUSED,
-            f"{progress.step.service} is paused by an operator",
-        )
+        progress.note_error(ErrorCode.PAUSED, f"{progress.step.service} is paused by an operator")
         self.retry_at(txn, progress, PAUSED_CHECK_MS)
         return True
 
@@ -128,10 +124,7 @@ class Delivery:
         if not wait_ms:
             return False
         if txn.state is TransactionState.PREPARING and not progress.error_code:
-            progress.error_code, progress.error_message = (
-                ErrorCode.UNAVAILABLE,
-                "its circuit breaker is open",
-            )
+            progress.note_error(ErrorCode.UNAVAILABLE, "its circuit breaker is open")
         self.retry_at(txn, progress, wait_ms)
         return True
 

@@ -19,7 +19,7 @@ whose request may rest on its locks.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -29,14 +29,9 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
-from raytx.orchestrator.core.transaction import (
-    NEVER_MS,
-    AwaitedLock,
-    Execution,
-    StepProgress,
-    Transaction,
-)
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.transaction import AwaitedLock, Execution, Transaction
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
@@ -99,64 +94,21 @@ class Executions:
         self.chains = Chains(delivery, open_transactions)
         self.waits: Counter[str] = Counter()
         self.restarts: Counter[str] = Counter()
-        # `Prepares` sets this callback, which sends the first steps of a new execution.
-        self.rerun: Callable[[Transaction], None]
         self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._plans: dict[Saga, LockPlan] = {}
-        # The flows whose latest transaction was frozen. Their next transaction runs alone.
-        self._freezing: set[str] = set()
         self._wounded: dict[Transaction, None] = {}
-
-    def plan_of(self, saga: Saga) -> LockPlan:
-        plan = self._plans.get(saga)
-        if plan is None:
-            plan = self._plans[saga] = lock_plan(saga, self.serializable)
-        return plan
-
-    def unblocked(self, txn: Transaction) -> Iterator[Step]:
-        """Return the unsent steps of a saga that are not waiting for its locking steps.
-
-        A compensating step that follows a locking step waits until all locking steps have voted yes
-        without conditions, so that a restart never has to undo the compensating step.
-        """
-        saga, execution = txn.saga, execution_of(txn)
-        assert saga is not None
-        locking, gated = self.plan_of(saga)
-        has_all_locks = not execution.unsettled and all(
-            txn.steps[name].phase is Phase.YES for name in locking
-        )
-        for step in saga.prepares:
-            progress = txn.steps[step.name]
-            if progress.phase is not Phase.WAITING or progress.due_ms != NEVER_MS:
-                continue
-            if step.name in gated and has_all_locks:
-                execution.is_frozen = True
-                yield step
-            elif step.name not in gated and not (step.name in locking and execution.stalled):
-                yield step
 
     def add_step(self, txn: Transaction, progress: StepProgress) -> None:
         """Add a locking step to its service's entry, before the step's first prepare is sent."""
         execution, step = txn.execution or execution_of(txn), progress.step
-        if not execution.sent and not execution.caution and self._will_freeze(txn):
+        if not execution.sent and not execution.caution and txn.driver.will_freeze(txn):
             execution.caution = Caution.ALONE
         entry = execution.entries.setdefault(step.service, [])
-        progress.execution, progress.position = execution.number, len(entry)
+        progress.join_entry(execution.number, len(entry))
         entry.append(progress)
         execution.sent.append(progress)
         execution.unvoted += 1
         if execution.failed and (before := execution.failed.pop(step.name, None)):
-            progress.attempt = progress.answered_attempt = before.attempt
-            progress.polls, progress.first_sent_ms = before.polls, before.first_sent_ms
-            progress.error_code, progress.error_message = before.error_code, before.error_message
-            progress.timeout_ms = min(progress.timeout_ms, before.timeout_ms)
-
-    def remember_pattern(self, txn: Transaction, *, freezes: bool) -> None:
-        """Record whether a flow sends compensating steps after its locking steps."""
-        if freezes:
-            self._freezing.add(txn.begun.saga)
-        elif self._freezing:
-            self._freezing.discard(txn.begun.saga)
+            progress.inherit_attempts(before)
 
     def on_vote(self, txn: Transaction, execution: Execution, progress: StepProgress) -> None:
         """Record that a locking step has acquired its locks."""
@@ -165,10 +117,13 @@ class Executions:
         if execution.expires_ms == NEVER_MS:
             self._limit_hold(txn, execution)
         entry = execution.entries[progress.step.service]
-        if entry[-1] is not progress and (following := entry[progress.position + 1]).is_out_of_turn:
+        if (
+            entry[-1] is not progress
+            and (following := entry[progress.vote.position + 1]).vote.is_out_of_turn
+        ):
             # The service could not run the following step before this one.
-            self._send_again(txn, following)
-        for other in self.chains.ahead_of(progress) if progress.after else ():
+            self._delivery.repeat(txn, following)
+        for other in self.chains.ahead_of(progress) if progress.vote.after else ():
             if other.waits or (other.execution and other.execution.has_stalled):
                 self.give_way_if_stalled(other)
 
@@ -178,14 +133,16 @@ class Executions:
         The service votes once the lock is granted.
         """
         execution, step = execution_of(txn), progress.step
-        progress.answered_attempt, progress.is_out_of_turn = progress.attempt, lock is None
+        progress.note_answer()
+        progress.vote.is_out_of_turn = lock is None
         self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
         if lock is not None:
             waiters = execution.waiters
             self.waits[step.service] += step.name not in waiters
             since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
-            waiters[step.name], progress.error_code = AwaitedLock(lock, since_ms), ""
+            waiters[step.name] = AwaitedLock(lock, since_ms)
+            progress.note_error("", progress.error_message)
         elif all(one.phase is Phase.YES for one in _before(execution, progress)):
             # The prepare has overtaken an earlier one, or the service has lost the entry.
             self._delivery.retry_at(txn, progress, 0)
@@ -203,8 +160,8 @@ class Executions:
             return
         for earlier in _before(execution, progress):
             if earlier in execution.unsettled or earlier.step.name in execution.waiters:
-                self._send_again(txn, earlier)
-        self._send_again(txn, progress)
+                self._delivery.repeat(txn, earlier)
+        self._delivery.repeat(txn, progress)
 
     def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
         """Handle a service's inquiry about a lock row, which may wound the transaction."""
@@ -256,7 +213,7 @@ class Executions:
         stalled, execution.stalled = execution.stalled, None
         if stalled is not None and stalled.step.service in self.serializable:
             self._reset_step(txn, stalled)
-        self.rerun(txn)
+        txn.driver.proceed(txn)
 
     def restart(self, txn: Transaction, caution: Caution = Caution.NONE) -> None:
         """Give up the transaction's locks, and run its locking steps again."""
@@ -268,7 +225,7 @@ class Executions:
             caution = Caution.STRICT
         self._end_execution(txn, max(caution, ended.caution), None)
         execution_of(txn).restarts += 1
-        self.rerun(txn)
+        txn.driver.proceed(txn)
 
     def release_idle(self, txn: Transaction) -> None:
         """Release a parked transaction's locks."""
@@ -276,26 +233,13 @@ class Executions:
             self._release(txn, txn.execution)
             txn.execution = Execution(txn.id, txn.execution.number + 1)
 
-    def _will_freeze(self, txn: Transaction) -> bool:
-        if txn.flow is not None:
-            return txn.begun.saga in self._freezing
-        assert txn.saga is not None
-        return bool(self.plan_of(txn.saga).gated)
-
     def _may_give_way(self, txn: Transaction) -> bool:
-        is_open = self._open.by_id.get(txn.id) is txn and txn.run_state is not RunState.HELD
+        is_open = self._open.has(txn) and txn.run_state is not RunState.PARKED
         return is_open and txn.is_undecided and not execution_of(txn).is_frozen
 
     def _limit_hold(self, txn: Transaction, execution: Execution) -> None:
         execution.expires_ms = self._call.now_ms + LOCK_MS_MAX
         self._delivery.arm(txn, execution.expires_ms)
-
-    def _send_again(self, txn: Transaction, progress: StepProgress) -> None:
-        first_sent_ms, attempt = progress.first_sent_ms, progress.attempt
-        progress.answered_attempt = progress.attempt = attempt - 1
-        self._delivery.send(txn, progress)
-        progress.first_sent_ms, progress.attempt = first_sent_ms, attempt
-        progress.is_out_of_turn = False
 
     def _end_execution(
         self, txn: Transaction, caution: Caution, stalled: StepProgress | None
@@ -312,7 +256,7 @@ class Executions:
         for progress in list(txn.steps.values()):
             if progress.step.service not in self.serializable:
                 continue
-            self._delivery.service_limits.stop_waiting(progress)
+            progress.stop_awaiting()
             if progress is not stalled:
                 self._reset_step(txn, progress)
             elif progress.phase is Phase.SENT:
@@ -322,13 +266,8 @@ class Executions:
         step = progress.step
         if progress.error_code and not progress.has_voted:
             execution_of(txn).failed[step.name] = replace(progress)
-        progress.due_ms = progress.timeout_ms = NEVER_MS
-        if txn.flow is None:
-            # The old number records that a final rollback is needed.
-            txn.add_step(step).execution = progress.execution
-        else:
-            # Remove the step, because the next execution may ask for different steps.
-            txn.remove_step(step.name)
+        progress.stop_timers()
+        txn.driver.reset_locking_step(txn, progress)
 
     def _release(self, txn: Transaction, ended: Execution) -> None:
         """Roll back an execution. A lost rollback is resent in reply to the next inquiry."""
@@ -342,7 +281,7 @@ class Executions:
 
 
 def _before(execution: Execution, progress: StepProgress) -> list[StepProgress]:
-    return execution.entries[progress.step.service][: progress.position]
+    return execution.entries[progress.step.service][: progress.vote.position]
 
 
 def _is_stalled(progress: StepProgress) -> bool:
@@ -360,8 +299,9 @@ def _is_stalled(progress: StepProgress) -> bool:
 def execution_of(txn: Transaction) -> Execution:
     """Return the execution number, which includes the epoch and so increases after recovery."""
     if txn.execution is None:
-        wakes = 0 if txn.flow is None else len(txn.flow.records.wakes)
-        txn.execution = Execution(txn.id, first_execution(txn.epoch) + wakes * EXECUTIONS_PER_WAKE)
+        txn.execution = Execution(
+            txn.id, first_execution(txn.epoch) + txn.wakes * EXECUTIONS_PER_WAKE
+        )
     return txn.execution
 
 

@@ -6,29 +6,24 @@ operator, and retried slowly.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection
 
-from raytx.orchestrator.core import rollback_order
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import finishing_execution
-from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.parking import Parking
 from raytx.orchestrator.core.requests import build_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
-from raytx.orchestrator.core.transaction import (
-    NEVER_MS,
-    StepProgress,
-    Transaction,
-    outcome_of,
-    unknown_results,
-)
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError, Step
+from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.transaction import Transaction, unknown_results
+from raytx.orchestrator.core.trials import Trials
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import Ended, Parked, Sent, TransactionState
+from raytx.orchestrator.wire.records import Ended, Sent, TransactionState
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -55,6 +50,8 @@ class Finishing:
         open_transactions: OpenTransactions,
         attempts: Attempts,
         *,
+        parking: Parking,
+        trials: Trials,
         serializable: Collection[str],
         apply_wait_ms: int,
     ) -> None:
@@ -63,9 +60,7 @@ class Finishing:
         self.apply_wait_ms = apply_wait_ms
         self._service_limits = delivery.service_limits
         self.counts = Counts()
-        # `Recovery` sets this callback. It is called when a suspect transaction that is already
-        # decided needs to build a request.
-        self.request_trial: Callable[[Transaction], None]
+        self._parking, self._trials = parking, trials
 
     def finish(self, txn: Transaction) -> None:
         """Send whichever commits, rollbacks and performs are ready, and report the outcome."""
@@ -79,7 +74,11 @@ class Finishing:
                 continue
             if commit and (named is None or progress.step.name in named):
                 self._send_finish(txn, progress, _COMMIT)
-            elif progress.phase is not Phase.WAITING or txn.recovered or _may_hold(txn, progress):
+            elif (
+                progress.phase is not Phase.WAITING
+                or txn.recovered
+                or txn.driver.may_hold(progress)
+            ):
                 self._rollback_in_order(txn, progress)
             else:
                 # The step's prepare was never sent, so there is nothing to undo.
@@ -98,7 +97,7 @@ class Finishing:
             self._on_not_acknowledged(txn, progress, reply)
             return
         txn.move_step(progress, _ACKNOWLEDGE)
-        progress.due_ms = NEVER_MS
+        progress.stop_timer()
         self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
         if txn.decided is None:
             return
@@ -108,11 +107,11 @@ class Finishing:
             # The log lacks this record if the step has joined an existing transaction or event.
             self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
         if progress.parked and (progress.resolved or not txn.ended):
-            self._unpark(txn, progress)
+            self._parking.unpark_step(txn, progress)
         # After recovery, the outcome may also have been waiting for this step's result.
         if txn.callers and (not txn.unapplied or txn.run_state is not _RUNNING):
             self.report_outcome(txn)
-        if progress.kind is _ROLLBACK and txn.rolls_back_in_reverse:
+        if progress.kind is _ROLLBACK and txn.driver.rolls_back_in_reverse(txn):
             self._rollback_before(txn, progress.step)
         if txn.performs_waiting:
             self.perform_ready(txn, progress.step)
@@ -128,19 +127,17 @@ class Finishing:
         if (
             not txn.callers
             or txn.decided is None
-            or (txn.state is _COMMITTING and not txn.results_known)
+            or (txn.state is _COMMITTING and not txn.driver.knows_results(txn))
         ):
             return
         if txn.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
             self._delivery.arm(txn, txn.apply_until_ms)
             return
         for caller in txn.callers:
-            self._call.effects.outcomes.append((caller, outcome_of(txn, caller.number)))
+            self._call.effects.outcomes.append((caller, txn.outcome(caller.number)))
         txn.callers.clear()
 
-    def perform_ready(
-        self, txn: Transaction, acknowledged: Step | StagedStep | None = None
-    ) -> None:
+    def perform_ready(self, txn: Transaction, acknowledged: AnyStep | None = None) -> None:
         """Send each perform whose inputs are known, once the decision is durable.
 
         The `after_abort` steps wait for the rollbacks. A step is parked if it reads the result of a
@@ -151,7 +148,7 @@ class Finishing:
             return
         if txn.state is _ABORTING and not txn.is_rolled_back:
             return
-        for step in _performs_to_try(txn, acknowledged):
+        for step in txn.driver.performs_to_try(txn, acknowledged):
             progress = txn.steps[step.name]
             if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
                 # A step that an earlier incarnation parked has no due time, so this condition does
@@ -172,17 +169,14 @@ class Finishing:
                 )
 
     def perform(self, txn: Transaction, progress: StepProgress) -> None:
-        step = progress.step
-        if isinstance(step, StagedStep) and step.after_commit:
-            request: bytes | None = step.request
-        else:
+        if (request := txn.driver.logged_request(progress)) is None:
             request = self._built(txn, progress)
         if request is not None:
             self._send_finish(txn, progress, _PERFORM, request)
 
     def park_if_exhausted(self, txn: Transaction, progress: StepProgress) -> None:
         """Park a commit, rollback or perform that is about to exceed its attempts."""
-        if progress.step.finish_retry.exhausted(progress.attempt - progress.polls):
+        if progress.step.finish_retry.exhausted(progress.failures):
             self._park(
                 txn,
                 progress,
@@ -196,7 +190,7 @@ class Finishing:
             self._open.update_slot(txn)
         if not txn.is_finished or txn.state not in (_COMMITTING, _ABORTING):
             return
-        if txn.saga is None and txn.flow is None:
+        if txn.saga is None and not txn.driver.knows_steps(txn):
             # Without the saga's definition it is unknown which steps must be acknowledged.
             return
         if not txn.ended:
@@ -217,15 +211,14 @@ class Finishing:
         """Remove a transaction that has ended, sleeps, or belongs to another shard."""
         for progress in txn.steps.values():
             if progress.awaits_service or progress.awaits_outside:
-                self._service_limits.stop_waiting(progress)
-        if txn.flow is not None:
-            txn.flow.stop()
+                progress.stop_awaiting()
+        txn.driver.stop(txn)
         self._open.forget(txn)
 
     def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is Status.VIOLATION and txn.decided is not None:
             # Retrying the step would not help.
-            progress.due_ms = NEVER_MS
+            progress.stop_timer()
             self._service_limits.on_transient(progress, self._call.now_ms)
             self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
         elif reply.status is Status.WORKING:
@@ -238,13 +231,13 @@ class Finishing:
         policy = progress.step.finish_retry
         if progress.step.service == OWN_SERVICE and reply.code != progress.error_code:
             # Park the step afresh, so that the operator sees why its target refuses it now.
-            progress.parked &= reply.status is not Status.NO
-        progress.error_code, progress.error_message = reply.code, reply.message
+            progress.set_parked(parked=progress.parked and reply.status is not Status.NO)
+        progress.note_error(reply.code, reply.message)
         self._delivery.log_step(txn, "retry", progress, reply)
         # Only a perform, or a commit at an external provider, can be refused. Such a refusal needs
         # an operator.
         refused = reply.status is Status.NO
-        if refused or policy.exhausted(progress.attempt - progress.polls):
+        if refused or policy.exhausted(progress.failures):
             self._park(txn, progress, reply.code, reply.message)
         elif (
             progress.waits
@@ -257,7 +250,7 @@ class Finishing:
         if reply.code == ErrorCode.KEY_ABORTED:
             # Only an operator may retry this start. Once the key has expired, a retry would revive
             # a transaction that was cancelled on purpose.
-            progress.due_ms = NEVER_MS
+            progress.stop_timer()
             return
         delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
         if progress.parked:
@@ -269,30 +262,7 @@ class Finishing:
         # An operator can resolve a step only after the decision.
         if progress.parked or txn.ended or txn.decided is None:
             return
-        progress.parked = txn.may_be_parked = True
-        self._open.update_slot(txn)
-        # A step may stay parked for a long time, and must not block new transactions meanwhile.
-        self._service_limits.stop_waiting(progress)
-        self._call.append(
-            Parked.park(
-                txn.id,
-                progress.step.name,
-                self._call.wall_ms,
-                code=code,
-                message=message,
-                service=progress.step.service,
-            )
-        )
-        self._delivery.log(
-            txn,
-            "parked",
-            "ERROR",
-            service=progress.step.service,
-            step=progress.step.name,
-            attempt=progress.attempt,
-            code=str(code),
-            message=message,
-        )
+        self._parking.park_step(txn, progress, code, message)
         if not progress.step.is_performed:
             txn.apply_until_ms = 0
         self.report_outcome(txn)
@@ -301,16 +271,9 @@ class Finishing:
             # wait for a parked rollback.
             self.finish(txn)
 
-    def _unpark(self, txn: Transaction, progress: StepProgress) -> None:
-        progress.parked = False
-        # The log itself unparks a start or signal that takes effect. A step that an operator has
-        # just resolved is acknowledged too, and unparking it would erase the resolution.
-        if progress.step.service != OWN_SERVICE:
-            self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
-
-    def _rollback_before(self, txn: Transaction, step: Step | StagedStep) -> None:
+    def _rollback_before(self, txn: Transaction, step: AnyStep) -> None:
         """After a step is rolled back, roll back the steps that were prepared before it."""
-        for name in rollback_order.steps_before(txn, step, has_locks=bool(self._serializable)):
+        for name in txn.driver.steps_before(txn, step):
             progress = txn.steps[name]
             if progress.phase < _FINISHING and not progress.step.is_performed:
                 self._rollback_in_order(txn, progress)
@@ -321,19 +284,19 @@ class Finishing:
         A locking step is rolled back at once, because releasing locks runs no app code.
         """
         if (
-            not txn.rolls_back_in_reverse
+            not txn.driver.rolls_back_in_reverse(txn)
             or progress.step.service in self._serializable
-            or not rollback_order.must_wait(txn, progress.step, has_locks=bool(self._serializable))
+            or not txn.driver.must_roll_back_later(txn, progress.step)
         ):
             self._send_finish(txn, progress, Kind.ROLLBACK)
 
     def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
         """Build a perform's request; return None if its builder fails or may not run yet."""
-        if isinstance(progress.step, StagedStep):
+        if txn.saga is None:
             why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
             self._park(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
         elif txn.trust is _SUSPECT:
-            self.request_trial(txn)
+            self._trials.request(txn)
         elif txn.trust is _QUARANTINED:
             why = "quarantined: no user code runs for this transaction"
             self._park(txn, progress, ErrorCode.QUARANTINED, why)
@@ -351,27 +314,13 @@ class Finishing:
     ) -> None:
         step = progress.step
         txn.move_step(progress, _SEND_FINISH)
+        execution = progress.execution
         if step.service in self._serializable and txn.decided is not None:
-            progress.execution = finishing_execution(txn.decided, kind)
+            execution = finishing_execution(txn.decided, kind)
+        progress.begin_finish(kind, request, execution)
         if txn.callers and self.apply_wait_ms and not step.is_performed:
             self._call.effects.urgent.add(step.service)
-        self._delivery.send_first(txn, progress, kind, request)
-
-
-def _may_hold(txn: Transaction, progress: StepProgress) -> bool:
-    """Whether an unsent step may have been sent before a flow slept, or in an earlier execution."""
-    return txn.flow is not None or progress.execution > 0
-
-
-def _performs_to_try(
-    txn: Transaction, acknowledged: Step | StagedStep | None
-) -> Iterable[Step | StagedStep]:
-    if txn.saga is None or txn.flow is not None or txn.state is not _COMMITTING:
-        return [p.step for p in txn.steps.values() if p.step.is_performed]
-    if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
-        # The results of all prepares are known, so only the direct successors can be ready.
-        return txn.saga.followers[acknowledged.name]
-    return txn.saga.performs
+        self._delivery.send_first(txn, progress)
 
 
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:

@@ -32,17 +32,17 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # The flow has abandoned this step.
         return _release(inquiry, txn.epoch)
-    if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.HELD:
+    if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.PARKED:
         return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
     return None
 
 
 def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
     """Answer an inquiry about a transaction that exists only in the log."""
-    if stored.flow is not None and stored.flow.wake_ms is not None:
+    if (records := stored.sleeper) is not None:
         # A sleeper needs no locks. The holds of a cancelled sleeper are rolled back when the
         # sleeper wakes.
-        is_over = inquiry.execution or _may_roll_back(stored.flow, inquiry.step)
+        is_over = inquiry.execution or _may_roll_back(records, inquiry.step)
         return _release(inquiry, epoch) if is_over else None
     return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
 
@@ -60,12 +60,12 @@ def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command |
 
 
 def is_asleep(stored: StoredTransaction) -> bool:
-    """Whether the transaction is a sleeping flow.
+    """Whether the transaction is asleep and undecided.
 
-    Services may stop asking about a sleeper's holds, because the flow will finish them after it
+    Services may stop asking about a sleeper's holds, because it will finish them after it
     wakes.
     """
-    return stored.decided is None and stored.flow is not None and stored.flow.wake_ms is not None
+    return stored.decided is None and stored.sleeper is not None
 
 
 def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = False) -> Command:

@@ -11,11 +11,11 @@ from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions, execution_of
-from raytx.orchestrator.core.prepares import REFUSALS, Prepares
-from raytx.orchestrator.core.requests import MisledError, build_request
+from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.transaction import NEVER_MS, Execution, StepProgress, Transaction
-from raytx.orchestrator.definitions.saga import BuilderError, Step
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.transaction import Execution, Transaction
+from raytx.orchestrator.core.votes import REFUSALS, Votes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Caution, Reply, Status
 from raytx.orchestrator.wire.records import Decided
@@ -36,11 +36,11 @@ class LockingVotes:
         executions: Executions,
         decisions: Decisions,
         prepares: Prepares,
+        votes: Votes,
     ) -> None:
         self._call, self._delivery, self._service_limits = call, delivery, delivery.service_limits
         self._executions, self._decisions, self._prepares = executions, decisions, prepares
-        self._chains = executions.chains
-        self._chains.advance = self._advance
+        self._votes, self._chains = votes, executions.chains
 
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a locking step, which may have voted before."""
@@ -56,12 +56,12 @@ class LockingVotes:
         elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
             self._executions.restart(txn, Caution.STRICT)
         elif status is Status.WORKING and reply.ticket:
-            if reply.ticket > progress.ticket:
+            if reply.ticket > progress.vote.ticket:
                 self._executions.on_wait(txn, progress, reply.lock)
         elif not progress.has_voted:
-            self._prepares.on_transient(txn, progress, reply)
+            self._votes.on_transient(txn, progress, reply)
             if txn.execution is execution and txn.is_undecided:
-                self._advance(txn)
+                txn.driver.advance(txn)
 
     def on_refused_decision(self, txn: Transaction, refused: Decided) -> None:
         """Run a transaction again, because a decision that it relied on was not stored."""
@@ -84,20 +84,19 @@ class LockingVotes:
         result, refusal = reply.result, None
         if reply.status is not _YES:
             refusal = reply.code or ErrorCode.VIOLATION, reply.message
-        is_first = progress.result is None and progress.refusal is None
+        is_first = not progress.has_voted
         if is_first:
             self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             execution.unvoted -= 1
         else:
-            self._service_limits.stop_waiting(progress)
-            execution.has_changed |= refusal != progress.refusal or result != (
+            progress.stop_awaiting()
+            execution.has_changed |= refusal != progress.vote.refusal or result != (
                 progress.result or b""
             )
-        progress.refusal, progress.answered_attempt = refusal, progress.attempt
-        progress.error_code = ""
+        progress.note_locking_vote(refusal)
         if refusal is None and progress.phase is not _VOTED:
             txn.move_step(progress, _VOTE_YES)
-            progress.timeout_ms = NEVER_MS
+            progress.set_timeout(NEVER_MS)
         elif refusal is not None and progress.phase is _VOTED:
             txn.move_step(progress, StepEvent.CHANGE_VOTE)
         txn.set_result(progress, None if refusal else result)
@@ -107,13 +106,13 @@ class LockingVotes:
         self._chains.note_vote(txn, progress, reply)
         self._executions.on_vote(txn, execution, progress)
         if not is_first or execution.has_changed:
-            self._advance(txn)
+            txn.driver.advance(txn)
         elif refusal is not None:
             self._prepares.conclude_refusal(txn, progress)
         elif execution.conclusion is None:
-            self._prepares.on_yes(txn, progress)
+            txn.driver.on_yes(txn, progress)
         else:
-            self._advance(txn)
+            txn.driver.advance(txn)
 
     def _must_restart(self, txn: Transaction, execution: Execution, progress: StepProgress) -> bool:
         """Whether a vote leaves steps behind that a replay could not correct.
@@ -121,46 +120,11 @@ class LockingVotes:
         A service runs no step after a refused one, so it never replaces the void votes of those
         steps. A step that a circuit breaker holds back was chosen on the previous results.
         """
-        later = execution.entries[progress.step.service][progress.position + 1 :]
-        if progress.refusal is not None and any(one.has_voted for one in later):
+        later = execution.entries[progress.step.service][progress.vote.position + 1 :]
+        if progress.vote.refusal is not None and any(one.has_voted for one in later):
             return True
         return execution.has_changed and any(
-            one.phase is Phase.WAITING and one.due_ms != NEVER_MS
+            one.is_held_back
             for one in txn.steps.values()
             if one.step.service in self._executions.serializable
         )
-
-    def _advance(self, txn: Transaction) -> None:
-        """Continue a transaction after a new vote, or after its conditions were met."""
-        execution = execution_of(txn)
-        if execution.has_changed:
-            # Wait until every void vote has been replaced.
-            if all(progress.after for progress in execution.unsettled):
-                execution.has_changed, execution.conclusion = False, None
-                (self._replay_saga if txn.flow is None else self._prepares.flows.replay)(txn)
-        elif execution.conclusion is not None:
-            self._prepares.conclude(txn, execution.conclusion)
-        elif txn.flow is None and not execution.unsettled:
-            self._prepares.proceed(txn)
-
-    def _replay_saga(self, txn: Transaction) -> None:
-        """Build the requests that were sent again, and restart if any of them has changed."""
-        txn.results = {}
-        for progress in execution_of(txn).sent:
-            step = progress.step
-            assert isinstance(step, Step)
-            try:
-                if step.after and build_request(txn, step, self._call) != progress.request:
-                    break
-            except BuilderError:
-                break
-            except MisledError:
-                self._executions.restart(txn, Caution.STRICT)
-                return
-            if progress.refusal is not None:
-                self._prepares.conclude_refusal(txn, progress)
-                return
-        else:
-            self._prepares.proceed(txn)
-            return
-        self._executions.restart(txn)

@@ -8,7 +8,8 @@ the log, so that operators can see it and so that the transaction is not blamed 
 from __future__ import annotations
 
 from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.transaction import StepProgress, Transaction, Wait
+from raytx.orchestrator.core.step_progress import StepProgress
+from raytx.orchestrator.core.transaction import Transaction, Wait
 from raytx.orchestrator.wire.messages import Reply
 from raytx.orchestrator.wire.records import Parked, StoredTransaction
 
@@ -24,8 +25,7 @@ _ANSWERED = (Phase.YES, Phase.REFUSED, Phase.DONE)
 
 def note_wait(txn: Transaction, progress: StepProgress, reply: Reply, wall_ms: int) -> None:
     """Record that the step's latest attempt was answered with `NotYet`."""
-    progress.waits = True
-    progress.polls += 1
+    progress.note_poll()
     wait = txn.waits.setdefault(progress.step.name, Wait(wall_ms))
     wait.reason, wait.is_outage = reply.message or NO_REASON, bool(reply.code)
 
@@ -40,7 +40,7 @@ def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> 
     """Restore a transaction's recorded waits. After a crash, the waits are recorded again."""
     for record in stored.waits:
         if record.step in txn.steps:
-            txn.steps[record.step].waits = True
+            txn.steps[record.step].set_waiting(waits=True)
             recorded_ms = None if stored.recoveries else wall_ms
             txn.waits[record.step] = Wait(record.at_ms, record.message, record.message, recorded_ms)
 
@@ -56,7 +56,7 @@ def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:
     for name, wait in list(txn.waits.items()):
         progress = txn.steps[name]
         if _is_over(txn, progress):
-            progress.waits = False
+            progress.set_waiting(waits=False)
             del txn.waits[name]
             if wait.recorded_reason and not txn.ended:
                 records.append(Parked.end_wait(txn.id, name, wall_ms))

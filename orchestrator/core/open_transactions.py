@@ -90,6 +90,10 @@ class OpenTransactions:
         """Return the open transaction with the given id or, if no id is given, the given key."""
         return self.by_id.get(transaction) if transaction else self.by_key.get(key)
 
+    def has(self, txn: Transaction) -> bool:
+        """Whether this very object is still open, and not an earlier copy of its transaction."""
+        return self.by_id.get(txn.id) is txn
+
     def holds(self, transaction: str) -> bool:
         """Whether the shard owns the partition of this transaction id."""
         return partition_of(transaction) in self.epochs
@@ -97,7 +101,7 @@ class OpenTransactions:
 
 def _waits_to_send(txn: Transaction) -> bool:
     """Whether a start or signal of the transaction is held up, and no other step is under way."""
-    if txn.decided is None or txn.flow is None or not (txn.waits or txn.may_be_parked):
+    if txn.decided is None or not (txn.waits or txn.may_be_parked):
         return False
     left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
     others = [one for one in left if one.step.service != OWN_SERVICE]
@@ -106,7 +110,7 @@ def _waits_to_send(txn: Transaction) -> bool:
 
 def _waits_for_retry(txn: Transaction) -> bool:
     """Whether the transaction is of the kind that piles up as long as an outage lasts."""
-    return txn.run_state is RunState.HELD and txn.has_no_caller
+    return txn.run_state is RunState.PARKED and txn.has_no_caller
 
 
 def _set_member(

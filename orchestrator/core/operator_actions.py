@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.states import Phase, RunState
-from raytx.orchestrator.core.transaction import NEVER_MS, fate_of
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.transaction import fate_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
 from raytx.orchestrator.wire.ids import is_id, partition_of
@@ -33,7 +34,8 @@ if TYPE_CHECKING:
 
     from raytx.orchestrator.core.open_transactions import OpenTransactions
     from raytx.orchestrator.core.recovery import Recovery
-    from raytx.orchestrator.core.transaction import StepProgress, Transaction
+    from raytx.orchestrator.core.step_progress import StepProgress
+    from raytx.orchestrator.core.transaction import Transaction
     from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 
 WHO_CHARS_MAX = 256
@@ -165,12 +167,13 @@ class OperatorActions:
         for progress in list(txn.steps.values()):
             if progress.parked and progress.phase is Phase.WAITING:
                 # `perform_ready` then treats the step as if it had never been parked.
-                progress.due_ms, progress.error_code = NEVER_MS, ""
+                progress.stop_timer()
+                progress.note_error("")
             elif progress.phase in (Phase.SENT, Phase.FINISHING) and (
                 progress.parked or progress.due_ms != NEVER_MS
             ):
                 protocol.retry_step(txn, progress, by_operator=True)
-        self._recovery.retry_held(txn)
+        self._recovery.retry_parked(txn)
         protocol.finishing.perform_ready(txn)
         for commands in self._call.effects.commands.values():
             commands[:] = [

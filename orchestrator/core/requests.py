@@ -7,6 +7,7 @@ from typing import Any
 
 from raytx.orchestrator.core.chains import may_be_misled
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.step_progress import AnyStep
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import (
     AbortReason,
@@ -25,7 +26,7 @@ class MisledError(Exception):
     """A builder was interrupted on results that may show only a part of another transaction."""
 
 
-def build_request(txn: Transaction, step: Step, call: CoreCall) -> bytes:
+def build_request(txn: Transaction, step: AnyStep, call: CoreCall) -> bytes:
     """Build a step's request from the input and the results of the steps before it.
 
     A builder that is interrupted on committed values runs once more.

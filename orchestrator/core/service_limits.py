@@ -10,7 +10,7 @@ from raytx.orchestrator.core.circuit_breaker import Breaker, BreakerState
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import LogEvent
 from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.transaction import ServiceLoad, StepProgress
+from raytx.orchestrator.core.step_progress import ServiceLoad, StepProgress
 from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy, spread_ms
@@ -58,8 +58,6 @@ class ServiceLimits:
     def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
         # The number of breakers that are open or half open.
         self.open_breakers = 0
-        # The number of steps whose service is waiting for an external call.
-        self.awaiting_outside = 0
         self._policy, self._log = policy, log
         self._services: dict[str, ServiceLoad] = {}
 
@@ -67,26 +65,26 @@ class ServiceLimits:
     def services(self) -> Mapping[str, ServiceLoad]:
         return self._services
 
-    def on_send(self, progress: StepProgress, policy: RetryPolicy, now_ms: int) -> int:
-        """Record that a step's message was sent, and return its timeout in ms.
+    @property
+    def awaiting_outside(self) -> int:
+        """The number of steps that wait for an external call or a lock."""
+        return sum(load.awaiting_outside.total() for load in self._services.values())
+
+    def on_send(self, progress: StepProgress, policy: RetryPolicy, now_ms: int) -> None:
+        """Begin the next attempt of a step's message, and set its timeout.
 
         The timeout is the policy's, or longer if the service is slow. Source: V. Jacobson,
         "Congestion Avoidance and Control", 1988: a timer that does not adapt to the round trip time
         drives a slow network into collapse.
         """
         load = progress.load or self._load_of(progress)
-        if progress.attempt == 1:
-            progress.first_sent_ms = now_ms
-            load.budget.firsts += 1
+        load.budget.firsts += not progress.attempt
+        timeout_ms, slow_ms = policy.attempt_timeout_ms, load.answer_ms * SLOW_FACTOR
         if progress.parked:
-            return policy.backoff_ms_max
-        if not (progress.awaits_service or progress.awaits_outside or progress.waits):
-            progress.awaits_service = True
-            load.waiting += 1
-        slow_ms = load.answer_ms * SLOW_FACTOR
-        if slow_ms <= policy.attempt_timeout_ms:
-            return policy.attempt_timeout_ms
-        return max(policy.attempt_timeout_ms, min(int(slow_ms), SLOW_MS_MAX))
+            timeout_ms = policy.backoff_ms_max
+        elif slow_ms > timeout_ms:
+            timeout_ms = max(timeout_ms, min(int(slow_ms), SLOW_MS_MAX))
+        progress.note_send(load, now_ms, now_ms + timeout_ms)
 
     def on_answer(self, progress: StepProgress, attempt: int, now_ms: int) -> None:
         """Record that the given attempt of a step has received a final reply."""
@@ -104,25 +102,21 @@ class ServiceLimits:
             (load.poll_budget if progress.waits else load.budget).answered()
         if load.breaker.has_failures:
             self._report_to_breaker(load, progress, now_ms)
-        if progress.awaits_service:
-            progress.awaits_service = False
-            load.waiting -= 1
-        elif progress.awaits_outside:
-            self._stop_waiting_outside(load, progress)
+        progress.stop_awaiting()
 
     def on_working(self, progress: StepProgress, now_ms: int) -> None:
         """Record that the service is working on the step, perhaps in an external call."""
         load = self._load_of(progress)
         load.breaker.on_sign_of_life(now_ms)
         if progress.outside_calls:
-            self._wait_outside(load, progress)
+            progress.await_outside()
 
     def on_lock_wait(self, progress: StepProgress, now_ms: int) -> None:
         """Record a step's wait for a lock, which counts like a wait for an external call."""
         load = self._load_of(progress)
         load.has_locks = True
         self._report_to_breaker(load, progress, now_ms)
-        self._wait_outside(load, progress)
+        progress.await_outside()
 
     def on_transient(
         self, progress: StepProgress, now_ms: int, *, outside_call: bool = False
@@ -135,9 +129,9 @@ class ServiceLimits:
         load = self._load_of(progress)
         self._report_to_breaker(load, progress, now_ms)
         if progress.waits:
-            self.stop_waiting(progress)
+            progress.stop_awaiting()
         elif outside_call:
-            self._wait_outside(load, progress)
+            progress.await_outside()
 
     def on_not_serving(
         self, transaction: str, progress: StepProgress, error: str, now_ms: int
@@ -150,13 +144,6 @@ class ServiceLimits:
 
     def on_timeout(self, transaction: str, progress: StepProgress, now_ms: int) -> None:
         self._load_of(progress).breaker.on_timeout(transaction, now_ms)
-
-    def stop_waiting(self, progress: StepProgress) -> None:
-        if progress.awaits_service:
-            progress.awaits_service = False
-            self._load_of(progress).waiting -= 1
-        elif progress.awaits_outside:
-            self._stop_waiting_outside(self._load_of(progress), progress)
 
     def may_retry(self, progress: StepProgress, now_ms: int) -> bool:
         """Take a token from the service's retry budget; return whether one was available."""
@@ -236,8 +223,6 @@ class ServiceLimits:
             )
 
     def _load_of(self, progress: StepProgress) -> ServiceLoad:
-        if progress.load is not None:
-            return progress.load
         name = progress.step.service
         found = self._services.get(name)
         if found is None:
@@ -247,21 +232,7 @@ class ServiceLimits:
                 RetryBudget(policy.repeats_per_s),
                 Breaker(policy.breaker, lambda breaker, why: self._on_change(name, breaker, why)),
             )
-        progress.load = found
         return found
-
-    def _wait_outside(self, load: ServiceLoad, progress: StepProgress) -> None:
-        """Count the step as waiting for an external call instead of for the service."""
-        if progress.awaits_service:
-            progress.awaits_service, progress.awaits_outside = False, True
-            load.waiting -= 1
-            load.awaiting_outside[progress.step.operation] += 1
-            self.awaiting_outside += 1
-
-    def _stop_waiting_outside(self, load: ServiceLoad, progress: StepProgress) -> None:
-        progress.awaits_outside = False
-        load.awaiting_outside[progress.step.operation] -= 1
-        self.awaiting_outside -= 1
 
     def _report_to_breaker(self, load: ServiceLoad, progress: StepProgress, now_ms: int) -> None:
         if _is_new_work(progress):

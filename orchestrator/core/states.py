@@ -43,36 +43,35 @@ class RunState(IntEnum):
     QUEUED = 2
     # The transaction is running again, and any of its prepares may have been sent before.
     RESUMED = 3
-    # The transaction is parked until it is retried or cancelled. Either the log may have lost its
-    # decision, or `Transaction.parks_on_fault` applies.
-    HELD = 4
+    # The transaction is undecided and stopped; see `parking`.
+    PARKED = 4
 
 
 class RunEvent(StrEnum):
     BEGIN = "begin"
     QUEUE = "queue"
     RESUME = "resume"
-    HOLD = "hold"
-    RELEASE = "release"
+    PARK = "park"
+    UNPARK = "unpark"
 
 
 RUN_TRANSITIONS: dict[tuple[RunState, RunEvent], RunState] = {
     (RunState.NEW, RunEvent.BEGIN): RunState.RUNNING,
     (RunState.NEW, RunEvent.QUEUE): RunState.QUEUED,
     (RunState.QUEUED, RunEvent.RESUME): RunState.RESUMED,
-    (RunState.QUEUED, RunEvent.HOLD): RunState.HELD,
-    (RunState.RUNNING, RunEvent.HOLD): RunState.HELD,
-    (RunState.RESUMED, RunEvent.HOLD): RunState.HELD,
+    (RunState.QUEUED, RunEvent.PARK): RunState.PARKED,
+    (RunState.RUNNING, RunEvent.PARK): RunState.PARKED,
+    (RunState.RESUMED, RunEvent.PARK): RunState.PARKED,
     # A transaction that is no longer parked is queued for its retry or trial.
     (RunState.RESUMED, RunEvent.QUEUE): RunState.QUEUED,
-    (RunState.HELD, RunEvent.RELEASE): RunState.RESUMED,
+    (RunState.PARKED, RunEvent.UNPARK): RunState.RESUMED,
 }
 
 
 class Trust(IntEnum):
     """Whether the shard runs a transaction's user code: its input model and request builders.
 
-    `Recovery` sets SUSPECT after too many crashes, and TRUSTED during and after a trial. A crash
+    `Trials` sets SUSPECT after too many crashes, and TRUSTED during and after a trial. A crash
     during the trial leads to QUARANTINED, which is final.
     """
 

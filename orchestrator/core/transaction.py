@@ -2,21 +2,18 @@
 
 Only the methods of `Transaction` change a state, a phase or a counter. They follow the tables in
 `states`, and `Transaction.check` verifies the result. The functions below the classes say which
-message a step gets next, and whether it can be prepared.
+message a step gets next, and whether it can be sent.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.circuit_breaker import Breaker
-from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
-from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep
+from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -28,36 +25,20 @@ from raytx.orchestrator.core.states import (
     StepEvent,
     Trust,
 )
-from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step
+from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.retry import RetryBudget
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import (
-    Caution,
-    Kind,
-    LockWait,
-    OutcomeMessage,
-    OutcomeStatus,
-    StepResult,
-)
-from raytx.orchestrator.wire.records import (
-    WAKE_DEADLINE_MS,
-    Begun,
-    Decided,
-    Decision,
-    TransactionState,
-)
+from raytx.orchestrator.wire.messages import Caution, Kind, LockWait, OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, TransactionState
 
-NEVER_MS = 1 << 62
+if TYPE_CHECKING:
+    from raytx.orchestrator.core.driver import Driver
+
 # Every message needs these enum members, so they are bound for speed; see `two_phase_commit`.
-_PREPARING, _WAITING, _VOTED, _DONE = (
-    TransactionState.PREPARING,
-    Phase.WAITING,
-    Phase.YES,
-    Phase.DONE,
-)
-_PREPARE, _ABORT, _COMMITTED = Kind.PREPARE, Decision.ABORT, OutcomeStatus.COMMITTED
-_QUEUED, _HELD, _FINISHING = RunState.QUEUED, RunState.HELD, Phase.FINISHING
+_PREPARING, _WAITING, _DONE = TransactionState.PREPARING, Phase.WAITING, Phase.DONE
+_ABORT, _ABORTED = Decision.ABORT, OutcomeStatus.ABORTED
+_QUEUED, _PARKED, _FINISHING = RunState.QUEUED, RunState.PARKED, Phase.FINISHING
 # Indexed by decision.
 _EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
 
@@ -73,7 +54,13 @@ class Transaction(msgspec.Struct, eq=False):
     # None if this version of the saga is not in the deployed app.
     saga: Saga | None
     epoch: int
-    # Set for a flow, whose `steps` grow with its stages.
+    driver: Driver
+    # The time allowed for reaching a decision, from the beginning or from the latest wake.
+    duration_ms: int
+    # When the transaction last woke, in Unix ms, and how many waits of its own it has ended.
+    woken_ms: int = 0
+    wakes: int = 0
+    # The state of a flow, which belongs to its driver.
     flow: FlowProgress | None = None
     # None until the transaction is involved with locks.
     execution: Execution | None = None
@@ -87,7 +74,7 @@ class Transaction(msgspec.Struct, eq=False):
     trust: Trust = Trust.TRUSTED
     # If true, external systems may have acted on a decision that the log has lost, so only an
     # operator may abort the transaction. An abort from any other source stays in `deciding` without
-    # being sent to the log, and the run state becomes HELD.
+    # being sent to the log, and the transaction is parked.
     decision_may_be_lost: bool = False
     decided: Decided | None = None
     deciding: Decided | None = None
@@ -97,8 +84,6 @@ class Transaction(msgspec.Struct, eq=False):
     # The deadline, on the shard's clock.
     deadline_ms: int = 0
     armed_ms: int = NEVER_MS
-    # When the transaction last woke, in Unix ms; 0 if it has never slept.
-    woken_ms: int = 0
     # Set from a fault that parks the transaction until its decision or next sleep.
     fault: Fault | None = None
     cancelled: bool = False
@@ -135,7 +120,6 @@ class Transaction(msgspec.Struct, eq=False):
         self.partition = partition_of(self.id)
         if self.saga is None:
             self.may_be_parked = True
-        self._reset_steps()
 
     def __repr__(self) -> str:
         return f"Transaction({self.id}, {self.begun.saga}, {self.state.name})"
@@ -164,7 +148,7 @@ class Transaction(msgspec.Struct, eq=False):
             raise self._violation(
                 f"step {progress.step.name!r} cannot {event.value} in {before.name}"
             )
-        progress.phase = following
+        progress.enter(following)
         if before is _WAITING and progress.step.is_performed:
             self.performs_waiting -= 1
         if following is _DONE:
@@ -175,9 +159,9 @@ class Transaction(msgspec.Struct, eq=False):
         """Store a step's result, or clear it if the result is None."""
         if not progress.step.is_performed:
             self.votes_missing += (result is None) - (progress.result is None)
-        progress.result = result
+        progress.set_result(result)
 
-    def add_step(self, step: Step | StagedStep) -> StepProgress:
+    def add_step(self, step: AnyStep) -> StepProgress:
         """Add an unsent step, replacing any earlier step with the same name."""
         if step.name in self.steps:
             self._uncount(self.steps[step.name])
@@ -190,14 +174,26 @@ class Transaction(msgspec.Struct, eq=False):
             self.unapplied += 1
         return progress
 
+    def add_definition(self, saga: Saga) -> None:
+        """Add all steps that a saga has if it commits, to a transaction that has none yet."""
+        self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
+        self.votes_missing = self.unapplied = len(saga.prepares)
+        self.performs_waiting, self.unfinished = len(saga.performs), len(saga.commit_steps)
+
+    def finishing_steps(self) -> set[str]:
+        return {name for name, one in self.steps.items() if one.phase >= _FINISHING}
+
     def remove_step(self, name: str) -> None:
         self._uncount(self.steps.pop(name))
 
     def start_over(self) -> None:
-        """Unpark a held transaction, and forget all its votes and attempts, as a restart does."""
-        self.move_run(RunEvent.RELEASE)
-        self.deciding, self.results = None, {}
-        self._reset_steps()
+        """Unpark the transaction, and forget all its votes and attempts, as a restart does."""
+        self.move_run(RunEvent.UNPARK)
+        for progress in self.steps.values():
+            progress.stop_awaiting()
+        self.deciding, self.results, self.steps = None, {}, {}
+        self.votes_missing = self.performs_waiting = self.unfinished = self.unapplied = 0
+        self.driver.reset_steps(self)
         if self.fault is not None:
             self.fault.retry_ms = NEVER_MS
 
@@ -218,53 +214,41 @@ class Transaction(msgspec.Struct, eq=False):
 
     def _invariants(self) -> Iterator[tuple[bool, str]]:
         phases = [progress.phase for progress in self.steps.values()]
-        decided, flow = self.decided, self.flow
+        decided = self.decided
         yield decided is None or self.deciding is None, "no proposal remains after the decision"
         yield decided is not None or self.state is _PREPARING, "only a decision changes the state"
         yield self.run_state is not RunState.NEW or not any(phases), "nothing is sent before Begun"
         yield (
-            self.run_state is not RunState.HELD or decided is None,
-            "a decided transaction is not held",
+            self.run_state is not RunState.PARKED or decided is None,
+            "a decided transaction is not parked",
         )
         yield (
-            self.run_state is not RunState.HELD or Phase.SENT not in phases,
-            "a held transaction awaits no vote",
+            self.run_state is not RunState.PARKED or Phase.SENT not in phases,
+            "a parked transaction awaits no vote",
         )
         yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
         has_parked_step = any(progress.parked for progress in self.steps.values())
         yield self.may_be_parked or not has_parked_step, "may_be_parked covers every parked step"
+        for progress in self.steps.values():
+            may_rest = progress.due_ms < NEVER_MS or self._may_rest(progress)
+            yield may_rest, "a step without a timer has a reason to wait"
         if decided is not None or self.is_finish_planned:
             return
-        finishing = {name for name, one in self.steps.items() if one.phase >= _FINISHING}
-        abandoned = flow.records.abandoned() if flow and finishing else {}
-        yield finishing <= abandoned.keys(), "only abandoned steps finish before the decision"
         if (execution := self.execution) is not None and self.deciding is None:
             unvoted = sum(not progress.has_voted for progress in execution.sent)
             yield execution.unvoted == unvoted, "unvoted is counted"
             yield not (execution.is_frozen and execution.unsettled), "frozen votes are final"
-        if flow is not None and flow.run is not None:
-            missing = sum(answer is None for answer in flow.answers.values())
-            yield flow.unanswered == missing, "unanswered is counted"
+        yield from self.driver.invariants(self)
+
+    def _may_rest(self, progress: StepProgress) -> bool:
+        """Whether a step has a reason to be without a timer."""
+        if progress.phase is Phase.SENT:
+            return progress.has_voted or not self.is_undecided
+        # In the other phases, a step waits for other steps or for the decision.
+        return progress.phase is not _FINISHING or progress.parked or self.ended
 
     def _violation(self, problem: str) -> InvariantViolation:
         return InvariantViolation(f"{self!r}: {problem}")
-
-    def _reset_steps(self) -> None:
-        saga, flow = self.saga, self.flow
-        if flow is None and saga is not None:
-            self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
-            self.votes_missing = self.unapplied = len(saga.prepares)
-            self.performs_waiting = len(saga.performs)
-            self.unfinished = len(saga.commit_steps)
-            return
-        self.steps = {}
-        self.votes_missing = self.performs_waiting = self.unfinished = self.unapplied = 0
-        if flow is not None and flow.records.stages:
-            for step in flow.logged_steps():
-                self.add_step(step)
-            for name in flow.records.abandoned().keys() - flow.unreleased.keys():
-                self.steps[name].kind = Kind.ROLLBACK
-                self.move_step(self.steps[name], StepEvent.SKIP)
 
     def _uncount(self, progress: StepProgress) -> None:
         votes_missing, performs_waiting, unfinished, unapplied = _counted([progress])
@@ -274,32 +258,26 @@ class Transaction(msgspec.Struct, eq=False):
         self.unapplied -= unapplied
 
     def stop_preparing(self) -> None:
-        """Stop the timers and lock waits of all prepares, and close a flow's function."""
+        """Stop the timers and lock waits of all prepares, and the driver."""
         for progress in self.steps.values():
             # The rollback of an abandoned step must continue.
             if progress.phase is not _FINISHING:
-                progress.due_ms = progress.timeout_ms = NEVER_MS
+                progress.stop_timers()
         if self.execution is not None:
             self.execution.waiters.clear()
-        if self.flow is not None:
-            self.flow.stop()
+        self.driver.stop(self)
 
     def plan_finish(self, decided: Decided) -> None:
-        """Set `steps` to the steps that the decision must finish.
-
-        Nothing changes if the decision is the COMMIT of a saga that is not a flow.
-        """
+        """Set `steps` to the steps that the decision must finish."""
         if self.is_finish_planned:
             return
         self.is_finish_planned = True
-        added: list[Step | StagedStep] = []
+        added: list[AnyStep] = []
         if decided.decision is _ABORT:
             for name in [name for name, one in self.steps.items() if one.step.after_commit]:
                 self.remove_step(name)
             added += self.saga.abort_performs if self.saga else ()
-        if self.flow is not None:
-            added += self.flow.finish(decided, () if self.saga else self.begun.after_abort)
-        for step in added:
+        for step in (*added, *self.driver.unlisted_steps(self, decided)):
             if step.name not in self.steps:
                 self.add_step(step)
 
@@ -319,10 +297,11 @@ class Transaction(msgspec.Struct, eq=False):
         The step's commit or rollback is still retried until the service's ledger agrees with the
         decision. A perform holds nothing, so a resolved perform is not resent.
         """
-        progress.resolved = progress.parked = self.may_be_parked = True
+        progress.resolve()
+        self.may_be_parked = True
         if progress.step.is_performed:
             self.move_step(progress, StepEvent.SKIP)
-            progress.due_ms = NEVER_MS
+            progress.stop_timer()
 
     def may_finish(self, step: str) -> bool:
         """Whether a step of a decided transaction has been sent its commit or rollback.
@@ -336,8 +315,8 @@ class Transaction(msgspec.Struct, eq=False):
     def lock_wait_of(self, progress: StepProgress) -> LockWait | None:
         """Return the lock that a step waits for, or else a transaction that its vote rests on."""
         waiter = self.execution.waiters.get(progress.step.name) if self.execution else None
-        if waiter is None and progress.after:
-            return LockWait(None, max(progress.after))
+        if waiter is None and progress.vote.after:
+            return LockWait(None, max(progress.vote.after))
         return waiter.lock if waiter else None
 
     @property
@@ -348,7 +327,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def may_prepare(self) -> bool:
         """Whether the transaction is neither parked nor about to be decided."""
-        return self.deciding is None and self.run_state is not _HELD
+        return self.deciding is None and self.run_state is not _PARKED
 
     @property
     def has_no_caller(self) -> bool:
@@ -380,11 +359,6 @@ class Transaction(msgspec.Struct, eq=False):
         return 0 if self.execution is None else self.execution.number
 
     @property
-    def duration_ms(self) -> int:
-        """The time allowed for reaching a decision; it restarts whenever a flow wakes."""
-        return WAKE_DEADLINE_MS if self.flow and self.woken_ms else self.begun.duration_ms
-
-    @property
     def expires_ms(self) -> int:
         """The time of the forced abort: the deadline, or earlier if locks are held for too long."""
         return min(self.deadline_ms, self.execution.expires_ms if self.execution else NEVER_MS)
@@ -396,17 +370,8 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def is_undefined(self) -> bool:
-        """Whether the transaction is blocked because its saga is not deployed.
-
-        A decided flow is not blocked, because it can be finished from its records.
-        """
-        return self.saga is None and (self.flow is None or self.decided is None)
-
-    @property
-    def rolls_back_in_reverse(self) -> bool:
-        if self.flow is not None:
-            return self.flow.rolls_back_in_reverse
-        return self.saga is not None and self.saga.rollback_order is RollbackOrder.REVERSED
+        """Whether the transaction is blocked because its saga is not deployed."""
+        return self.saga is None and (self.decided is None or not self.driver.knows_steps(self))
 
     @property
     def waits_for_lock(self) -> bool:
@@ -416,7 +381,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def is_parked(self) -> bool:
         """Whether the transaction waits for an operator, a deploy, or a ledger to agree."""
-        if self.ended or self.is_undefined or self.run_state is RunState.HELD:
+        if self.ended or self.is_undefined or self.run_state is RunState.PARKED:
             return True
         left = [p for p in self.steps.values() if p.phase is not Phase.DONE]
         return (
@@ -443,7 +408,7 @@ class Transaction(msgspec.Struct, eq=False):
         """Whether every ledger has the commit or rollback of a decided transaction."""
         if self.ended:
             return not self.is_unsettled
-        return not self.unapplied and (self.saga is not None or self.flow is not None)
+        return not self.unapplied and (self.saga is not None or self.driver.knows_steps(self))
 
     @property
     def is_rolled_back(self) -> bool:
@@ -452,83 +417,14 @@ class Transaction(msgspec.Struct, eq=False):
             return not self.unapplied
         return all(p.phase is _DONE or p.parked or p.step.is_performed for p in self.steps.values())
 
-    @property
-    def results_known(self) -> bool:
-        """Whether the outcome of a commit can be reported: every result is known or parked."""
-        # A flow's results are in its records.
-        return (
-            not self.votes_missing
-            or self.flow is not None
-            or all(
-                p.result is not None or p.phase is Phase.DONE or p.parked
-                for p in self.steps.values()
-                if not p.step.after_commit
-            )
-        )
-
-
-class StepProgress(msgspec.Struct, eq=False):
-    step: Step | StagedStep
-    # The load of the step's service. `ServiceLimits` sets it when the first message is sent.
-    load: ServiceLoad | None = None
-    phase: Phase = Phase.WAITING
-    # The kind of the message in flight, or of the next message.
-    kind: Kind = Kind.PREPARE
-    # The execution of that message; 0 for a compensating step.
-    execution: int = 0
-    attempt: int = 0
-    # The number of the latest attempt that received a non-final answer.
-    answered_attempt: int = 0
-    # When to retry the current attempt.
-    due_ms: int = NEVER_MS
-    # When the step's flow gives up on the prepare.
-    timeout_ms: int = NEVER_MS
-    # The message's request, built once so that every retry carries the same bytes.
-    request: bytes = b""
-    # The stored vote.
-    result: bytes | None = None
-    # The error from the last transient reply.
-    error_code: str = ""
-    error_message: str = ""
-    parked: bool = False
-    # Whether an operator has resolved the step. A resolved step counts as acknowledged even before
-    # the service's ledger agrees.
-    resolved: bool = False
-    first_sent_ms: int = 0
-    # Whether `ServiceLimits` counts the step as waiting for its service.
-    awaits_service: bool = False
-    # Whether the step is counted as waiting for an external call or a lock.
-    awaits_outside: bool = False
-    # Whether the service has reported that it is working on this attempt.
-    working: bool = False
-    # The number of external calls that the service has made for this step since its last reply.
-    outside_calls: int = 0
-    # The number of tries that were made before the current external calls began.
-    earlier_tries: int = 0
-    # Whether the service's latest reply was `NotYet`.
-    waits: bool = False
-    # Attempts that were answered with `NotYet`; they do not count towards `attempts_max`.
-    polls: int = 0
-    # The remaining fields describe a locking step. `position` is the step's place in its entry.
-    position: int = 0
-    # Whether the service could not run the step, because an earlier step has not run yet.
-    is_out_of_turn: bool = False
-    # The ticket of the step's latest vote, and whether the entry had no writes then.
-    ticket: int = 0
-    is_read_only: bool = False
-    # The conditions of that vote that are not met yet: a ticket by transaction.
-    after: dict[str, int] = {}
-    # The code and message of a refusal that does not count yet.
-    refusal: tuple[str, str] | None = None
-
-    @property
-    def has_voted(self) -> bool:
-        return self.result is not None or self.refusal is not None
-
-    @property
-    def tries(self) -> int:
-        """How often the step was tried; a retry during an external call does not count."""
-        return self.earlier_tries + self.outside_calls if self.outside_calls else self.attempt
+    def outcome(self, number: int) -> OutcomeMessage:
+        """The outcome of a decided transaction, as the answer to a client's request `number`."""
+        decided = self.decided
+        assert decided is not None
+        if decided.decision is not _ABORT:
+            return self.driver.committed(self, decided, number)
+        why = decided.code, decided.message, decided.service, decided.step, decided.attempts
+        return OutcomeMessage(number, self.id, _ABORTED, [], *why, applied=self.is_applied)
 
 
 class Fault(msgspec.Struct, eq=False):
@@ -593,37 +489,6 @@ class Execution(msgspec.Struct, eq=False):
     held: tuple[str, str] | None = None
 
 
-class ServiceLoad:
-    """A shard's measurements of one service's load, maintained by `ServiceLimits`."""
-
-    __slots__ = (
-        "answer_ms",
-        "awaiting_outside",
-        "breaker",
-        "budget",
-        "finished",
-        "has_locks",
-        "poll_budget",
-        "prepared",
-        "waiting",
-    )
-
-    def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
-        # By step: the ms from the first prepare attempt to the vote.
-        self.prepared: dict[str, Histogram] = {}
-        # By step: ms from the first commit, rollback or perform to its acknowledgement.
-        self.finished: dict[str, Histogram] = {}
-        # Steps that wait for the service itself.
-        self.waiting = 0
-        # Steps whose service waits for an external call or a lock, by operation.
-        self.awaiting_outside: Counter[str] = Counter()
-        self.has_locks = False
-        # Moving average of the time to answer a first attempt.
-        self.answer_ms = 0.0
-        self.budget, self.poll_budget = budget, poll_budget
-        self.breaker = breaker
-
-
 class Wait(msgspec.Struct, eq=False):
     """The start (Unix ms) and reason of a step's wait, and whether the log has recorded it."""
 
@@ -653,50 +518,6 @@ def durable_event(decision: Decision) -> StateEvent:
     return _EVENTS[decision]
 
 
-def outcome_of(txn: Transaction, number: int) -> OutcomeMessage:
-    """The outcome of a decided transaction, as the answer to a client's request `number`."""
-    decided = txn.decided
-    assert decided is not None
-    if decided.decision is _ABORT:
-        return OutcomeMessage(
-            number,
-            txn.id,
-            OutcomeStatus.ABORTED,
-            [],
-            decided.code,
-            decided.message,
-            decided.service,
-            decided.step,
-            decided.attempts,
-            applied=txn.is_applied,
-        )
-    if txn.flow is not None:
-        return txn.flow.committed(decided, number, applied=txn.is_applied)
-    if decided.flow is not None:
-        # The COMMIT of a delayed saga has its results.
-        logged = [StepResult(answer.step, answer.result) for answer in decided.flow.answers]
-        return OutcomeMessage(number, txn.id, _COMMITTED, logged, applied=txn.is_applied)
-    results = [
-        StepResult(name, p.result)
-        for name, p in txn.steps.items()
-        if p.result and not p.step.after_commit
-    ]
-    incomplete = txn.recovered and (
-        txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
-    )
-    return OutcomeMessage(
-        number, txn.id, _COMMITTED, results, incomplete=incomplete, applied=txn.is_applied
-    )
-
-
-def is_ready(txn: Transaction, step: Step) -> bool:
-    """Whether all of this step's predecessors have voted yes."""
-    for name in step.after:  # noqa: SIM110 - runs for every vote; a generator takes twice as long
-        if txn.steps[name].phase is not _VOTED:
-            return False
-    return True
-
-
 def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
     """Return the decision (commit or rollback) that applies to a preparing step.
 
@@ -711,12 +532,7 @@ def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
     return Kind.ROLLBACK
 
 
-def pending_kind(progress: StepProgress) -> Kind:
-    """Return the kind of the step's unanswered message, or of its next message if none is out."""
-    return Kind.PERFORM if progress.step.is_performed else progress.kind
-
-
-def unknown_results(txn: Transaction, step: Step | StagedStep) -> list[str]:
+def unknown_results(txn: Transaction, step: AnyStep) -> list[str]:
     """Return the steps whose results the given step needs but that are not known yet."""
     if not step.after:
         return []

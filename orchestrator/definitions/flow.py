@@ -76,6 +76,11 @@ class Flow(Saga, Generic[InputT, ValueT]):
         self._set(value_type=self._return_annotation())
         self._set(value_codec=self._value_codec())
 
+    def operations(self) -> dict[tuple[str, str], bool]:
+        targets = self.targets.values()
+        found = {(one.service, one.operation): one.part == "perform" for one in targets}
+        return found | Saga.operations(self)
+
     def event_named(self, name: str) -> Event[Any]:
         """Return the flow's event of that name.
 

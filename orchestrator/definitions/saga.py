@@ -449,6 +449,10 @@ class Saga:
             found = {name: value for name, value in found.items() if value is not None}
         return checked_labels(found, f"{self.name}: labels")
 
+    def operations(self) -> dict[tuple[str, str], bool]:
+        """Return each (service, operation) that a transaction may use, and whether it performs."""
+        return {(step.service, step.operation): step.is_performed for step in self.steps}
+
     def decode_input(self, payload: bytes) -> BaseModel:
         """Decode an encoded input.
 

@@ -215,6 +215,11 @@ class Decided(Wire, frozen=True, tag="decided"):
     # a stored decision of the given execution.
     relies_on: tuple[tuple[str, int], ...] = ()
 
+    @property
+    def has_results(self) -> bool:
+        """Whether the log has the results of this commit. Otherwise only the ledgers have them."""
+        return self.flow is not None
+
 
 class Ended(Wire, frozen=True, tag="ended"):
     """Records that every participant has acknowledged the decision. No caller waits for it."""
@@ -417,6 +422,16 @@ class StoredTransaction(Wire, frozen=True):
     retried_after_loss: bool = False
     # When a delayed saga woke, in Unix ms; 0 for any other transaction.
     woken_ms: int = 0
+
+    @property
+    def sleeper(self) -> FlowRecords | None:
+        """The records of a flow that waits, or of a delayed transaction; None once it is awake."""
+        return self.flow if self.flow is not None and self.flow.wake_ms is not None else None
+
+    @property
+    def sent_steps(self) -> list[str]:
+        """The starts and signals that have taken effect."""
+        return [one.step for one in self.flow.sent] if self.flow else []
 
     def with_records(self, records: FlowRecords) -> StoredTransaction:
         """Return a copy with these records. A saga that has woken keeps only its wake time."""

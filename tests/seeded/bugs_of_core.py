@@ -7,8 +7,8 @@ from typing import Final
 from seeded.patching import Bug, Edit
 
 _COORDINATOR = "raytx.orchestrator.core.coordinator:Coordinator"
-_PREPARES = "raytx.orchestrator.core.prepares:Prepares"
-_FLOW_STAGES = "raytx.orchestrator.core.flow_stages:FlowStages"
+_SAGA_DRIVER = "raytx.orchestrator.core.sagas:SagaDriver"
+_FLOW_DRIVER = "raytx.orchestrator.core.flows.driver:FlowDriver"
 _RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
 _FINISHING = "raytx.orchestrator.core.finishing:Finishing"
 _DECISIONS = "raytx.orchestrator.core.decisions:Decisions"
@@ -30,7 +30,7 @@ CORE: Final = (
         "commits leave while COMMIT is on its way to the log",
         (
             Edit(
-                f"{_PREPARES}._commit_saga",
+                f"{_SAGA_DRIVER}._commit",
                 "self._decisions.decide(txn, decided)",
                 "self._decisions.decide(txn, decided)\n"
                 "    for each in txn.steps.values():\n"
@@ -45,7 +45,7 @@ CORE: Final = (
         "the caller gets COMMITTED while COMMIT is on its way to the log",
         (
             Edit(
-                f"{_PREPARES}._commit_saga",
+                f"{_SAGA_DRIVER}._commit",
                 "self._decisions.decide(txn, decided)",
                 "from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus\n"
                 "    self._decisions.decide(txn, decided)\n"
@@ -60,12 +60,12 @@ CORE: Final = (
         "its prepares leave while the stage is on its way to the log",
         (
             Edit(
-                f"{_FLOW_STAGES}._obey",
+                f"{_FLOW_DRIVER}._obey",
                 "flow.staging = following.steps",
                 "flow.records.stages.append(following.record)\n"
                 "        self._send(txn, following.steps) if following.steps else None",
             ),
-            Edit(f"{_FLOW_STAGES}.on_staged", "flow = _flow_of(txn)", "return"),
+            Edit(f"{_FLOW_DRIVER}.on_staged", "flow = _flow_of(txn)", "return"),
         ),
         "trade",
     ),
@@ -122,7 +122,7 @@ CORE: Final = (
         (
             Edit(
                 f"{_FINISHING}.report_outcome",
-                " or (txn.state is _COMMITTING and not txn.results_known)",
+                " or (txn.state is _COMMITTING and not txn.driver.knows_results(txn))",
                 "",
             ),
         ),
@@ -142,7 +142,7 @@ CORE: Final = (
     Bug(
         "a bad release aborts a flow that has slept",
         "the flow is aborted instead of parked",
-        (Edit(f"{_DECISIONS}.on_fault", "not txn.parks_on_fault", "True"),),
+        (Edit(f"{_DECISIONS}.on_fault", "txn.parks_on_fault", "False"),),
         "trade",
     ),
 )

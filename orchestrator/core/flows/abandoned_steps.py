@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
 from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.transaction import StepProgress, Transaction
+from raytx.orchestrator.core.step_progress import StepProgress
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.wire.records import Staged
 
 

@@ -19,6 +19,7 @@ import msgspec
 
 from raytx.orchestrator.core.effects import NOT_THE_OWNER, CoreCall, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.operator_actions import WHO_CHARS_MAX
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
@@ -103,7 +104,17 @@ class Signals:
             self._call.append(record)
         senders.append(_Sender(caller, request if is_brief else None))
 
-    def on_appended(self, record: Signalled, result: AppendResult) -> None:
+    def signal_open(self, caller: ReplyTo, request: SignalRequest, txn: Transaction) -> None:
+        records = txn.flow.records if txn.flow else None
+        stored = StoredTransaction(txn.begun, txn.state, txn.decided, flow=records)
+        self.signal(caller, request, stored, is_brief=False)
+
+    def on_appended(self, record: Signalled, result: AppendResult, txn: Transaction | None) -> None:
+        """Answer the senders of an event; `txn` is its flow, if that is in memory."""
+        records = txn.flow.records if txn and txn.flow else None
+        is_stored = result.status is AppendStatus.STORED
+        if is_stored and records is not None and not records.event(record.event, record.item):
+            records.events.append(record)
         if result.status is AppendStatus.BETWEEN_WAITS:
             if record in self._senders:
                 until_ms = self._call.now_ms + HELD_MS_MAX

@@ -1,5 +1,7 @@
 """Flows that wait for an event or a timer, and exist only in the log.
 
+A delayed transaction, which may be a saga, begins as such a sleeper.
+
 A flow leaves memory when the stage of its wait is durable, and only the reply to a `Woken` record
 brings the flow back. An event or a cancellation only makes the flow due. A lookup never resumes a
 flow, because the log's answer may be stale.
@@ -21,7 +23,8 @@ from raytx.orchestrator.core.flows.resident_flows import Resident, ResidentFlows
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
-from raytx.orchestrator.core.transaction import NEVER_MS, Transaction
+from raytx.orchestrator.core.step_progress import NEVER_MS
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import partition_of
@@ -29,6 +32,7 @@ from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeSt
 from raytx.orchestrator.wire.records import (
     AppendResult,
     AppendStatus,
+    Begun,
     Decided,
     Decision,
     DueRequest,
@@ -37,6 +41,7 @@ from raytx.orchestrator.wire.records import (
     FlowRecords,
     Staged,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 
@@ -120,6 +125,12 @@ class Sleepers:
         else:
             self._report_waiting(txn.id, records, wait, subscribers)
         self.expect(left_ms)
+
+    def on_delayed(self, begun: Begun, subscribers: Iterable[Subscriber]) -> None:
+        """Answer the callers of a delayed transaction, which the log has put to sleep."""
+        records = FlowRecords([begun.delay()], wake_ms=begun.start_ms)
+        self.answer(StoredTransaction(begun, TransactionState.PREPARING, flow=records), subscribers)
+        self.expect(begun.start_ms - self._call.wall_ms)
 
     def expect(self, left_ms: int) -> None:
         """Query the log in time for a sleeper that is due before the next few polls."""
@@ -209,7 +220,10 @@ class Sleepers:
                 assert stored.flow is not None
                 records = resident.records.extended((*stored.flow.wakes, *stored.flow.events))
                 stored = replace(stored, flow=records)
-            txn = self._recovery.restore_now(stored, resident.run if resident else None)
+            pending = self._recovery.restore(stored)
+            if resident is not None and pending.txn.flow is not None:
+                pending.txn.flow.run = resident.run
+            txn = self._recovery.resume_now(pending)
             # More sleepers may be due than the log has returned.
             self.ask_soon(INTERVAL_MS)
         elif resident is not None:

@@ -43,6 +43,11 @@ def saga(*steps: Step, **more: Any) -> Saga:
     return Saga(name="sample", input=Input, steps=steps or (step("a"),), **more)
 
 
+def opened(begun, definition=None):
+    """Return a transaction that belongs to no shard's open transactions."""
+    return Coordinator({}, open_max=1)._drivers.of(begun).open(begun, definition, 1)
+
+
 def stored_transaction(
     number: int = 1, decision: Decision | None = None, *, ended: bool = False, **more: Any
 ) -> StoredTransaction:

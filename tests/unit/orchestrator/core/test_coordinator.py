@@ -11,7 +11,6 @@ from pydantic import BaseModel, StrictInt
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
-from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryPolicy
@@ -35,6 +34,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from unit.orchestrator.core.coordinator_bench import opened
 
 WAITER = ReplyTo("client", 1)
 
@@ -382,7 +382,7 @@ def test_every_entry_of_the_transition_table_gives_the_expected_state(
     state: TransactionState, event: StateEvent
 ) -> None:
     begun = Begun(make_id(1, 2, 1, 1), "k", b"", "sample", 1, b"", 1, 2, 3)
-    txn = Transaction(begun, saga(), 1)
+    txn = opened(begun, saga())
     txn.state = state
     if (state, event) in TRANSITIONS:
         txn.move(event)

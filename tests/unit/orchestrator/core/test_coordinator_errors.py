@@ -17,8 +17,8 @@ from raytx.orchestrator.core.effects import (
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.service_limits import SLOW_MS_MAX, ServiceLimits
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.timers import BUCKET_MS, Timers
-from raytx.orchestrator.core.transaction import StepProgress, Transaction
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS
 from raytx.orchestrator.definitions.saga import Saga, check_key, encode_plain
 from raytx.orchestrator.errors import ErrorCode
@@ -49,6 +49,7 @@ from unit.orchestrator.core.coordinator_bench import (
     answers,
     codes,
     commands,
+    opened,
     outcomes,
     saga,
     sent,
@@ -324,7 +325,7 @@ def test_the_next_due_time_is_that_of_the_earliest_timer() -> None:
 
 def test_forgetting_a_transaction_keeps_its_key_if_another_transaction_uses_it() -> None:
     table = OpenTransactions()
-    first, second = (Transaction(stored_transaction(n).begun, None, 1) for n in (1, 2))
+    first, second = (opened(stored_transaction(n).begun) for n in (1, 2))
     second.begun = first.begun.__class__(second.id, first.begun.key, b"", "sample", 1, b"", 1, 2, 3)
     table.add(first)
     table.add(second)
@@ -342,9 +343,12 @@ def test_forgetting_a_transaction_keeps_its_key_if_another_transaction_uses_it()
 def test_service_limits_count_each_step_once_and_measure_first_attempts() -> None:
     service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
     policy = progress.step.prepare_retry
-    progress.attempt = 1
-    assert service_limits.on_send(progress, policy, 1_000) == policy.attempt_timeout_ms
-    progress.attempt = 2
+
+    def timeout_ms(one: StepProgress, now_ms: int) -> int:
+        service_limits.on_send(one, policy, now_ms)
+        return one.due_ms - now_ms
+
+    assert timeout_ms(progress, 1_000) == policy.attempt_timeout_ms
     service_limits.on_send(progress, policy, 2_000)
     a = [("A", "a")]
     assert (
@@ -354,15 +358,15 @@ def test_service_limits_count_each_step_once_and_measure_first_attempts() -> Non
     ) == ("A", None, 1_000)
     service_limits.on_answer(progress, 1, 5_000)
     assert service_limits.find_overload(a, 1, 1) is None
-    service_limits.stop_waiting(progress)
-    assert service_limits.on_send(progress, policy, 3_000) == 3 * (5_000 - 1_000) // 8
+    progress.stop_awaiting()
+    assert timeout_ms(progress, 3_000) == 3 * (5_000 - 1_000) // 8
     assert service_limits.find_overload(a, 1, 1).service == "A"
     for _ in range(50):
         service_limits.on_answer(progress, 1, 100_000)
-    assert service_limits.on_send(progress, policy, 3_000) == SLOW_MS_MAX
+    assert timeout_ms(progress, 3_000) == SLOW_MS_MAX
     parked = StepProgress(step("b"))
     parked.parked = True
-    assert service_limits.on_send(parked, policy, 1) == policy.backoff_ms_max
+    assert timeout_ms(parked, 1) == policy.backoff_ms_max
     assert service_limits.find_overload([("B", "b")], 1, 1) is None
 
 

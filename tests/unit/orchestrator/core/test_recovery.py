@@ -6,14 +6,8 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.core.effects import Effects, Lookup, Subscriber
-from raytx.orchestrator.core.recovery import (
-    BATCH_MAX,
-    INTERVAL_MS,
-    TRIAL_MS,
-    PendingRecovery,
-    RecoveryQueue,
-)
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.recovery import BATCH_MAX, INTERVAL_MS, PendingRecovery, RecoveryQueue
+from raytx.orchestrator.core.trials import TRIAL_MS
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Inquiry, Kind, Status
@@ -31,6 +25,7 @@ from unit.orchestrator.core.coordinator_bench import (
     answers,
     codes,
     commands,
+    opened,
     outcomes,
     saga,
     sent,
@@ -386,8 +381,7 @@ def test_an_ended_commit_of_an_undeployed_saga_is_reported_without_results() -> 
 def test_a_transaction_that_ended_meanwhile_is_not_resumed() -> None:
     queue = RecoveryQueue()
     held = [
-        PendingRecovery(Transaction(stored_transaction(n).begun, None, 1), stored_transaction(n))
-        for n in (1, 2)
+        PendingRecovery(opened(stored_transaction(n).begun), stored_transaction(n)) for n in (1, 2)
     ]
     queue.add(held)
     assert [h.txn for h in queue.take(NOW_MS, lambda txn: txn is not held[0].txn)] == [held[1].txn]

@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.service_limits import ServiceLimits
-from raytx.orchestrator.core.transaction import StepProgress
+from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.retry import (
@@ -99,7 +99,6 @@ def test_every_first_attempt_adds_to_the_retry_budget() -> None:
     while service_limits.may_retry(steps[0], 1):
         pass
     for progress in steps:
-        progress.attempt = 1
         service_limits.on_send(progress, PREPARE_RETRY, 1)
     assert [service_limits.may_retry(steps[0], 1) for _ in range(11)] == [True] * 10 + [False]
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
+import re
 from itertools import product
+from pathlib import Path
 
 import pytest
 
@@ -15,9 +18,10 @@ from raytx.orchestrator.core.states import (
     RunState,
     StepEvent,
 )
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction, Wait
 from raytx.orchestrator.wire.records import Decided, Decision, TransactionState
-from unit.orchestrator.core.coordinator_bench import saga, step, stored_transaction
+from unit.orchestrator.core.coordinator_bench import opened, saga, step, stored_transaction
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, take
 
 COUNTERS = ["votes_missing", "performs_waiting", "unfinished", "unapplied"]
@@ -26,7 +30,7 @@ RETURNS = {StepEvent.CHANGE_VOTE, StepEvent.SUSPEND}
 
 def transaction() -> Transaction:
     definition = saga(step("a"), step("mail", "a", after_commit=True))
-    return Transaction(stored_transaction().begun, definition, 1)
+    return opened(stored_transaction().begun, definition)
 
 
 def undecided_flow() -> tuple[FlowBench, Transaction]:
@@ -47,6 +51,7 @@ def test_every_path_through_the_phases_keeps_the_counters_right(name: str) -> No
         path, txn = paths.pop(), transaction()
         txn.run_state, txn.is_finish_planned = RunState.RUNNING, True
         progress = txn.steps[name]
+        progress.set_timer(1)
         for event in path:
             reached.add((progress.phase, event))
             txn.move_step(progress, event)
@@ -96,11 +101,16 @@ DECIDED = Decided("t", Decision.ABORT, 0)
         (lambda txn: txn, {"decided": DECIDED, "deciding": DECIDED}, "no proposal remains"),
         (lambda txn: txn, {"state": TransactionState.COMMITTING}, "only a decision"),
         (lambda txn: txn, {"run_state": RunState.NEW}, "before Begun"),
-        (lambda txn: txn, {"run_state": RunState.HELD, "decided": DECIDED}, "is not held"),
-        (lambda txn: txn, {"run_state": RunState.HELD}, "awaits no vote"),
+        (lambda txn: txn, {"run_state": RunState.PARKED, "decided": DECIDED}, "is not parked"),
+        (lambda txn: txn, {"run_state": RunState.PARKED}, "awaits no vote"),
         (lambda txn: txn, {"waits": {"other": Wait(0)}}, "its own steps"),
         (lambda txn: txn.steps["silent"], {"parked": True}, "every parked step"),
-        (lambda txn: txn.steps["answered"], {"phase": Phase.FINISHING}, "only abandoned steps"),
+        (
+            lambda txn: txn.steps["answered"],
+            {"phase": Phase.FINISHING, "due_ms": 1},
+            "only abandoned",
+        ),
+        (lambda txn: txn.steps["silent"], {"due_ms": NEVER_MS}, "a reason to wait"),
         (lambda txn: txn.execution, {"unvoted": 5}, "unvoted is counted"),
         (lambda txn: txn.execution, {"is_frozen": True, "unsettled": {0: None}}, "votes are final"),
         (lambda txn: txn.flow, {"unanswered": 2}, "unanswered is counted"),
@@ -114,3 +124,30 @@ def test_the_check_finds_each_broken_invariant(part, changes: dict, says: str) -
         setattr(part(txn), name, value)
     with pytest.raises(InvariantViolation, match=says):
         bench.core.check()
+
+
+CORE = Path(inspect.getfile(Transaction)).parent
+STEP_FIELDS = "|".join({*StepProgress.__struct_fields__} - {"execution", "waits", "step", "result"})
+OWNERS = [
+    (
+        r"txn\.flow\b|self\.flow\b|\.is_flow(?!,)|isinstance\([^)]*(Flow|StagedStep)\b",
+        ("flows", "sagas.py", "driver.py"),
+        "if txn.flow is None:",
+    ),
+    (
+        rf"\b(?!self|txn|execution|fault)\w+\.({STEP_FIELDS})\b(, [\w.]+)* [-+|&]?= ",
+        ("step_progress.py", "flows/run.py"),
+        "progress.due_ms, txn.x = 0, 1",
+    ),
+    (r"Parked\.(un)?park\(", ("parking.py",), "Parked.unpark(txn.id, step, 0)"),
+]
+
+
+@pytest.mark.parametrize(("pattern", "owners", "sample"), OWNERS)
+def test_each_rule_stays_in_its_own_files(pattern: str, owners: tuple, sample: str) -> None:
+    assert re.search(pattern, sample)
+    others = [
+        one for one in CORE.rglob("*.py") if not str(one.relative_to(CORE)).startswith(owners)
+    ]
+    lines = [line for path in others for line in path.read_text().splitlines()]
+    assert [line for line in lines if re.search(pattern, line) and "flow.due_ms" not in line] == []

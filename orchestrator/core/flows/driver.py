@@ -8,49 +8,92 @@ step leaves a lock row behind, the service's inquiries remove the row.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import cast
+
+from msgspec.structs import replace
 
 from raytx.orchestrator.core.chains import may_be_misled, rests_on_others
-from raytx.orchestrator.core.decisions import STEP_TIMEOUTS
-from raytx.orchestrator.core.delivery import Delivery
-from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.driver import Driver
 from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
 from raytx.orchestrator.core.flows.progress import UNLOGGED, FlowProgress, StagedStep, logged_step
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
-from raytx.orchestrator.core.recovery import Recovery
+from raytx.orchestrator.core.parking import STEP_TIMEOUTS
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.transaction import NEVER_MS, StepProgress, Transaction
+from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
-from raytx.orchestrator.wire.messages import Caution
-from raytx.orchestrator.wire.records import UNANSWERED, Decided, Decision, Staged, StepAnswer
+from raytx.orchestrator.wire.messages import Caution, Kind, OutcomeMessage
+from raytx.orchestrator.wire.records import (
+    UNANSWERED,
+    WAKE_DEADLINE_MS,
+    Begun,
+    Decided,
+    Decision,
+    FlowEnd,
+    FlowRecords,
+    LoggedStep,
+    Staged,
+    StepAnswer,
+    StoredTransaction,
+)
 
 # How long to wait for a failed step's siblings before the function sees the failure.
 SIBLINGS_WAIT_MS = 1_000
 # How long a flow stays awake to wait for the rollbacks of its abandoned steps.
 ROLLBACK_WAIT_MS = 1_000
+# The first timer is short, because a timer uses memory until it is due and most flows end or sleep
+# long before their deadline.
+FIRST_TIMER_MS = 1_000
+_NO_RECORDS = FlowRecords()
 
 
-class FlowStages:
-    """Passes the steps that flows request to the commit protocol."""
+class FlowDriver(Driver):
+    """Passes the steps that flows request to the commit protocol.
 
-    def __init__(
-        self,
-        call: CoreCall,
-        delivery: Delivery,
-        protocol: TwoPhaseCommit,
-        recovery: Recovery,
-        newest: Mapping[str, Saga],
-    ) -> None:
-        self._call, self._delivery, self._newest = call, delivery, newest
-        self._protocol, self._recovery = protocol, recovery
-        protocol.prepares.flows = self
+    A flow's records name its steps and contain its results, so it can be finished without its code.
+    `newest` has the sagas that a flow may start.
+    """
+
+    def __init__(self, protocol: TwoPhaseCommit, newest: Mapping[str, Saga]) -> None:
+        super().__init__(protocol)
+        self._newest = newest
+        # The flows whose latest transaction was frozen. Their next transaction runs alone.
+        self._freezing: set[str] = set()
+
+    def open(
+        self, begun: Begun, saga: Saga | None, epoch: int, stored: StoredTransaction | None = None
+    ) -> Transaction:
+        records = (stored and stored.flow) or _NO_RECORDS
+        txn = Transaction(begun, saga, epoch, self, begun.duration_ms, flow=FlowProgress(records))
+        if records.wakes:
+            txn.woken_ms, txn.wakes = records.wakes[-1].at_ms, len(records.wakes)
+            txn.duration_ms = WAKE_DEADLINE_MS
+        if records.stages:
+            self.reset_steps(txn)
+        return txn
+
+    def reset_steps(self, txn: Transaction) -> None:
+        flow = _flow_of(txn)
+        for step in flow.logged_steps():
+            txn.add_step(step)
+        for name in flow.records.abandoned().keys() - flow.unreleased.keys():
+            txn.steps[name].begin_finish(Kind.ROLLBACK)
+            txn.move_step(txn.steps[name], StepEvent.SKIP)
+
+    def steps_to_log(self, saga: Saga) -> tuple[LoggedStep, ...]:
+        return tuple(LoggedStep(step.name, step.service, step.operation) for step in saga.steps)
 
     def start(self, txn: Transaction) -> None:
+        self.proceed(txn)
+        self._delivery.arm(txn, min(txn.deadline_ms, self._call.now_ms + FIRST_TIMER_MS))
+
+    def proceed(self, txn: Transaction) -> None:
         """Run the flow's function from the start, or resume it if it stayed open during a wait."""
         flow, wall_ms = _flow_of(txn), self._call.wall_ms
         if flow.unreleased:
@@ -90,15 +133,15 @@ class FlowStages:
             steps = following.steps if isinstance(following, Send) else []
             stage, sent = sent[: len(steps)], sent[len(steps) :]
             if not steps or [*map(_request_of, steps)] != [_request_of(one.step) for one in stage]:
-                self._protocol.executions.restart(txn)
+                self._executions.restart(txn)
                 return
             flow.answers = {one.step.name: _answer_of(one) for one in stage}
             answers = [answer for answer in flow.answers.values() if answer is not None]
             flow.unanswered = len(stage) - len(answers)
-            if refused := next((one for one in stage if one.refusal), None):
-                self._protocol.prepares.conclude_refusal(txn, refused)
+            if refused := next((one for one in stage if one.vote.refusal), None):
+                self._prepares.conclude_refusal(txn, refused)
             elif flow.unanswered and sent:
-                self._protocol.executions.restart(txn)
+                self._executions.restart(txn)
             if flow.unanswered:
                 return
             following = self._resume(txn, run, answers)
@@ -122,10 +165,132 @@ class FlowStages:
             assert flow.run is not None
             self._follow(txn, flow.run.answer([], self._call.wall_ms))
 
-    def on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
+    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
+        self._on_answer(txn, progress, StepAnswer(progress.step.name, progress.result or b""))
+
+    def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        self._delivery.withdraw(txn, progress)
+        self._on_answer(txn, progress, StepAnswer(progress.step.name, b"", str(code), message))
+
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
+        """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
+        flow, service = _flow_of(txn), progress.step.service
+        abandoned_steps.note_reply(flow, progress)
+        if txn.deciding is not None:
+            return
+        self._roll_back(txn)
+        if flow.sleep is not None and not flow.unreleased:
+            self._sleep(txn, flow.sleep)
+        held_up = [
+            one
+            for one in map(txn.steps.get, flow.answers)
+            if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
+            if one.step.service == service
+        ]
+        if not abandoned_steps.must_wait(txn, flow, service):
+            for one in held_up:
+                self._prepares.send(txn, one)
+        elif any(one.timeout_ms == NEVER_MS for one in held_up):
+            self._protocol.parking.park_if_failing(txn, progress)
+
+    def due_ms(self, txn: Transaction) -> int:
+        return _flow_of(txn).due_ms or NEVER_MS
+
+    def on_due(self, txn: Transaction) -> None:
+        """Handle the flow's own timer; see `FlowProgress.due_ms`."""
+        flow = _flow_of(txn)
+        flow.due_ms = 0
+        if flow.sleep is not None:
+            self._sleep(txn, flow.sleep)
+        else:
+            self._answer_early(txn)
+
+    def stop(self, txn: Transaction) -> None:
+        _flow_of(txn).stop()
+
+    def logged_request(self, progress: StepProgress) -> bytes | None:
+        # Only an after_abort step has a request builder.
+        step = progress.step
+        is_logged = isinstance(step, StagedStep) and step.is_performed is step.after_commit
+        return cast("bytes", step.request) if is_logged else None
+
+    def will_freeze(self, txn: Transaction) -> bool:
+        return txn.begun.saga in self._freezing
+
+    def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
+        # The next execution may ask for different steps.
+        txn.remove_step(progress.step.name)
+
+    def is_held_up_by(self, txn: Transaction, progress: StepProgress) -> bool:
+        """A flow waits for the rollback of an abandoned step only if an unsent step does.
+
+        While a stage is on its way, the flow waits for the log alone. It must not be parked then,
+        because a retry would propose that stage a second time.
+        """
+        flow = _flow_of(txn)
+        if flow.staging is not None:
+            return False
+        awaited = map(txn.steps.get, flow.answers)
+        return progress.phase < Phase.FINISHING or any(
+            one and one.phase is Phase.WAITING for one in awaited
+        )
+
+    def end_of_abort(self, txn: Transaction) -> FlowEnd:
+        """Leave out the results that rest on undecided transactions."""
+        end, execution = _flow_of(txn).end_of_abort(), txn.execution
+        if execution is None or execution.is_concluding:
+            return end
+        if not (execution.has_changed or rests_on_others(execution)):
+            return end
+        locking = {step.name for step in end.locking}
+        return replace(end, answers=[one for one in end.answers if one.step not in locking])
+
+    def knows_steps(self, _txn: Transaction) -> bool:
+        return True
+
+    def knows_results(self, _txn: Transaction) -> bool:
+        return True
+
+    def plan_commit(self, txn: Transaction, decided: Decided) -> None:
+        txn.stop_preparing()
+        txn.plan_finish(decided)
+
+    def unlisted_steps(self, txn: Transaction, decided: Decided) -> list[StagedStep]:
+        return _flow_of(txn).finish(decided, () if txn.saga else txn.begun.after_abort)
+
+    def may_hold(self, _progress: StepProgress) -> bool:
+        # The step may have been sent before the flow slept.
+        return True
+
+    def rolls_back_in_reverse(self, txn: Transaction) -> bool:
+        return _flow_of(txn).rolls_back_in_reverse
+
+    def must_roll_back_later(self, txn: Transaction, step: AnyStep) -> bool:
+        return cast("StagedStep", step).stage < _stage_to_roll_back(txn)
+
+    def steps_before(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
+        # `_stage_to_roll_back` skips parked steps, which are still unsent after a restart.
+        if txn.may_be_parked:
+            return txn.steps
+        stage = _stage_to_roll_back(txn)
+        if UNLOGGED < stage < cast("StagedStep", step).stage:
+            return [one.name for one in _flow_of(txn).records.stages[stage].steps]
+        return ()
+
+    def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
+        return _flow_of(txn).committed(decided, number, applied=txn.is_applied)
+
+    def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
+        flow, finishing = _flow_of(txn), txn.finishing_steps()
+        abandoned = flow.records.abandoned() if finishing else {}
+        yield finishing <= abandoned.keys(), "only abandoned steps finish before the decision"
+        missing = sum(answer is None for answer in flow.answers.values())
+        yield flow.run is None or flow.unanswered == missing, "unanswered is counted"
+
+    def _on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """Resume the function once all steps that it awaits have voted or failed."""
         flow = _flow_of(txn)
-        progress.timeout_ms = NEVER_MS
+        progress.set_timeout(NEVER_MS)
         # A timeout must not replace an earlier refusal.
         is_timeout = answer.code in STEP_TIMEOUTS
         if is_timeout and flow.has_new_refusal and self._answer_early(txn):
@@ -146,35 +311,12 @@ class FlowStages:
         answers = [one for one in flow.answers.values() if one is not None]
         self._follow(txn, self._resume(txn, flow.run, answers))
 
-    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
-        """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
-        flow, service = _flow_of(txn), progress.step.service
-        abandoned_steps.note_reply(flow, progress)
-        if txn.deciding is not None:
-            return
-        self._roll_back(txn)
-        if flow.sleep is not None and not flow.unreleased:
-            self._sleep(txn, flow.sleep)
-        held_up = [
-            one
-            for one in map(txn.steps.get, flow.answers)
-            if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
-            if one.step.service == service
-        ]
-        if not abandoned_steps.must_wait(txn, flow, service):
-            for one in held_up:
-                self._protocol.prepares.send(txn, one)
-        elif any(one.timeout_ms == NEVER_MS for one in held_up):
-            self._protocol.decisions.hold_if_failing(txn, progress)
-
-    def on_due(self, txn: Transaction) -> None:
-        """Handle the flow's own timer; see `FlowProgress.due_ms`."""
-        flow = _flow_of(txn)
-        flow.due_ms = 0
-        if flow.sleep is not None:
-            self._sleep(txn, flow.sleep)
-        else:
-            self._answer_early(txn)
+    def _remember_pattern(self, txn: Transaction, *, freezes: bool) -> None:
+        """Record whether a flow sends compensating steps after its locking steps."""
+        if freezes:
+            self._freezing.add(txn.begun.saga)
+        elif self._freezing:
+            self._freezing.discard(txn.begun.saga)
 
     def _resume(self, txn: Transaction, run: FlowRun, answers: list[StepAnswer]) -> Next:
         if txn.execution is not None and may_be_misled(txn.execution):
@@ -204,22 +346,22 @@ class FlowStages:
 
     def _follow(self, txn: Transaction, following: Next) -> None:
         """Do what the function asks for, unless that would reveal results that are not final."""
-        execution, executions = txn.execution, self._protocol.executions
+        execution, executions = txn.execution, self._executions
         if execution is None or not execution.sent:
             self._obey(txn, following)
         elif not isinstance(following, Send):
             if isinstance(following, Fail) and following.is_fault and may_be_misled(execution):
                 executions.restart(txn, Caution.STRICT)
                 return
-            executions.remember_pattern(txn, freezes=execution.is_frozen)
-            self._protocol.prepares.conclude(txn, partial(self._obey, txn, following))
+            self._remember_pattern(txn, freezes=execution.is_frozen)
+            self._prepares.conclude(txn, partial(self._obey, txn, following))
         elif execution.is_frozen or following.steps[0].locking:
             self._obey(txn, following)
         elif rests_on_others(execution):
-            executions.remember_pattern(txn, freezes=True)
+            self._remember_pattern(txn, freezes=True)
             executions.restart(txn, Caution.ALONE)
         else:
-            executions.remember_pattern(txn, freezes=True)
+            self._remember_pattern(txn, freezes=True)
             executions.chains.freeze(execution)
             self._obey(txn, following)
 
@@ -244,8 +386,8 @@ class FlowStages:
     def _sleep(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)
         flow.sleep, flow.due_ms = None, 0
-        self._recovery.acquit(txn)
-        self._protocol.decisions.clear_fault(txn)
+        self._protocol.trials.acquit(txn)
+        self._protocol.parking.clear_fault(txn)
         self._log_stage(flow, record)
 
     def _log_stage(self, flow: FlowProgress, record: Staged) -> None:
@@ -276,12 +418,12 @@ class FlowStages:
             )
             progress = txn.add_step(staged)
             # After recovery, a step that was waiting on `NotYet` continues to wait.
-            progress.waits = step.name in txn.waits
+            progress.set_waiting(waits=step.name in txn.waits)
             if step.timeout_ms:
-                progress.timeout_ms = self._call.now_ms + step.timeout_ms
+                progress.set_timeout(self._call.now_ms + step.timeout_ms)
                 self._delivery.arm(txn, progress.timeout_ms)
             if not flow.unreleased or not abandoned_steps.must_wait(txn, flow, step.service):
-                self._protocol.prepares.send(txn, progress)
+                self._prepares.send(txn, progress)
 
     def _commit(self, txn: Transaction, commit: Commit) -> None:
         decided = Decided(
@@ -292,13 +434,11 @@ class FlowStages:
             commits=commit.commits,
             flow=commit.end,
         )
-        self._protocol.decisions.decide(txn, decided)
+        self._decisions.decide(txn, decided)
 
     def _fail(self, txn: Transaction, fail: Fail) -> None:
         if not fail.is_fault:
-            self._protocol.decisions.decide_abort(
-                txn, fail.code, fail.message, txn.steps.get(fail.step)
-            )
+            self._decisions.decide_abort(txn, fail.code, fail.message, txn.steps.get(fail.step))
             return
         self._delivery.log(
             txn,
@@ -308,7 +448,18 @@ class FlowStages:
             message=fail.message,
             traceback=fail.traceback,
         )
-        self._protocol.decisions.on_fault(txn, fail.code, fail.message)
+        self._decisions.on_fault(txn, fail.code, fail.message)
+
+
+def _stage_to_roll_back(txn: Transaction) -> int:
+    """The latest stage with a rollback that is neither acknowledged nor parked."""
+    rollbacks = _flow_of(txn).rollbacks
+    while rollbacks:
+        stage, name = rollbacks[-1]
+        if txn.steps[name].phase is not Phase.DONE and not txn.steps[name].parked:
+            return stage
+        rollbacks.pop()
+    return UNLOGGED
 
 
 def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:

@@ -1,0 +1,253 @@
+"""Parks the transactions and steps that need an operator, a deploy or the end of an outage.
+
+This is the only module that writes or clears the log's Parked records with a code. An undecided
+transaction is parked as a whole if aborting it would do harm:
+
+- The log may have lost its decision.
+- The app's code fails, and the transaction has slept or has no caller.
+- A service is unavailable, and the transaction has no caller.
+
+It then keeps its holds and gives up its locks, until one of the `ENDS` of its code. No deadline
+ends a parked transaction. After the decision, single steps are parked instead. They are retried
+slowly until they succeed or an operator resolves them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Flag, auto
+from typing import Final
+
+from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import Executions
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.transaction import Fault, Transaction
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Parked, StoredTransaction
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+
+
+class End(Flag):
+    """What lets a parked transaction continue. An operator's cancel always does."""
+
+    # An operator's retry.
+    RETRY = auto()
+    # A caller's cancel.
+    CANCEL = auto()
+    # A restart of the shard, as in a reload, which may have brought a fix.
+    RELOAD = auto()
+    # The shard's own retries, with `FAULT_RETRY`.
+    TIMER = auto()
+
+
+_BUG: Final = End.RETRY | End.CANCEL | End.RELOAD
+ENDS: Final[Mapping[str, End]] = {
+    ErrorCode.FAILOVER: End.RETRY,
+    ErrorCode.QUARANTINED: End.RETRY | End.CANCEL,
+    ErrorCode.FLOW_FAILED: _BUG,
+    ErrorCode.REPLAY: _BUG,
+    ErrorCode.BUILDER_FAILED: _BUG,
+    ErrorCode.INVALID_INPUT: _BUG,
+    ErrorCode.SERVICE_ERROR: _BUG | End.TIMER,
+    ErrorCode.SERVICE_UNAVAILABLE: _BUG | End.TIMER,
+    ErrorCode.UNKNOWN_SAGA: End.CANCEL | End.RELOAD,
+    # The end of its trial clears this record; see `trials`.
+    ErrorCode.SUSPECT: End.CANCEL,
+}
+
+# See `park_if_failing`. These attempts take a few seconds.
+FAULT_ATTEMPTS = 8
+FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
+# The codes of a step that failed without having been refused.
+STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
+# The codes of a step that failed because its service, its provider or its disk was unavailable.
+_OUTAGES = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE, ErrorCode.DISK_FULL)
+
+
+class Parking:
+    """Parks and unparks, in memory and in the log."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        attempts: Attempts,
+        executions: Executions,
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._attempts, self._executions = attempts, executions
+
+    def park(
+        self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
+    ) -> None:
+        """Stop an undecided transaction; `progress` is the step that is to blame, if one is."""
+        ends = ENDS.get(code, _BUG)
+        txn.move_run(RunEvent.PARK)
+        txn.stop_preparing()
+        txn.deadline_ms = NEVER_MS
+        for one in txn.steps.values():
+            one.set_waiting(waits=False)
+            one.stop_awaiting()
+            if one.phase is Phase.SENT:
+                # The transaction can no longer receive this step's vote.
+                txn.move_step(one, StepEvent.FAIL)
+        self._executions.release_idle(txn)
+        self._attempts.review_waits(txn)
+        self.record(txn, code, clipped(message), progress.step.service if progress else "")
+        if End.CANCEL in ends:
+            txn.fault = txn.fault or Fault()
+        if End.TIMER in ends and txn.fault is not None and progress is not None:
+            self._retry_later(txn, txn.fault, progress)
+
+    def park_lost_decision(self, txn: Transaction, detail: str = "") -> None:
+        lost = "a failover or restore of the database may have lost its decision"
+        self.park(
+            txn, ErrorCode.FAILOVER, f"{lost}, and other systems may have acted on it{detail}"
+        )
+
+    def park_undefined(self, txn: Transaction) -> None:
+        """Record that the transaction cannot continue until its saga's version is deployed."""
+        if txn.driver.knows_steps(txn):
+            # A cancel can still finish it, and then clears the record.
+            txn.fault = txn.fault or Fault()
+        saga = f"saga {txn.begun.saga!r} version {txn.begun.version}"
+        self.record(txn, ErrorCode.UNKNOWN_SAGA, f"{saga} is not in the deployed app")
+
+    def park_for_service(self, txn: Transaction, progress: StepProgress, why: str) -> None:
+        """Park a transaction whose step a service's code cannot run."""
+        message = f"step {progress.step.name!r} failed at {progress.step.service}: {why}"
+        self.park(txn, ErrorCode.SERVICE_ERROR, message, progress)
+
+    def park_for_outage(self, txn: Transaction, progress: StepProgress, message: str) -> None:
+        """Park a transaction whose step has not got a vote in time."""
+        if progress.error_code == ErrorCode.SERVICE_ERROR:
+            self.park_for_service(txn, progress, progress.error_message)
+        else:
+            self.park(txn, ErrorCode.SERVICE_UNAVAILABLE, message, progress)
+
+    def park_if_failing(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Park the transaction if the step's handler keeps raising; return True if parked.
+
+        A step with its own attempt limit is allowed to reach that limit, since a flow may have a
+        fallback.
+        """
+        if progress.error_code != ErrorCode.SERVICE_ERROR or not may_be_parked_by(txn, progress):
+            return False
+        has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
+        # If the same step fails again during a retry, park at once to release the locks.
+        is_again = txn.fault is not None and progress.step.name in txn.fault.attempts
+        if has_limit or progress.failures < (1 if is_again else FAULT_ATTEMPTS):
+            return False
+        self.park_for_service(txn, progress, progress.error_message)
+        return True
+
+    def unpark(self, txn: Transaction) -> bool:
+        """Forget the votes and attempts of a parked transaction; return False if it is not parked.
+
+        The record of a fault stays until `clear_fault`, because recovery would otherwise apply the
+        old deadline.
+        """
+        if txn.run_state is not RunState.PARKED:
+            return False
+        txn.start_over()
+        self._open.update_slot(txn)
+        if txn.fault is None:
+            self.clear_record(txn)
+        return True
+
+    def clear_fault(self, txn: Transaction) -> None:
+        """Clear the record of a fault, once the transaction is decided or about to sleep."""
+        if txn.fault is not None:
+            txn.fault = None
+            self.clear_record(txn)
+
+    def record(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
+        """Record the whole transaction as parked, without stopping it."""
+        self._append(txn, WHOLE_TRANSACTION, code, message, service)
+        self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
+
+    def clear_record(self, txn: Transaction) -> None:
+        """Clear the record of the whole transaction, but keep a fault recorded while it lasts."""
+        if txn.fault is None:
+            self._call.append(Parked.unpark(txn.id, WHOLE_TRANSACTION, self._call.wall_ms))
+        else:
+            why = "the transaction is running again after a fault"
+            self._append(txn, WHOLE_TRANSACTION, ErrorCode.FLOW_FAILED, why, "")
+
+    def park_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        """Park a commit, rollback or perform."""
+        step, txn.may_be_parked = progress.step, True
+        progress.set_parked(parked=True)
+        self._open.update_slot(txn)
+        # A step may stay parked for a long time, and must not block new transactions meanwhile.
+        progress.stop_awaiting()
+        self._append(txn, step.name, code, message, step.service)
+        where = {"service": step.service, "step": step.name, "attempt": progress.attempt}
+        self._delivery.log(txn, "parked", "ERROR", **where, code=str(code), message=message)
+
+    def unpark_step(self, txn: Transaction, progress: StepProgress) -> None:
+        progress.set_parked(parked=False)
+        # The log itself unparks a start or signal that takes effect. A step that an operator has
+        # just resolved is acknowledged too, and unparking it would erase the resolution.
+        if progress.step.service != OWN_SERVICE:
+            self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
+
+    def _retry_later(self, txn: Transaction, fault: Fault, progress: StepProgress) -> None:
+        fault.retries, fault.attempts[progress.step.name] = fault.retries + 1, progress.attempt
+        pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(fault.retries, txn.id)
+        fault.retry_ms = self._call.now_ms + pause_ms
+        self._delivery.arm(txn, fault.retry_ms)
+
+    def _append(self, txn: Transaction, step: str, code: str, message: str, service: str) -> None:
+        at_ms = self._call.wall_ms
+        self._call.append(
+            Parked.park(txn.id, step, at_ms, code=code, message=message, service=service)
+        )
+
+
+def restore_parking(txn: Transaction, stored: StoredTransaction) -> None:
+    """Restore a transaction's parked steps, and the fault after which it now runs again."""
+    code = parked_code(stored)
+    # If the definition was missing, only the deadline of a wake needs the record to stay.
+    needs_record = code != ErrorCode.UNKNOWN_SAGA or (txn.woken_ms and txn.saga is not None)
+    if End.RELOAD in ENDS.get(code, End(0)) and needs_record:
+        txn.fault = Fault()
+    for parked in stored.parked:
+        if (progress := txn.steps.get(parked.step)) is not None:
+            txn.may_be_parked = True
+            progress.set_parked(parked=True)
+            if parked.code == ErrorCode.KEY_ABORTED:
+                # This code keeps the step from being sent again.
+                progress.note_error(parked.code)
+
+
+def parked_code(stored: StoredTransaction) -> str:
+    """Return the code with which the whole transaction is parked, or "" if it is not parked."""
+    return next((one.code for one in stored.parked if one.step == WHOLE_TRANSACTION), "")
+
+
+def may_be_parked_by(txn: Transaction, progress: StepProgress) -> bool:
+    return txn.parks_on_fault and txn.driver.is_held_up_by(txn, progress)
+
+
+def is_parked_by(txn: Transaction, progress: StepProgress, code: str) -> bool:
+    """Whether a step that has failed with this code parks its transaction instead of aborting it.
+
+    An outage parks a transaction that has no caller. A step that reaches its own limit parks the
+    transaction if the handler raised on the last attempt. It also does so during a retry after a
+    fault, because deploying the fix may take the service down.
+    """
+    if not may_be_parked_by(txn, progress):
+        return False
+    if txn.has_no_caller and code in _OUTAGES:
+        return True
+    polls_before = txn.fault.attempts.get(progress.step.name, 0) if txn.fault else -1
+    is_raising = progress.error_code == ErrorCode.SERVICE_ERROR
+    return code in STEP_TIMEOUTS and (is_raising or progress.polls <= polls_before)

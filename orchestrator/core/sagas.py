@@ -1,0 +1,258 @@
+"""Drives the transactions of a `Saga`, whose definition lists the steps and builds the requests.
+
+Only the ledgers store a saga's results. To report the outcome of a committed transaction that has
+ended, the shard sends the commits again. It sends them to the steps that the decision names,
+because the saga may have been edited or removed since.
+
+A *delayed* saga sleeps in the log like a flow, and is an ordinary saga from its wake on. Ledger
+rows expire by the age of their transaction, which includes the delay. Its COMMIT therefore stores
+the results too, unless they are too large.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+
+from pydantic import BaseModel
+
+from raytx.orchestrator.core.driver import Driver
+from raytx.orchestrator.core.executions import LockPlan, execution_of, lock_plan
+from raytx.orchestrator.core.requests import MisledError, build_request
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.definitions.saga import BuilderError, RollbackOrder, Saga, Step, steps_of
+from raytx.orchestrator.limits import FLOW_BYTES_MAX
+from raytx.orchestrator.wire.messages import Caution, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    FlowEnd,
+    StepAnswer,
+    StoredTransaction,
+    TransactionState,
+)
+
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_WAITING, _YES, _DONE = Phase.WAITING, Phase.YES, Phase.DONE
+_COMMIT, _COMMITTING, _COMMITTED = (
+    Decision.COMMIT,
+    TransactionState.COMMITTING,
+    OutcomeStatus.COMMITTED,
+)
+
+
+class SagaDriver(Driver):
+    """Prepares each step once its predecessors have voted yes. `services` are the deployed ones."""
+
+    def __init__(self, protocol: TwoPhaseCommit, services: Collection[str]) -> None:
+        super().__init__(protocol)
+        self._services = services
+        self._plans: dict[Saga, LockPlan] = {}
+
+    def open(
+        self, begun: Begun, saga: Saga | None, epoch: int, stored: StoredTransaction | None = None
+    ) -> Transaction:
+        txn = Transaction(
+            begun, saga, epoch, self, begun.duration_ms, stored.woken_ms if stored else 0
+        )
+        self.reset_steps(txn)
+        return txn
+
+    def reset_steps(self, txn: Transaction) -> None:
+        if txn.saga is not None:
+            txn.add_definition(txn.saga)
+
+    def definition_of(self, stored: StoredTransaction, deployed: Saga | None) -> Saga | None:
+        """Return the deployed saga, or a stand-in with the logged steps of an ended commit."""
+        if stored.state is not TransactionState.COMMITTED or stored.decided is None:
+            return deployed
+        outline = stored.decided.outline
+        if not outline or (deployed is not None and deployed.outline == outline):
+            return deployed
+        steps = [step for step in steps_of(outline) if step.service in self._services]
+        return Saga(name=stored.begun.saga, input=_NoInput, steps=steps) if steps else None
+
+    def start(self, txn: Transaction) -> None:
+        self._prepare_ready(txn, _saga_of(txn).roots)
+        # Arm the deadline after sending the prepares. Their timers are usually due earlier, in
+        # which case the deadline needs no timer of its own yet.
+        self._delivery.arm(txn, txn.deadline_ms)
+
+    def proceed(self, txn: Transaction) -> None:
+        if txn.votes_missing:
+            self._prepare_ready(txn, self._unblocked(txn))
+        else:
+            self._prepares.conclude(txn, partial(self._commit, txn))
+
+    on_settled = proceed
+
+    def replay(self, txn: Transaction) -> None:
+        txn.results = {}
+        for progress in execution_of(txn).sent:
+            step = progress.step
+            assert isinstance(step, Step)
+            try:
+                if step.after and build_request(txn, step, self._call) != progress.request:
+                    break
+            except BuilderError:
+                break
+            except MisledError:
+                self._executions.restart(txn, Caution.STRICT)
+                return
+            if progress.vote.refusal is not None:
+                self._prepares.conclude_refusal(txn, progress)
+                return
+        else:
+            self.proceed(txn)
+            return
+        self._executions.restart(txn)
+
+    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
+        saga, execution = txn.saga, txn.execution
+        assert saga is not None
+        if execution is None and not txn.votes_missing:
+            self._commit(txn)
+        elif execution is None:
+            self._prepare_ready(txn, saga.dependents[progress.step.name])
+        elif txn.votes_missing and execution.stalled is progress:
+            self._executions.resume(txn)
+        elif txn.votes_missing and not (execution.stalled or self._plan_of(saga).gated):
+            self._prepare_ready(txn, saga.dependents[progress.step.name])
+        else:
+            self.proceed(txn)
+
+    def will_freeze(self, txn: Transaction) -> bool:
+        return bool(self._plan_of(_saga_of(txn)).gated)
+
+    def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
+        # The old number records that a final rollback is needed.
+        txn.add_step(progress.step).join_entry(progress.execution)
+
+    def knows_steps(self, txn: Transaction) -> bool:
+        return txn.saga is not None
+
+    def may_hold(self, progress: StepProgress) -> bool:
+        return progress.execution > 0
+
+    def performs_to_try(self, txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
+        if txn.saga is None or txn.state is not _COMMITTING:
+            return super().performs_to_try(txn, acknowledged)
+        if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
+            # The results of all prepares are known, so only the direct successors can be ready.
+            return txn.saga.followers[acknowledged.name]
+        return txn.saga.performs
+
+    def rolls_back_in_reverse(self, txn: Transaction) -> bool:
+        return txn.saga is not None and txn.saga.rollback_order is RollbackOrder.REVERSED
+
+    def must_roll_back_later(self, txn: Transaction, step: AnyStep) -> bool:
+        saga = _saga_of(txn)
+        # A direct successor waits for its own successors, unless it is parked or a locking step.
+        may_be_skipped = txn.may_be_parked or self._executions.serializable
+        for later in saga.prepares if may_be_skipped else saga.dependents[step.name]:
+            other = txn.steps[later.name]
+            if (
+                step.name in saga.ancestors[later.name]
+                and other.phase is not _DONE
+                and not other.parked
+                and (other.phase is not _WAITING or txn.recovered)
+            ):
+                return True
+        return False
+
+    def knows_results(self, txn: Transaction) -> bool:
+        return not txn.votes_missing or all(
+            one.result is not None or one.phase is _DONE or one.parked
+            for one in txn.steps.values()
+            if not one.step.after_commit
+        )
+
+    def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
+        if decided.flow is not None:
+            logged = [StepResult(answer.step, answer.result) for answer in decided.flow.answers]
+            return OutcomeMessage(number, txn.id, _COMMITTED, logged, applied=txn.is_applied)
+        results = [
+            StepResult(name, one.result)
+            for name, one in txn.steps.items()
+            if one.result and not one.step.after_commit
+        ]
+        incomplete = txn.recovered and (
+            txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
+        )
+        return OutcomeMessage(
+            number, txn.id, _COMMITTED, results, incomplete=incomplete, applied=txn.is_applied
+        )
+
+    def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
+        execution, by_name = txn.execution, txn.steps
+        for step in steps:
+            # A builder may have failed, or made the transaction start over.
+            now = txn.execution
+            is_over = now is not None and (now.conclusion or now is not (execution or now))
+            if is_over or not txn.may_prepare:
+                return
+            progress = by_name[step.name]
+            if progress.phase is not _WAITING or progress.due_ms != NEVER_MS:
+                continue
+            for name in step.after:
+                if by_name[name].phase is not _YES:
+                    break
+            else:
+                self._prepares.send(txn, progress)
+
+    def _unblocked(self, txn: Transaction) -> Iterator[Step]:
+        """Return the unsent steps that are not waiting for the locking steps.
+
+        A compensating step that follows a locking step waits until all locking steps have voted yes
+        without conditions, so that a restart never has to undo the compensating step.
+        """
+        saga, execution = _saga_of(txn), execution_of(txn)
+        locking, gated = self._plan_of(saga)
+        has_all_locks = not execution.unsettled and all(
+            txn.steps[name].phase is _YES for name in locking
+        )
+        for step in saga.prepares:
+            progress = txn.steps[step.name]
+            if progress.phase is not _WAITING or progress.is_held_back:
+                continue
+            if step.name in gated and has_all_locks:
+                execution.is_frozen = True
+                yield step
+            elif step.name not in gated and not (step.name in locking and execution.stalled):
+                yield step
+
+    def _plan_of(self, saga: Saga) -> LockPlan:
+        plan = self._plans.get(saga)
+        if plan is None:
+            plan = self._plans[saga] = lock_plan(saga, self._executions.serializable)
+        return plan
+
+    def _commit(self, txn: Transaction) -> None:
+        assert txn.saga is not None
+        decided = Decided(
+            txn.id,
+            _COMMIT,
+            self._call.wall_ms,
+            outline=txn.saga.outline,
+            execution=txn.execution_number,
+            flow=_results_to_log(txn) if txn.begun.start_ms else None,
+        )
+        self._decisions.decide(txn, decided)
+
+
+class _NoInput(BaseModel):
+    """The input model of a saga that only collects results."""
+
+
+def _saga_of(txn: Transaction) -> Saga:
+    assert txn.saga is not None
+    return txn.saga
+
+
+def _results_to_log(txn: Transaction) -> FlowEnd | None:
+    answers = [StepAnswer(name, one.result) for name, one in txn.steps.items() if one.result]
+    return FlowEnd(answers) if sum(len(one.result) for one in answers) <= FLOW_BYTES_MAX else None

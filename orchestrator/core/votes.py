@@ -1,0 +1,194 @@
+"""Handles the replies to prepares, and their absence: passes votes on, retries, or gives up."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.attempts import Attempts
+from raytx.orchestrator.core.decisions import Decisions
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.executions import (
+    Executions,
+    describe_hold,
+    describe_wait,
+    execution_of,
+)
+from raytx.orchestrator.core.not_yet import polls_since_ms
+from raytx.orchestrator.core.parking import Parking, may_be_parked_by
+from raytx.orchestrator.core.prepares import Prepares
+from raytx.orchestrator.core.states import Phase, StepEvent
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
+from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.records import TransactionState
+
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_PREPARING, _VOTE_YES = TransactionState.PREPARING, StepEvent.VOTE_YES
+_YES, REFUSALS = Status.YES, (Status.NO, Status.VIOLATION)
+
+
+class Votes:
+    """Collects the votes of undecided transactions for their drivers."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        *,
+        attempts: Attempts,
+        executions: Executions,
+        parking: Parking,
+        decisions: Decisions,
+        prepares: Prepares,
+    ) -> None:
+        self._call, self._delivery, self._service_limits = call, delivery, delivery.service_limits
+        self._attempts, self._executions, self._parking = attempts, executions, parking
+        self._decisions, self._prepares = decisions, prepares
+
+    def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Handle a reply to the prepare of a compensating step."""
+        if txn.state is not _PREPARING or txn.deciding is not None:
+            return
+        status = reply.status
+        if status is _YES:
+            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            txn.move_step(progress, _VOTE_YES)
+            txn.set_result(progress, reply.result)
+            progress.stop_timer()
+            txn.driver.on_yes(txn, progress)
+        elif status in REFUSALS:
+            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._prepares.fail(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+        else:
+            self.on_transient(txn, progress, reply)
+
+    def on_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if reply.status is Status.WORKING:
+            self._attempts.on_working(txn, progress, reply)
+        elif reply.attempt == progress.attempt:
+            self._attempts.note_transient(txn, progress, reply)
+            self._retry(txn, progress, reply)
+            self._executions.give_way_if_stalled(txn)
+
+    def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
+        is_waiting = not unanswered and (progress.vote.is_out_of_turn or txn.lock_wait_of(progress))
+        is_exhausted = progress.step.prepare_retry.exhausted(progress.failures)
+        if progress.execution and (progress.has_voted or is_waiting):
+            self._executions.remind(txn, progress)
+        elif (unanswered or progress.working) and is_exhausted:
+            self._prepares.fail(
+                txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress)
+            )
+        elif not (unanswered and progress.execution and self._gives_way(txn, progress)):
+            self._delivery.resend(txn, progress, unanswered=unanswered)
+
+    def time_out(self, txn: Transaction, progress: StepProgress) -> None:
+        message = f"timed out while {_waited_for(txn, progress)}"
+        if progress.error_code:
+            message += f"; last: {progress.error_code}: {progress.error_message}"
+        self._prepares.fail(txn, progress, ErrorCode.TIMEOUT, clipped(message))
+
+    def on_deadline(self, txn: Transaction) -> None:
+        """Abort a transaction whose deadline has passed, or that has held locks for too long.
+
+        A transaction without a caller is given more time or is parked instead, unless it has polled
+        on `NotYet` until a deadline that its saga sets explicitly.
+        """
+        # Find the steps that were sent or are being held back.
+        pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
+        # Blame the timeout on an abandoned step's rollback only if a prepare was waiting for that
+        # rollback.
+        pending = [p for p in pending if p.phase is not Phase.FINISHING] or pending
+        code, message, blamed = _timeout_of(txn, pending, self._call.now_ms)
+        is_intended = (
+            any(polls_since_ms(txn, p) for p in pending) and txn.saga and txn.saga.has_own_deadline
+        )
+        if is_intended or not (txn.has_no_caller and txn.parks_on_fault):
+            self._decisions.decide_abort(txn, code, message, blamed)
+        elif blamed is not None and self._is_stuck(txn, pending):
+            self._parking.park_for_outage(txn, blamed, message)
+        else:
+            now_ms = self._call.now_ms
+            txn.deadline_ms = now_ms + txn.duration_ms
+            if txn.execution is not None and txn.execution.expires_ms <= now_ms:
+                txn.execution.expires_ms = now_ms + LOCK_MS_MAX
+
+    def _is_stuck(self, txn: Transaction, pending: list[StepProgress]) -> bool:
+        """Whether a late transaction should give up its slot and its locks by being parked.
+
+        A pause, or a day of `NotYet`, is no sign of trouble.
+        """
+        if not may_be_parked_by(txn, pending[0]):
+            return False
+        if txn.execution is not None and txn.execution.expires_ms <= self._call.now_ms:
+            return True
+        day_ago_ms = self._call.wall_ms - DEADLINE_MS_MAX
+        return any(
+            since_ms <= day_ago_ms
+            if (since_ms := polls_since_ms(txn, one))
+            else one.step.service not in self._delivery.paused
+            for one in pending
+        )
+
+    def _gives_way(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Give way if others need the locks while a locking step keeps timing out."""
+        execution = execution_of(txn)
+        if progress.attempt < 2 or not (execution.is_contested or execution.watchers):  # noqa: PLR2004 - one timeout may be a lost message
+            return False
+        progress.note_answer()
+        progress.note_error(
+            progress.error_code or ErrorCode.UNAVAILABLE,
+            progress.error_message or "the service does not answer",
+        )
+        self._delivery.retry_at(txn, progress, progress.step.prepare_retry.attempt_timeout_ms)
+        return self._executions.give_way_if_stalled(txn)
+
+    def _retry(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        policy = progress.step.prepare_retry
+        failed = reply.status is not Status.NOT_YET
+        progress.note_error(reply.code if failed else "", reply.message)
+        self._delivery.log_step(txn, "retry", progress, reply)
+        if progress.execution:
+            execution_of(txn).waiters.pop(progress.step.name, None)
+        if failed and policy.exhausted(progress.failures):
+            self._prepares.fail(
+                txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress)
+            )
+        elif not self._parking.park_if_failing(txn, progress):
+            delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
+            self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
+
+
+def _timeout_of(
+    txn: Transaction, pending: list[StepProgress], now_ms: int
+) -> tuple[ErrorCode, str, StepProgress | None]:
+    """Explain why a transaction is late, and return the step to blame."""
+    if now_ms < txn.deadline_ms:
+        why = describe_hold(txn)
+    elif failing := next((p for p in pending if p.error_code), None):
+        return ErrorCode.SERVICE_UNAVAILABLE, _unavailable(failing), failing
+    else:
+        why = f"not decided within {txn.duration_ms} ms"
+    # No step is pending if the saga is not deployed.
+    first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
+    waits = f" while {_waited_for(txn, first)}" if first else ""
+    return ErrorCode.TIMEOUT, why + waits, first
+
+
+def _unavailable(progress: StepProgress) -> str:
+    step, tries = progress.step, progress.tries
+    if progress.error_code:
+        last = f"{progress.error_code}: {progress.error_message}"
+        return f"step {step.name!r} failed at {step.service}, attempts: {tries}; last: {last}"
+    return f"{step.service} did not answer step {step.name!r} after {tries} attempts"
+
+
+def _waited_for(txn: Transaction, progress: StepProgress) -> str:
+    text = f"step {progress.step.name!r} waited for {progress.step.service}"
+    if (lock := txn.lock_wait_of(progress)) is not None:
+        return f"{text}: {describe_wait(lock)}"
+    if calls := progress.outside_calls:
+        return f"{text}, which was waiting for an external system (calls: {calls})"
+    return f"{text}: {txn.waits[progress.step.name].reason}" if progress.waits else text
