@@ -1,4 +1,7 @@
-"""The public names of raytx, which runs transactions across services on Ray."""
+"""The engine of raytx: the commit protocol, its log and shards, deployment and the client.
+
+This module also exports the public names that users import through `raytx`.
+"""
 
 from typing import TYPE_CHECKING
 

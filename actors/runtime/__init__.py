@@ -1,0 +1,1 @@
+"""The actor that runs a service: its batches, ledger, state, queries and external calls."""

@@ -21,19 +21,19 @@ from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.ledger import Key, answer
+from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.locking.wounds import WoundSender
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.migrator import Migrator, migration_record
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.query_server import QueryServer, SnapshotAt, refuse_all
-from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.state_migrations import pending_migrations
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.views import Stamps, UndoLog, View
-from raytx.actors.runtime.wounds import WoundSender
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer

@@ -16,7 +16,7 @@ from pydantic import BaseModel, ValidationError
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
 from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decide, reply_for
-from raytx.actors.runtime.locks import LockRow, LockTable
+from raytx.actors.runtime.locking.locks import LockRow, LockTable
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of

@@ -12,7 +12,7 @@ from raytx.actors.runtime.async_calls import AsyncCalls
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.ledger import Key
-from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import IndefiniteError

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import Handled, Work, call_outside
 from raytx.actors.runtime.ledger import Key, RowState
-from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raytx.actors.runtime.in_doubt import InDoubtTracker
-from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.query import Query, bind_queries
-from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at

@@ -16,7 +16,7 @@ import msgspec
 
 from raytx.actors.runtime.cache import KeyGuesser, LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
-from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.open_rows import OpenRows
 from raytx.actors.runtime.state import Items, paged
 from raytx.orchestrator.storage.tables import (

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.locks import EXCLUSIVE, INSERT, SHARED
+from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED
 from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import lock_of, row_of, value_crc
 from raytx.orchestrator.definitions.saga import decode_plain

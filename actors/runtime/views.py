@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
 from raytx.actors.runtime.ledger import Key, Row, RowState
-from raytx.actors.runtime.locks import LockRow, LockTable, Writes
+from raytx.actors.runtime.locking.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
 from raytx.actors.runtime.query import failed_read

@@ -1,0 +1,1 @@
+"""Breaks a real deployment under load, heals it, and checks the result."""

@@ -1,0 +1,1 @@
+"""The clients that submit a workload, and record and measure what happens."""

@@ -1,0 +1,1 @@
+"""A load run's result file, its summary, its report and comparisons."""

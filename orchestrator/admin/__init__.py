@@ -1,0 +1,1 @@
+"""What operators do with a deployment: check its health, audit, back up, export and erase."""

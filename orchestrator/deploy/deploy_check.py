@@ -35,7 +35,7 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.ledger import Row
-from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.migration_identity import identities_of
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.store import lock_of, row_of

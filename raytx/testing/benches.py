@@ -10,10 +10,10 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.batch import RefusedRequest, call_outside, run_handler
-from raytx.actors.runtime.keys_used import KeysUsed
-from raytx.actors.runtime.locks import Entry, LockTable
+from raytx.actors.runtime.locking.keys_used import KeysUsed
+from raytx.actors.runtime.locking.locks import Entry, LockTable
+from raytx.actors.runtime.locking.runner import lock_row
 from raytx.actors.runtime.query import find_query
-from raytx.actors.runtime.serializable import lock_row
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.actors.runtime.state_migrations import migrated_copy
 from raytx.actors.service import NotYet, Operation, Refused, Service

@@ -86,7 +86,7 @@ def test_each_checker_independently_detects_reads_without_locks(silenced: str, m
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
     monkeypatch.setattr(StepChecks, "handle_all", lambda _, handle, *batch: handle(*batch))
     simulator = Simulator(Workload(app, "swap"))
-    where = "raytx.actors.runtime.keys_used:KeysUsed.needs"
+    where = "raytx.actors.runtime.locking.keys_used:KeysUsed.needs"
     with Edit(where, "if key not in writes}", "if False}").applied():
         runs = (simulator.run(0, Options(transactions=4, first_example=n)) for n in range(20))
         letter, text = next(run.violation for run in runs if run.violation)

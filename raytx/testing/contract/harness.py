@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.local import LocalService
-from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.locking.locks import LockRow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raytx.actors.runtime.locks import LockRow
+from raytx.actors.runtime.locking.locks import LockRow
 
 
 class PreparedStep(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Any
 
 from raytx.actors.runtime.batch import BatchRunner, Runs, ServiceBatch, Work
 from raytx.actors.runtime.ledger import Key
-from raytx.actors.runtime.locks import ALL_KEYS, Entry, KeyRange, Writes, covers
+from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, Writes, covers
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.storage.tables import key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply

@@ -10,8 +10,8 @@ import pytest
 from conformance.engines import MemoryEngine
 from raytx.actors.runtime import batch
 from raytx.actors.runtime.batch import Work, run_batch
-from raytx.actors.runtime.locks import CHAIN_MAX
-from raytx.actors.runtime.serializable import SLICE_MS
+from raytx.actors.runtime.locking.locks import CHAIN_MAX
+from raytx.actors.runtime.locking.runner import SLICE_MS
 from raytx.actors.runtime.views import decided_writes
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Caution, Committing, Status

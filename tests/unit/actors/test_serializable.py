@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migrator import _decisions
-from raytx.actors.runtime.serializable import SerializableRunner
 from raytx.actors.runtime.state import QueryState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import NotYet, Refused

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from conformance.engines import MemoryEngine
 from raytx import Abort, Flow, NotYet, Saga, Step, Tx
 from raytx.actors.runtime.batch import BatchRunner, Work
-from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.state import QueryState, State
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.service import Service

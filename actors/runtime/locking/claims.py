@@ -9,7 +9,7 @@ bounded number of setbacks, the waiter claims all its keys.
 
 from typing import Final
 
-from raytx.actors.runtime.locks import Blocker, Entry, LockSet, LockTable, covers
+from raytx.actors.runtime.locking.locks import Blocker, Entry, LockSet, LockTable, covers
 
 # A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
 # were fixed, all waiters in a long queue would reach the limit, and would then run strictly one at

@@ -9,8 +9,8 @@ from heapq import nsmallest
 from operator import attrgetter
 from typing import Any
 
-from raytx.actors.runtime.keys_used import shown
-from raytx.actors.runtime.locks import Blocker, Entry, LockTable
+from raytx.actors.runtime.locking.keys_used import shown
+from raytx.actors.runtime.locking.locks import Blocker, Entry, LockTable
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Inquiry
 

@@ -23,11 +23,17 @@ from raytx.actors.runtime.batch import (
     Work,
     is_fatal,
 )
-from raytx.actors.runtime.claims import Claims
-from raytx.actors.runtime.contests import Contests
-from raytx.actors.runtime.keys_used import KeyIsChanging, KeysUsed, check_size, modes_of, shown
 from raytx.actors.runtime.ledger import Action, Key, Row, RowState, decide, reply_for
-from raytx.actors.runtime.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
+from raytx.actors.runtime.locking.claims import Claims
+from raytx.actors.runtime.locking.contests import Contests
+from raytx.actors.runtime.locking.keys_used import (
+    KeyIsChanging,
+    KeysUsed,
+    check_size,
+    modes_of,
+    shown,
+)
+from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store

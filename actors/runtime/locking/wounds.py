@@ -6,7 +6,7 @@ those locks.
 
 from typing import Any
 
-from raytx.actors.runtime.serializable import SerializableRunner
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.orchestrator.wire.messages import Inquiry
 

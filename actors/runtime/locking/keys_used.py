@@ -14,7 +14,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import RefusedRequest, run_handler
-from raytx.actors.runtime.locks import (
+from raytx.actors.runtime.locking.locks import (
     ALL_KEYS,
     EXCLUSIVE,
     SHARED,
