@@ -307,6 +307,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.FINGERPRINT: CatalogueEntry(
         "a retried prepare has a different request than the original",
         "make the step's request builder deterministic",
+        parked_remedy="a step was prepared with values that have changed since: restore them and "
+        "run `raytx retry ID`, or run `raytx cancel ID` and submit the work again",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
         "the message contradicts the ledger, so nothing was changed and the step is parked",

@@ -11,7 +11,7 @@ from raytx.orchestrator.core.parking import Parking, is_parked_by
 from raytx.orchestrator.core.states import RunEvent, RunState
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction, durable_event
-from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.records import Decided, Decision
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -64,6 +64,10 @@ class Decisions:
             return
         if progress and is_parked_by(txn, progress, code):
             self._parking.park_for_outage(txn, progress, message)
+            return
+        if code == ErrorCode.FINGERPRINT and txn.outlasts_trouble:
+            # Nobody has refused the work: its data changed while it had to give up its locks.
+            self._parking.park(txn, code, message, progress)
             return
         step = progress.step if progress else None
         attempts = progress.tries if progress else 0

@@ -54,6 +54,7 @@ ENDS: Final[Mapping[str, End]] = {
     ErrorCode.REPLAY: _BUG,
     ErrorCode.BUILDER_FAILED: _BUG,
     ErrorCode.INVALID_INPUT: _BUG,
+    ErrorCode.FINGERPRINT: _BUG,
     ErrorCode.SERVICE_ERROR: _BUG | End.TIMER,
     ErrorCode.SERVICE_UNAVAILABLE: _BUG | End.TIMER,
     ErrorCode.UNKNOWN_SAGA: End.CANCEL | End.RELOAD,
@@ -67,7 +68,7 @@ FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
 # The codes of a step that failed without having been refused.
 STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
 # The codes of a step that failed because its service, its provider or its disk was unavailable.
-_OUTAGES = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE, ErrorCode.DISK_FULL)
+OUTAGES = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE, ErrorCode.DISK_FULL)
 
 
 class Parking:
@@ -140,10 +141,9 @@ class Parking:
         """
         if progress.error_code != ErrorCode.SERVICE_ERROR or not may_be_parked_by(txn, progress):
             return False
-        has_limit = progress.timeout_ms < NEVER_MS or progress.step.prepare_retry.attempts_max
         # If the same step fails again during a retry, park at once to release the locks.
         is_again = txn.fault is not None and progress.step.name in txn.fault.attempts
-        if has_limit or progress.failures < (1 if is_again else FAULT_ATTEMPTS):
+        if progress.has_own_limit or progress.failures < (1 if is_again else FAULT_ATTEMPTS):
             return False
         self.park_for_service(txn, progress, progress.error_message)
         return True
@@ -246,7 +246,7 @@ def is_parked_by(txn: Transaction, progress: StepProgress, code: str) -> bool:
     """
     if not may_be_parked_by(txn, progress):
         return False
-    if txn.has_no_caller and code in _OUTAGES:
+    if txn.has_no_caller and code in OUTAGES:
         return True
     polls_before = txn.fault.attempts.get(progress.step.name, 0) if txn.fault else -1
     is_raising = progress.error_code == ErrorCode.SERVICE_ERROR

@@ -15,7 +15,7 @@ from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
-from raytx.orchestrator.core.parking import Parking
+from raytx.orchestrator.core.parking import OUTAGES, Parking
 from raytx.orchestrator.core.requests import MisledError, build_request
 from raytx.orchestrator.core.states import StepEvent
 from raytx.orchestrator.core.step_progress import StepProgress
@@ -102,6 +102,9 @@ class Prepares:
         txn.move_step(progress, StepEvent.FAIL)
         if code in _MISFITS and txn.parks_on_fault:
             self._parking.park_for_service(txn, progress, f"{code}: {message}")
+        elif code in OUTAGES and txn.outlasts_trouble and not progress.has_own_limit:
+            # A flow would mistake the outage for a refusal.
+            self._parking.park_for_outage(txn, progress, message)
         elif progress.step.service in self._serializable:
             self._decisions.decide_abort(txn, code, message, progress)
         else:

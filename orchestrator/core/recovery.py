@@ -294,6 +294,9 @@ class Recovery:
         is_defined_again = parked_code(stored) == ErrorCode.UNKNOWN_SAGA and txn.fault is None
         if is_defined_again and not self._trials.is_on_trial(txn):
             self._parking.clear_record(txn)
+        if txn.has_no_caller and self._call.now_ms >= txn.deadline_ms:
+            # The deadline has passed while no shard was running the transaction.
+            txn.deadline_ms = self._call.now_ms + txn.duration_ms
         if stored.decided is not None:
             self._protocol.decisions.on_decided(txn, stored.decided)
         elif txn.trust is Trust.QUARANTINED and not (txn.cancelled and txn.parks_on_fault):
@@ -417,13 +420,11 @@ def _time_left_ms(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> 
     """Return how much time a restored transaction has for its decision.
 
     The time counts from the latest wake. It starts afresh for a transaction that has slept and is
-    parked, and for one without a caller whose deadline passed while no shard was running it.
+    parked.
     """
     deadline_ms = txn.woken_ms + txn.duration_ms if txn.woken_ms else stored.begun.deadline_ms
     left_ms = min(max(deadline_ms - wall_ms, 0), txn.duration_ms)
-    if (txn.woken_ms and parked_code(stored)) or (txn.has_no_caller and not left_ms):
-        return txn.duration_ms
-    return left_ms
+    return txn.duration_ms if txn.woken_ms and parked_code(stored) else left_ms
 
 
 def _order(pending: PendingRecovery) -> tuple[bool, int]:

@@ -102,6 +102,11 @@ class StepProgress(msgspec.Struct, eq=False):
         return self.phase is Phase.WAITING and self.due_ms != NEVER_MS
 
     @property
+    def has_own_limit(self) -> bool:
+        """Whether the app limits the prepare's time or attempts, perhaps to reach a fallback."""
+        return self.timeout_ms < NEVER_MS or self.step.prepare_retry.attempts_max > 0
+
+    @property
     def failures(self) -> int:
         """The attempts that count towards `attempts_max`."""
         return self.attempt - self.polls

@@ -340,6 +340,11 @@ class Transaction(msgspec.Struct, eq=False):
         return bool(self.woken_ms or self.begun.origin) and not self.decision_may_be_lost
 
     @property
+    def outlasts_trouble(self) -> bool:
+        """Whether an outage or a deadline parks the transaction too."""
+        return self.begun.origin is not None and not self.decision_may_be_lost
+
+    @property
     def is_finished(self) -> bool:
         """Whether every step is acknowledged or resolved."""
         return not self.unfinished or (

@@ -105,7 +105,7 @@ class Votes:
         is_intended = (
             any(polls_since_ms(txn, p) for p in pending) and txn.saga and txn.saga.has_own_deadline
         )
-        if is_intended or not (txn.has_no_caller and txn.parks_on_fault):
+        if is_intended or not txn.outlasts_trouble:
             self._decisions.decide_abort(txn, code, message, blamed)
         elif blamed is not None and self._is_stuck(txn, pending):
             self._parking.park_for_outage(txn, blamed, message)

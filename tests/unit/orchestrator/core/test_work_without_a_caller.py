@@ -4,7 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from raytx import Abort, RetryPolicy, Saga, Step
+from raytx import Abort, RetryPolicy, Saga, Step, StepFailed
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, Tick
 from raytx.orchestrator.wire.records import Pause, Pauses, Staged, TransactionState
@@ -83,6 +84,20 @@ def test_a_providers_outage_or_a_full_disk_is_no_refusal(define, status, code) -
     bench.tick(3_500)
     assert (bench.stored().decided, bench.marks()) == (None, UNAVAILABLE)
     heal(bench)
+
+
+@pytest.mark.parametrize("falls_back", [False, True])
+def test_a_flow_sees_an_outage_only_at_a_step_with_a_limit(falls_back) -> None:
+    async def function(tx, _) -> None:
+        try:
+            await take(tx, name="pay", timeout=timedelta(minutes=1) if falls_back else None)
+        except StepFailed:
+            raise Abort("DECLINED") from None
+
+    bench = started(flow_of(function), silent=["pay"])
+    bench.reply(bench.sent[-1], Status.NO, code="E_UNAVAILABLE")
+    decided = bench.stored().decided
+    assert (decided and decided.code) == ("DECLINED" if falls_back else None)
 
 
 @either
@@ -232,3 +247,35 @@ def test_a_delay_does_not_count_as_latency(define) -> None:
     bench.wait(DAY_MS)
     assert bench.stored().state is COMMITTED
     assert bench.core.counts.decided["order", ""].sum == 0
+
+
+@either
+def test_a_deadline_that_passes_while_the_work_waits_for_its_trial_aborts_nothing(define) -> None:
+    bench, keys = FlowBench(define()), [str(number) for number in range(1, 21)]
+    bench.silent = {"lock"}
+    for key in keys:
+        tick(bench, key, int(key))
+    for _ in range(5):
+        bench.restart()
+    bench.tick(MINUTE_MS)
+    bench.silent = set()
+    bench.tick(5 * MINUTE_MS)
+    assert {bench.stored(key).state for key in keys} == {COMMITTED}
+
+
+async def pays_what_it_read(tx, _) -> None:
+    await take(tx, (await add(tx, name="lock")).n, name="pay")
+
+
+@pytest.mark.parametrize("saga", [flow_of(pays_what_it_read), as_saga()])
+def test_values_that_change_during_an_outage_park_the_work(saga) -> None:
+    bench = started(saga, silent=["pay"])
+    bench.tick(30_500)
+    bench.silent = {"lock", "pay"}
+    bench.act(ActKind.RETRY)
+    bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))
+    if saga.steps:
+        bench.reply(bench.sent[-1], Status.NO, code="E_FINGERPRINT")
+    assert (bench.stored().decided, bench.marks()) == (None, [("", "E_FINGERPRINT")])
+    bench.restart()
+    heal(bench)
