@@ -12,7 +12,8 @@ from itertools import chain, islice
 from math import inf
 from types import ModuleType
 
-from raytx.actors.runtime import claims, inquirer, locks, query_server, store, views
+from raytx.actors.runtime import inquirer, query_server, store, views
+from raytx.actors.runtime.locking import claims, locks
 from raytx.orchestrator.core import recovery
 from raytx.orchestrator.core.flows import resident_flows, wake_quota
 from raytx.orchestrator.definitions.saga import Saga
