@@ -7,9 +7,10 @@ injection is off. Every random draw is derived from the seed.
 import asyncio
 import hashlib
 import os
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from typing import Any
 
 from pydantic import BaseModel
@@ -37,15 +38,18 @@ class Draws:
 
     settings: FaultSettings
     opening: int
+    _inquiries: Iterator[int] = field(default_factory=partial(count, -1, -1))
 
     def hits(self, fault: str, message: Command | Reply) -> bool:
         """Whether a fault occurs at this attempt. `fault` names the fault's probability setting."""
         probability: float = getattr(self.settings, fault)
         if probability == 0:
             return False
+        # The answer to an inquiry always has attempt 0, so count these commands instead.
+        attempt = message.attempt or next(self._inquiries)
         draw = (
             f"{self.settings.seed}/{fault}/{message.transaction}/{message.step}/"
-            f"{message.kind:d}/{message.attempt}"
+            f"{message.kind:d}/{attempt}"
         )
         if fault.startswith("crash"):
             draw += f"/{self.opening}"

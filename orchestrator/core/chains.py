@@ -12,6 +12,7 @@ runs the later steps again, and sends new votes under new tickets.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -177,9 +178,38 @@ class Chains:
             while self._due:
                 txn = self._due.popleft()
                 if self._by_id.get(txn.id) is txn and txn.is_undecided:
-                    txn.driver.advance(txn)
+                    advance(txn)
         finally:
             self._is_advancing = False
+
+
+def conclude(txn: Transaction, conclusion: Callable[[], None]) -> None:
+    """End a transaction on its results, as soon as the votes of its locking steps are final."""
+    execution = txn.execution
+    if execution is None:
+        conclusion()
+        return
+    # An earlier conclusion has priority, because later steps may rest on a refused one.
+    execution.conclusion = conclusion = execution.conclusion or conclusion
+    if is_conclusive(execution):
+        execution.conclusion, execution.is_concluding = None, True
+        conclusion()
+        execution.is_concluding = False
+
+
+def advance(txn: Transaction) -> None:
+    """Continue after a locking step has changed its vote, or after its conditions were met."""
+    execution = txn.execution
+    assert execution is not None
+    if execution.has_changed:
+        # Wait until every void vote has been replaced.
+        if all(progress.vote.after for progress in execution.unsettled):
+            execution.has_changed, execution.conclusion = False, None
+            txn.driver.replay(txn)
+    elif execution.conclusion is not None:
+        conclude(txn, execution.conclusion)
+    elif not execution.unsettled:
+        txn.driver.on_settled(txn)
 
 
 def is_conclusive(execution: Execution) -> bool:

@@ -7,6 +7,7 @@ if a request then differs from the one that was sent does a new execution begin.
 
 from __future__ import annotations
 
+from raytx.orchestrator.core.chains import advance
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
@@ -61,7 +62,7 @@ class LockingVotes:
         elif not progress.has_voted:
             self._votes.on_transient(txn, progress, reply)
             if txn.execution is execution and txn.is_undecided:
-                txn.driver.advance(txn)
+                advance(txn)
 
     def on_refused_decision(self, txn: Transaction, refused: Decided) -> None:
         """Run a transaction again, because a decision that it relied on was not stored."""
@@ -106,13 +107,13 @@ class LockingVotes:
         self._chains.note_vote(txn, progress, reply)
         self._executions.on_vote(txn, execution, progress)
         if not is_first or execution.has_changed:
-            txn.driver.advance(txn)
+            advance(txn)
         elif refusal is not None:
             self._prepares.conclude_refusal(txn, progress)
         elif execution.conclusion is None:
             txn.driver.on_yes(txn, progress)
         else:
-            txn.driver.advance(txn)
+            advance(txn)
 
     def _must_restart(self, txn: Transaction, execution: Execution, progress: StepProgress) -> bool:
         """Whether a vote leaves steps behind that a replay could not correct.

@@ -6,11 +6,10 @@ The vote of a locking step may have conditions, and may be replaced by a new vot
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from raytx.orchestrator.core.attempts import Attempts
-from raytx.orchestrator.core.chains import is_conclusive
+from raytx.orchestrator.core.chains import conclude
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
@@ -69,29 +68,16 @@ class Prepares:
             self._executions.restart(txn, Caution.STRICT)
             return
         except BuilderError as error:
-            self.conclude(txn, partial(self._fail_builder, txn, progress, error))
+            conclude(txn, partial(self._fail_builder, txn, progress, error))
             return
         txn.move_step(progress, _SEND_PREPARE)
         if is_locking:
             self._executions.add_step(txn, progress)
         self._delivery.send(txn, progress)
 
-    def conclude(self, txn: Transaction, conclusion: Callable[[], None]) -> None:
-        """End a transaction on its results, as soon as the votes of its locking steps are final."""
-        execution = txn.execution
-        if execution is None:
-            conclusion()
-            return
-        # An earlier conclusion has priority, because later steps may rest on a refused one.
-        execution.conclusion = conclusion = execution.conclusion or conclusion
-        if is_conclusive(execution):
-            execution.conclusion, execution.is_concluding = None, True
-            conclusion()
-            execution.is_concluding = False
-
     def conclude_refusal(self, txn: Transaction, progress: StepProgress) -> None:
         assert progress.vote.refusal is not None
-        self.conclude(txn, partial(self.fail, txn, progress, *progress.vote.refusal))
+        conclude(txn, partial(self.fail, txn, progress, *progress.vote.refusal))
 
     def fail(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Give up on a step's vote.

@@ -68,7 +68,7 @@ class Recovery:
         protocol: TwoPhaseCommit,
         sagas: Mapping[tuple[str, int], Saga],
         *,
-        drivers: Drivers,
+        drivers: Drivers[Transaction],
         external: Collection[tuple[str, str]],
     ) -> None:
         self._call, self._delivery, self._open = call, delivery, open_transactions

@@ -16,6 +16,7 @@ from functools import partial
 
 from pydantic import BaseModel
 
+from raytx.orchestrator.core.chains import conclude
 from raytx.orchestrator.core.driver import Driver
 from raytx.orchestrator.core.executions import LockPlan, execution_of, lock_plan
 from raytx.orchestrator.core.requests import MisledError, build_request
@@ -45,12 +46,13 @@ _COMMIT, _COMMITTING, _COMMITTED = (
 )
 
 
-class SagaDriver(Driver):
+class SagaDriver(Driver[Transaction]):
     """Prepares each step once its predecessors have voted yes. `services` are the deployed ones."""
 
     def __init__(self, protocol: TwoPhaseCommit, services: Collection[str]) -> None:
-        super().__init__(protocol)
-        self._services = services
+        self._call, self._delivery = protocol.call, protocol.delivery
+        self._prepares, self._decisions = protocol.prepares, protocol.decisions
+        self._executions, self._services = protocol.executions, services
         self._plans: dict[Saga, LockPlan] = {}
 
     def open(
@@ -86,7 +88,7 @@ class SagaDriver(Driver):
         if txn.votes_missing:
             self._prepare_ready(txn, self._unblocked(txn))
         else:
-            self._prepares.conclude(txn, partial(self._commit, txn))
+            conclude(txn, partial(self._commit, txn))
 
     on_settled = proceed
 
@@ -125,6 +127,9 @@ class SagaDriver(Driver):
         else:
             self.proceed(txn)
 
+    def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        self._decisions.decide_abort(txn, code, message, progress)
+
     def will_freeze(self, txn: Transaction) -> bool:
         return bool(self._plan_of(_saga_of(txn)).gated)
 
@@ -140,7 +145,7 @@ class SagaDriver(Driver):
 
     def performs_to_try(self, txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
         if txn.saga is None or txn.state is not _COMMITTING:
-            return super().performs_to_try(txn, acknowledged)
+            return [one.step for one in txn.steps.values() if one.step.is_performed]
         if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
             # The results of all prepares are known, so only the direct successors can be ready.
             return txn.saga.followers[acknowledged.name]
@@ -163,6 +168,12 @@ class SagaDriver(Driver):
             ):
                 return True
         return False
+
+    def steps_before(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
+        return txn.steps if txn.may_be_parked or self._executions.serializable else step.after
+
+    def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
+        yield not txn.finishing_steps(), "no step of a saga finishes before the decision"
 
     def knows_results(self, txn: Transaction) -> bool:
         return not txn.votes_missing or all(

@@ -8,10 +8,11 @@ message a step gets next, and whether it can be sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.core.driver import Driver
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.states import (
@@ -32,9 +33,6 @@ from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Caution, Kind, LockWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, TransactionState
 
-if TYPE_CHECKING:
-    from raytx.orchestrator.core.driver import Driver
-
 # Every message needs these enum members, so they are bound for speed; see `two_phase_commit`.
 _PREPARING, _WAITING, _DONE = TransactionState.PREPARING, Phase.WAITING, Phase.DONE
 _ABORT, _ABORTED = Decision.ABORT, OutcomeStatus.ABORTED
@@ -54,7 +52,7 @@ class Transaction(msgspec.Struct, eq=False):
     # None if this version of the saga is not in the deployed app.
     saga: Saga | None
     epoch: int
-    driver: Driver
+    driver: Driver[Transaction]
     # The time allowed for reaching a decision, from the beginning or from the latest wake.
     duration_ms: int
     # When the transaction last woke, in Unix ms, and how many waits of its own it has ended.

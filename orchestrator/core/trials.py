@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.records import Parked, StoredTransaction
 TRIAL_MS, CHECK_MS = 2_000, 20
 
 
-class Suspect(NamedTuple):
+class SuspectTransaction(NamedTuple):
     """A transaction that must be tried alone.
 
     `stored` is None if the transaction has committed and has already been resumed.
@@ -52,10 +52,10 @@ class Trials:
         self._call, self._delivery, self._open = call, delivery, open_transactions
         self._parking, self._quarantine_after = parking, quarantine_after
         # The suspects by id, in the order of their trials.
-        self._suspects: dict[str, Suspect] = {}
+        self._suspects: dict[str, SuspectTransaction] = {}
         # The suspect on trial, and the time at which the trial ends. That time is 0 until the
         # suspect's record is durable.
-        self._trial: Suspect | None = None
+        self._trial: SuspectTransaction | None = None
         self._ends_ms = 0
 
     def judge(self, txn: Transaction, stored: StoredTransaction) -> None:
@@ -78,10 +78,10 @@ class Trials:
 
     def request(self, txn: Transaction, stored: StoredTransaction | None = None) -> None:
         if not self.is_on_trial(txn):
-            self._suspects[txn.id] = Suspect(txn, stored)
+            self._suspects[txn.id] = SuspectTransaction(txn, stored)
             self._call_next()
 
-    def begin(self, record: Parked) -> Suspect | None:
+    def begin(self, record: Parked) -> SuspectTransaction | None:
         """Return the suspect to run now, if this durable record is the one of its trial."""
         trial = self._trial
         if trial is None or (record.code, record.transaction) != (ErrorCode.SUSPECT, trial.txn.id):

@@ -126,7 +126,7 @@ def test_the_ledgers_supply_delayed_results_that_are_too_large_for_the_log(monke
     async def run(tx: Tx, _: Entry) -> None:
         tx.start(booking, ADA, key="child", at=tx.now + timedelta(seconds=1))
 
-    monkeypatch.setattr("raytx.orchestrator.core.prepares.FLOW_BYTES_MAX", 10)
+    monkeypatch.setattr("raytx.orchestrator.core.sagas.FLOW_BYTES_MAX", 10)
     with driven(app_of(run)) as cluster:
         cluster.submit("parent", ADA, "parent")
         cluster.run_for()
@@ -317,8 +317,7 @@ def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> N
     assert sweep(workload, books, pairs_max=0).violation is None
     # This bug makes a recovering shard believe that every start has taken effect.
     where = "raytx.orchestrator.core.recovery:Recovery._transaction_of"
-    skip_all = "for sent in [Parked(begun.transaction, one, '', '', 0) for one in txn.steps]"
-    with Edit(where, "for sent in stored.flow.sent", skip_all).applied():
+    with Edit(where, "in stored.sent_steps", "in txn.steps").applied():
         found = sweep(workload, books, pairs_max=0).violation
     assert found.trial.crashes
     assert "its step 'start' never took effect" in found.violation[1]

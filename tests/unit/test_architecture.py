@@ -30,6 +30,8 @@ IMPURE_CALLS = frozenset({"open", "print", "input", "exec", "eval", "__import__"
 CLOCK_METHODS = frozenset({"now", "utcnow", "today"})
 PURE_LIBRARIES = frozenset(
     {
+        "abc",
+        "contextlib",
         "__future__",
         "bisect",
         "collections",

@@ -14,7 +14,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.chains import may_be_misled, rests_on_others
+from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_others
 from raytx.orchestrator.core.driver import Driver
 from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
@@ -53,7 +53,7 @@ FIRST_TIMER_MS = 1_000
 _NO_RECORDS = FlowRecords()
 
 
-class FlowDriver(Driver):
+class FlowDriver(Driver[Transaction]):
     """Passes the steps that flows request to the commit protocol.
 
     A flow's records name its steps and contain its results, so it can be finished without its code.
@@ -61,7 +61,9 @@ class FlowDriver(Driver):
     """
 
     def __init__(self, protocol: TwoPhaseCommit, newest: Mapping[str, Saga]) -> None:
-        super().__init__(protocol)
+        self._call, self._delivery = protocol.call, protocol.delivery
+        self._prepares, self._decisions = protocol.prepares, protocol.decisions
+        self._executions, self._protocol = protocol.executions, protocol
         self._newest = newest
         # The flows whose latest transaction was frozen. Their next transaction runs alone.
         self._freezing: set[str] = set()
@@ -262,6 +264,9 @@ class FlowDriver(Driver):
         # The step may have been sent before the flow slept.
         return True
 
+    def performs_to_try(self, txn: Transaction, _acknowledged: AnyStep | None) -> list[AnyStep]:
+        return [one.step for one in txn.steps.values() if one.step.is_performed]
+
     def rolls_back_in_reverse(self, txn: Transaction) -> bool:
         return _flow_of(txn).rolls_back_in_reverse
 
@@ -354,7 +359,7 @@ class FlowDriver(Driver):
                 executions.restart(txn, Caution.STRICT)
                 return
             self._remember_pattern(txn, freezes=execution.is_frozen)
-            self._prepares.conclude(txn, partial(self._obey, txn, following))
+            conclude(txn, partial(self._obey, txn, following))
         elif execution.is_frozen or following.steps[0].locking:
             self._obey(txn, following)
         elif rests_on_others(execution):

@@ -122,3 +122,8 @@ def test_a_restarted_service_does_not_crash_on_the_same_attempt_forever():
     settings = FaultSettings(crash_before=0.5)
     fates = [Draws(settings, opening).hits("crash_before", command()) for opening in range(20)]
     assert len(set(fates)) == 2
+
+
+def test_a_failure_of_an_inquirys_command_does_not_repeat_for_ever():
+    draws, decided = Draws(FaultSettings(transient=0.5), 1), command(kind=Kind.COMMIT, attempt=0)
+    assert {draws.hits("transient", decided) for _ in range(20)} == {True, False}
