@@ -71,6 +71,7 @@ _META: Final = (
     "watermark_ms",
     "schedules",
     "undone",
+    "label_names",
     "pauses_version",
     "retention",
     LAST_VERSION,

@@ -60,6 +60,8 @@ _SIZES = f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AN
 _FLOW_SIZES = (
     "SELECT f.txn, length(data) FROM flow_records f JOIN records USING (sequence) WHERE f.txn IN"
 )
+# The meta value with every label name that was ever stored, one per line.
+LABEL_NAMES = "label_names"
 
 
 class Envelope(Wire, frozen=True):
@@ -382,3 +384,7 @@ def _begun(data: bytes) -> Begun:
     record = decode_record(data).record
     assert isinstance(record, Begun)
     return record
+
+
+def decode_label_names(stored: bytes | None) -> set[str]:
+    return set(bytes(stored).decode().split("\n")) if stored else set()

@@ -17,8 +17,10 @@ import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
+    LABEL_NAMES,
     StoredAct,
     bound_to,
+    decode_label_names,
     decode_record,
     index_terms,
     indexed_rows,
@@ -124,11 +126,12 @@ class LogReader:
         return sorted(names)
 
     def label_names(self) -> list[str]:
-        """The sorted names of the stored labels, at the cost of one index lookup each."""
+        """The sorted names of all labels that the log has ever stored."""
         names, query = [""], "SELECT MIN(name) FROM raytx_labels WHERE name > ?"
         while (name := self._sql.value(query, (names[-1],))) is not None:
             names.append(name)
-        return names[1:]
+        # Data formats before 10 have only the names of the labels that still exist.
+        return sorted(decode_label_names(self._sql.meta.get(LABEL_NAMES)).union(names[1:]))
 
     def iterate(self) -> Iterator[TransactionSummary]:
         """Iterate over all transactions in id order, in constant memory.

@@ -14,7 +14,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raytx.orchestrator.rpc.batching import count_that_fits
-from raytx.orchestrator.storage.log_rows import TimeIndex
+from raytx.orchestrator.storage.log_rows import LABEL_NAMES, TimeIndex, decode_label_names
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
     LAST_VERSION,
@@ -397,6 +397,7 @@ class LogStore:
             self._sleepers.save(changes)
             self._schedules.save(changes)
             self.undone.save(changes)
+            self._remember_label_names(changes)
             self.tables.write(changes)
             self.tables.commit()
         except SupersededError:
@@ -406,6 +407,11 @@ class LogStore:
             raise
         if changes.acts:
             self._memory = self._memory._replace(last_act=changes.acts[-1][0])
+
+    def _remember_label_names(self, changes: LogChanges) -> None:
+        if added := {row[1] for row in changes.labels} - self._label_names:
+            self._label_names |= added
+            changes.meta.append((LABEL_NAMES, "\n".join(sorted(self._label_names)).encode()))
 
     def _reload(self) -> None:
         """Replace the in-memory state, which may hold records of the failed write.
@@ -427,6 +433,7 @@ class LogStore:
         self._first_wake_ms = self.tables.first_wake_ms()
         self._sleepers = SleeperCounts(self.tables)
         self.undone = UndoneWork(self.tables)
+        self._label_names = decode_label_names(self.tables.meta(LABEL_NAMES))
         self._schedules = ScheduleStates(self.tables, self.undone)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()

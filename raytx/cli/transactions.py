@@ -80,7 +80,7 @@ def list_transactions(
         )
         if not found:
             print_note(unknown_code_hint(query.code, log))
-            print_note(unknown_label(query, log, lambda: deployed_app(place)))
+            print_note(unknown_label(query, log, lambda: deployed_app(place), is_hint=True))
     plain = [_summary_json(one) for one in found]
     table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
     reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
