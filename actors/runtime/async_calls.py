@@ -7,7 +7,6 @@ that wait for each call, and decides when another call starts.
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import nullcontext, suppress
@@ -30,6 +29,7 @@ from raytx.orchestrator.rpc.http_connections import UnknownEffectError
 from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
+from raytx.orchestrator.threads import stack_of
 from raytx.orchestrator.user_code import (
     describe_failure,
     fresh_context,
@@ -469,9 +469,8 @@ class CallThread:
         try:
             await asyncio.wait_for(asyncio.wrap_future(turn), RESPONSE_S_MAX)
         except TimeoutError:
-            frame = sys._current_frames().get(self._thread.ident or 0)  # noqa: SLF001 - the documented way to another thread's frames
-            if frame is not None:
-                return f"{frame.f_code.co_filename}, line {frame.f_lineno}"
+            if frames := stack_of(self._thread.ident or 0):
+                return f"{frames[0].f_code.co_filename}, line {frames[0].f_lineno}"
         return ""
 
     def close(self) -> None:

@@ -13,7 +13,6 @@ from raytx.actors.runtime.state_migrations import PROGRESS_EVERY, StateMigration
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
-from raytx.orchestrator.runtime.participant import MIGRATING
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
@@ -125,7 +124,7 @@ class Migrator:
             yield row
 
     def _note(self, text: str) -> None:
-        self._report(MIGRATING + text)
+        self._report(f"migrating its state: {text}")
         if (now_s := time.monotonic()) >= self._log_due_s:
             self._log_due_s = now_s + LOG_EVERY_S
             log_event("migrating", service=self._service.name, message=text)

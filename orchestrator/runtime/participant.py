@@ -15,8 +15,6 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
-# The status detail of a service begins with this text while its state is being migrated.
-MIGRATING = "migrating its state: "
 # These texts complete the error message of `refuse_own_tables`.
 NOT_ON_A_DIRECTORY = (
     "it cannot run on a data directory: specify the database that has those tables, with --data "
