@@ -11,7 +11,15 @@ import typer
 from rich.text import Text
 
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, parse_data
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    Data,
+    Json,
+    app_path,
+    parse_data,
+    parse_directory,
+)
 from raytx.cli.output import Typed, print_note, print_result
 from raytx.orchestrator.admin.audit import AuditReport
 from raytx.orchestrator.admin.backup import (
@@ -30,7 +38,9 @@ from raytx.orchestrator.telemetry.event_log import iso
 
 
 def backup(
-    to: Annotated[Path, typer.Argument(metavar="TO", help="The backup: a new or empty directory.")],
+    text: Annotated[
+        str, typer.Argument(metavar="TO", help="The backup: a new or empty directory.")
+    ],
     *,
     data: Data = DATA_DEFAULT,
     as_json: Json = False,
@@ -42,8 +52,7 @@ def backup(
 
     Example: raytx backup /backups/orders-monday --data orders
     """
-    place = existing(data)
-    to = to.expanduser().resolve()
+    place, to = existing(data), parse_directory(text, "TO").expanduser().resolve()
     for path in unfinished_backups(to.parent):
         print_note(f"{path} was left behind by an interrupted backup: delete it")
     left_out = _left_out(place)

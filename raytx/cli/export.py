@@ -8,7 +8,7 @@ import typer
 from rich.text import Text
 
 from raytx.cli.backup import interrupted_by_sigterm
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option, parse_directory
 from raytx.cli.output import print_note, print_result, progress_bar
 from raytx.orchestrator.admin.backup import unfinished_backups
 from raytx.orchestrator.admin.deployed import existing, import_app
@@ -19,7 +19,7 @@ from raytx.orchestrator.admin.number_text import plural
 
 def export(
     context: typer.Context,
-    out: Annotated[Path, typer.Argument(metavar="OUT", help="A new or empty directory.")],
+    text: Annotated[str, typer.Argument(metavar="OUT", help="A new or empty directory.")],
     *,
     data: Data = DATA_DEFAULT,
     service: Annotated[
@@ -37,7 +37,7 @@ def export(
 
     Example: raytx export monday --data orders --service payment
     """
-    place, out = existing(data), out.expanduser().resolve()
+    place, out = existing(data), parse_directory(text, "OUT").expanduser().resolve()
     deployed = import_app(place, app_path(place, app, str(context.obj)))
     for path in unfinished_backups(out.parent):
         print_note(f"{path} was left behind by an interrupted export or backup: delete it")

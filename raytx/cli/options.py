@@ -31,12 +31,10 @@ _STATUS_S = 2.0
 
 def parse_data(text: str | Path) -> Path:
     """Parse `--data`, mapping a URL to its local directory."""
-    if text and not is_url(text):
-        return Path(text)
+    if not is_url(text):
+        return parse_directory(text, "--data")
     url = str(text)
     with report_errors(as_json="--json" in sys.argv):
-        if not url:
-            raise invalid_input("--data: must not be empty: write . for this directory", "--data")
         is_typed = url != os.environ.get("RAYTX_DATA") or any(url in word for word in sys.argv)
         if is_typed and has_password(url):
             raise invalid_input(
@@ -44,6 +42,14 @@ def parse_data(text: str | Path) -> Path:
                 "RAYTX_DATA, or the password into PGPASSWORD or ~/.pgpass"
             )
         return place_at(url).path
+
+
+def parse_directory(text: str | Path, field: str) -> Path:
+    """Refuse empty text, such as an unset shell variable, which `Path` would read as `.`."""
+    with report_errors(as_json="--json" in sys.argv):
+        if not text:
+            raise invalid_input(f"{field}: must not be empty: write . for this directory", field)
+    return Path(text)
 
 
 def _note_data(context: typer.Context, data: Path) -> Path:

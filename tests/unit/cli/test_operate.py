@@ -104,6 +104,8 @@ def outcome(kind: OutcomeKind, message: str = "") -> Outcome:
         (["cancel", "--key", "", "--yes"], "--key: must not be empty"),
         (["cancel", "--sleeping", "--key", "", "--yes"], "--key: must not be empty"),
         (["cancel", "--state", "", "--older-than", "1h", "--yes"], "--state: must not be empty"),
+        (["backup", ""], "TO: must not be empty"),
+        (["export", ""], "OUT: must not be empty"),
         (["retry", "--parked", "--service", "", "--dry-run"], "--service: must not be empty"),
         (["cancel", "--sleeping", "--older-than", "6M", "--yes"], "months or minutes"),
         (["cancel", PARKED, "--parked"], "--parked: give either ids or filters"),
