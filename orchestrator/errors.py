@@ -433,8 +433,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "than this `tx.signal`",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
         parked_remedy="the target already has this event and item: send the event with "
-        "`raytx signal --item`, run `raytx resolve ID STEP`, and give each `tx.signal` its own "
-        "`item`",
+        "`raytx signal TARGET EVENT BODY --item NEW`, run `raytx resolve ID STEP`, and give each "
+        "`tx.signal` its own `item`",
     ),
     ErrorCode.RESULTS_MISSING: CatalogueEntry(
         "a transaction's results or value cannot be read: it aborted, they were erased or purged, "

@@ -329,8 +329,8 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
                 f"{count} prepared but undecided at {_log_role(actor)} for longer than "
                 "in_doubt_after_ms",
                 "the service asks for the decision automatically; if this persists, another step "
-                "is failing or a shard is stalled: `raytx list --state preparing` lists the "
-                "transactions, and `raytx show ID` says what each is waiting for",
+                "is failing or paused, or a shard is stalled: `raytx list --state preparing` lists "
+                "the transactions, and `raytx show ID` says what each is waiting for",
             )
 
 

@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} transactions are parked ({{ $labels.deployment }})"
-          description: "A step failed for longer than its budget, or contradicts its ledger, or a flow's function failed after a wait. `raytx list --parked` says which and why."
+          description: "A step failed for longer than its budget, or contradicts its ledger, or a flow that has waited or has no caller met a bug or an outage. `raytx list --parked` says which and why."
       - alert: RaytxAbortedWithoutCaller
         expr: max by (deployment) (ray_raytx_aborted_without_caller) > 0
         labels: {severity: critical}

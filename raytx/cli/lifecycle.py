@@ -243,8 +243,8 @@ def _report_lines(report: DrainReport) -> list[str]:
     if len(report.left) > _LISTED_MAX:
         lines.append(f"  and {len(report.left) - _LISTED_MAX} more (`raytx list --state open`)")
     if report.parked:
-        need = f"{len(report.parked)} parked transactions need an operator"
-        lines.append(f"{need} (`raytx list --parked`)")
+        parked = how_many(report.parked, LEFT_MAX)
+        lines.append(f"parked transactions: {parked}; `raytx list --parked` shows why")
     if report.sleeping:
         lines.append(f"sleeping flows: {report.sleeping:,}; they can wake after the next start")
     return [output.complete_commands(line) for line in lines]

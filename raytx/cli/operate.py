@@ -241,7 +241,7 @@ def catch_up(
     """
     with acting.operator() as operator:
         operator.catch_up(schedule, skip=skip, skip_tick=skip_tick, who=acting.name, reason=reason)
-    does = "skips its missed ticks" if skip else "catches up"
+    does = "skips its missed ticks" if skip else "has had its clock confirmed"
     does = f"skips the tick {skip_tick}" if skip_tick else does
     result = {"schedule": schedule, "skipped": skip or bool(skip_tick)}
     print_result(result, f"schedule {schedule} {does}", as_json=as_json)
