@@ -101,6 +101,8 @@ class ServiceActor(Actor):
         )
         self._in_doubt = InDoubtTracker(self._settings.in_doubt_after_ms)
         self._retention = Retention()
+        breaker = self._settings.service_limits().breaker
+        self._provider = Provider(spec.name, breaker, self._monotonic_s)
         self._pending: list[Work] = []
         self._running = self._is_migrating = False
         # Every batch sets this event, so that an idle service does not need to wake up
@@ -213,10 +215,12 @@ class ServiceActor(Actor):
             waiting_for=self._store.tables.waiting_for if opened else "",
             lock_waits=self._oldest_waits() if opened else [],
             is_migrating=self._is_migrating,
+            breakers={name: one._asdict() for name, one in self._provider.report().items()},
         )
 
     def _metrics(self) -> dict[str, Any]:
         store = self._store if self._state == "serving" else None
+        self._meter.is_provider_down = bool(self._provider.report())
         return self._meter.snapshot(store, self._in_doubt, len(self._pending), self._locking)
 
     def _oldest_waits(self) -> list[dict[str, Any]]:
@@ -254,9 +258,7 @@ class ServiceActor(Actor):
             operations = self._faults.bound
         if self._settings.tracing is not None:
             operations = self._trace(self._settings.tracing, operations)
-        policy = self._settings.service_limits().breaker
-        provider = Provider(self._spec.name, policy, self._monotonic_s)
-        held = await self._writer.result(partial(self._open_runner, operations, provider))
+        held = await self._writer.result(partial(self._open_runner, operations))
         self._async_calls = AsyncCalls(
             self._spec.name,
             operations,
@@ -264,7 +266,7 @@ class ServiceActor(Actor):
             self._report,
             self._failed,
             thread=thread,
-            provider=provider,
+            provider=self._provider,
             at_once_max=self._settings.outside_calls_max,
             confirm=self._confirm if self._store.tables.is_remote else None,
         )
@@ -322,9 +324,9 @@ class ServiceActor(Actor):
         if self._locking is not None:
             self._wounds = WoundSender(parts, self._locking)
 
-    def _open_runner(self, operations: Mapping[str, Operation], provider: Provider) -> list[Key]:
+    def _open_runner(self, operations: Mapping[str, Operation]) -> list[Key]:
         """Create the batch runner, and return the oldest steps that still await a decision."""
-        self._runner = runner = runner_of(self._service, operations, self._store, provider)
+        self._runner = runner = runner_of(self._service, operations, self._store, self._provider)
         runner.check_kind()
         if isinstance(runner, SerializableRunner):
             self._locking = runner

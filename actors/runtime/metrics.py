@@ -26,7 +26,7 @@ class ServiceMeter:
         self.answers = [[0] * len(_STATUSES) for _ in _KINDS]
         self.messages, self.took_ms = Histogram(), Histogram()
         self.inquiries = self.wounds = 0
-        self.began_s = 0.0
+        self.began_s, self.is_provider_down = 0.0, False
         self._service, self._refused = service, refused
 
     def finished(self, messages: int, now_s: float) -> None:
@@ -48,6 +48,7 @@ class ServiceMeter:
             return metrics.plain()
         metrics.value("restarts", store.tables.restarts)
         metrics.value("epoch", store.tables.epoch)
+        metrics.value("breaker", 2 if self.is_provider_down else 0, service=service)
         metrics.value("pending", pending, service=service)
         # A locking step has no ledger row before its decision, so count the tracked steps instead.
         # All locking steps are tracked, because a sleeping flow has none.

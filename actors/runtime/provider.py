@@ -10,6 +10,7 @@ from urllib.error import URLError
 
 from raytx.actors.runtime.cache import LruCache
 from raytx.orchestrator.core.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
+from raytx.orchestrator.core.service_limits import BreakerReport
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -84,6 +85,14 @@ class Provider:
     def retry_after_ms(self) -> int:
         """When a prepare that waits for the probes should be sent again."""
         return max(self._policy.probe_ms // 2, 1)
+
+    def report(self) -> dict[str, BreakerReport]:
+        """Describe the breaker by service, as a shard does; empty while it is closed."""
+        breaker = self._breaker
+        if breaker.state is BreakerState.CLOSED:
+            return {}
+        since_ms = time.time_ns() // 1_000_000 - (self._now_ms() - breaker.since_ms)
+        return {self._service: BreakerReport("open", since_ms, breaker.cause, self.problem, 0)}
 
     def is_down(self) -> bool:
         """Whether the probes keep failing, so that there is no point in waiting for them."""
