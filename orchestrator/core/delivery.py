@@ -115,6 +115,10 @@ class Delivery:
         if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
             return False
         progress.note_error(ErrorCode.PAUSED, f"{progress.step.service} is paused by an operator")
+        if kind is _PREPARE and txn.outlasts_trouble:
+            # The step gets its full time once the pause is over.
+            resumed_ms = self._call.now_ms + PAUSED_CHECK_MS
+            txn.deadline_ms = max(txn.deadline_ms, resumed_ms + txn.duration_ms)
         self.retry_at(txn, progress, PAUSED_CHECK_MS)
         return True
 

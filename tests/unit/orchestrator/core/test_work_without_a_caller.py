@@ -145,6 +145,19 @@ def test_a_pause_only_delays_the_work(define) -> None:
     heal(bench)
 
 
+@either
+def test_a_deadline_just_after_a_pause_does_not_park_the_work(define) -> None:
+    bench = FlowBench(define(deadline_ms=300))
+    tick(bench, start_ms=bench.now_ms + 1_000)
+    bench.run(bench.core.pause(Pauses(1, [Pause("", "wallet", "ann", "", 0)]), bench.now_ms))
+    bench.tick(10_100)
+    bench.run(bench.core.pause(Pauses(2, []), bench.now_ms))
+    for _ in range(20):
+        bench.tick(100)
+        assert bench.marks() == []
+    assert bench.stored().state == COMMITTED
+
+
 async def broken(tx, _) -> None:
     raise KeyError("oops")
 
