@@ -21,6 +21,8 @@ NO_TRANSACTION = ""
 PAUSED_CHECK_MS = 1_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARE, _NO_CAUTION = Kind.PREPARE, Caution.NONE
+# After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
+DOUBTED_RESTARTS_MAX = 32
 
 
 class Delivery:
@@ -53,6 +55,9 @@ class Delivery:
             if kind is _PREPARE and (execution := txn.execution) is not None:
                 caution, restarts = execution.caution, execution.restarts
                 is_speculative = bool(execution.unsettled) or execution.has_changed
+                if caution is Caution.STRICT and restarts < DOUBTED_RESTARTS_MAX:
+                    # While this step waits, another service may void the votes behind its request.
+                    is_speculative |= len(execution.entries) > 1
         self._call.effects.commands[step.service].append(
             Command(
                 txn.id,

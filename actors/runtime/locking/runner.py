@@ -376,10 +376,7 @@ class SerializableRunner(BatchRunner):
 
     def _run_handler(self, work: Work, used: KeysUsed) -> bytes | Refused:
         command, trial = work.command, self._trial
-        has_waited = trial.entry.needs is not None
-        if trial.is_speculative or (
-            (command.is_speculative or has_waited) and _may_be_outdated(trial)
-        ):
+        if trial.is_speculative or _may_be_outdated(trial, command):
             used.speculate()
         operation, request = self._read(command, accepted=False)
         result, encoded, _ = used.run(operation, command, request, work.answer)
@@ -513,13 +510,17 @@ class SerializableRunner(BatchRunner):
     _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
 
 
-def _may_be_outdated(trial: _Trial) -> bool:
+def _may_be_outdated(trial: _Trial, command: Command) -> bool:
     """Whether the request of a speculative or waiting step may rest on results that have changed.
 
     While an entry waits, its transaction may lose the locks on which the request rests. A STRICT
-    step must be able to fail or to take long, so it counts only if a result has really changed.
+    step must be able to fail or to take long. It therefore counts only if it is both speculative
+    and has waited, or if a result has really changed.
     """
-    if trial.entry.caution is not _STRICT:
+    has_waited = trial.entry.needs is not None
+    if not (command.is_speculative or has_waited):
+        return False
+    if trial.entry.caution is not _STRICT or (command.is_speculative and has_waited):
         return True
     before = trial.entry.voided_rows or {}
     return any(

@@ -188,6 +188,14 @@ def test_a_strict_step_is_doubted_only_if_an_earlier_result_has_changed(older, e
     assert (3, expected) in rig.send(commit(1), commit(2))
 
 
+@pytest.mark.parametrize(("is_speculative", "expected"), [(1, "doubted"), (0, "E_SERVICE_ERROR")])
+def test_a_strict_step_that_waited_may_rest_on_another_services_vote(is_speculative, expected):
+    rig = rig_with("put a 0")
+    rig.send(prepare(1, "del a"))
+    rig.send(prepare(2, "del a", caution=Caution.STRICT, is_speculative=bool(is_speculative)))
+    assert (2, expected) in rig.send(commit(1))
+
+
 @pytest.mark.parametrize("is_one_batch", [False, True])
 def test_an_error_on_a_value_that_an_earlier_step_derived_is_doubted(is_one_batch) -> None:
     rig = rig_with("put a 0")
