@@ -327,6 +327,10 @@ class GeneratedWorkload(Workload):
 
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
+        if rng.between("rush", 0, 2) == 0:
+            # Long chains need one shard, no early aborts and few other faults.
+            fault = rng.pick("in the rush", ({"lose": 0.2}, {"crash": 0.01}))
+            options = Options(spread_ms=100, delay_ms=30, snapshots=3, signal=1.0, **fault)
         return replace(
             options,
             transactions=rng.pick("crowd", (2, 3, 4, 6, 8) * 6 + (12, 16, 24) * 3 + (40, 64)),

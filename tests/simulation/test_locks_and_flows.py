@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 from typing import Literal
@@ -12,21 +13,22 @@ from typing import Literal
 import pytest
 from pydantic import BaseModel, ConfigDict, Field
 
-from raytx import Event
+from raytx import App, Event
 from raytx.actors.runtime import query_server
+from raytx.checkers import list_append
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.testing import Options, Simulator, Workload, explore, tell
-from raytx.testing.simulation import invariants, schedule
+from raytx.testing.simulation import invariants
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.step_checks import StepChecks
 from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Signal, sample_bodies
 from seeded.patching import Edit
-from simulation.exchange import DAY_MS, app
+from simulation import generated
 
 
 def run_clean(simulator: Simulator, seeds: range) -> None:
@@ -37,30 +39,9 @@ def run_clean(simulator: Simulator, seeds: range) -> None:
     assert explored.committed > 0
 
 
-@pytest.mark.slow
-def test_a_few_schedules_cover_every_situation_without_a_violation(monkeypatch) -> None:
-    reached, findings = Counter[str](), schedule.findings
-
-    def observed(cluster):
-        yield from findings(cluster)
-        decisions = cluster.decisions.values()
-        reached.update(cluster.replayed)
-        reached.update(f"event {code or 'accepted'}" for _, code in cluster.signals)
-        reached["restarts"] += sum(one.execution & 0xFF > 1 for one in decisions)
-        reached["weeks"] += cluster.jumped_ms > 14 * DAY_MS
-        reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
-
-    monkeypatch.setattr(schedule, "findings", observed)
-    run_clean(Simulator(Workload(app, "trade")), range(30))
-    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "weeks", "purged"}
-    expected |= {"event accepted", "event E_TOO_LATE", "event E_EVENT_CONFLICT"}
-    assert set(+reached) >= expected
-
-
 @pytest.mark.parametrize(
     ("path", "saga"),
     [
-        ("simulation.exchange:app", "settle"),
         ("raytx.actors.shop.serializable:app", "place_order"),
         ("raytx.actors.shop.flow:app", "place_order"),
     ],
@@ -69,12 +50,8 @@ def test_random_schedules_keep_every_guarantee(path: str, saga: str) -> None:
     run_clean(Simulator(Workload(load_app(path), saga)), range(10))
 
 
-def test_random_schedules_keep_every_guarantee_on_the_real_stores() -> None:
-    run_clean(Simulator(Workload(app, "trade"), on_disk=True), range(3))
-
-
 def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> None:
-    simulator, options = Simulator(Workload(app, "swap")), Options(transactions=2, snapshots=8)
+    simulator, options = generated.simulator(), Options(transactions=2, snapshots=8)
     digest, ticks = simulator.run(0, options).digest, count()
     slow_clock = SimpleNamespace(**vars(time) | {"perf_counter": lambda: next(ticks) / 100})
     monkeypatch.setattr(query_server, "time", slow_clock)
@@ -85,7 +62,9 @@ def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> Non
 def test_each_checker_independently_detects_reads_without_locks(silenced: str, monkeypatch) -> None:
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
     monkeypatch.setattr(StepChecks, "handle_all", lambda _, handle, *batch: handle(*batch))
-    simulator = Simulator(Workload(app, "swap"))
+    few_keys = partial(list_append.make_transaction, keys=2)
+    saga = replace(list_append.app.saga(list_append.SAGA), example=few_keys)
+    simulator = Simulator(Workload(App(list_append.app.services, [saga]), saga.name))
     where = "raytx.actors.runtime.locking.keys_used:KeysUsed.needs"
     with Edit(where, "if key not in writes}", "if False}").applied():
         runs = (simulator.run(0, Options(transactions=4, first_example=n)) for n in range(20))

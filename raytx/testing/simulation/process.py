@@ -28,6 +28,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
+from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 from raytx.orchestrator.wire.records import AppendResult, Record
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
@@ -180,7 +181,7 @@ class Network(World):
         except InvariantViolation as error:
             self.violation(Guarantee.LEGAL, f"{process}: {error}")
         # The product must not raise here, so every exception is a bug.
-        except Exception as error:  # noqa: BLE001
+        except (Exception, TookTooLongError) as error:  # noqa: BLE001
             where = "".join(traceback.format_exception(error)[-3:])
             self.violation(
                 Guarantee.NO_BUG, f"{process} raised {type(error).__name__}: {error}\n{where}"

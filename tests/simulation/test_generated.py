@@ -1,0 +1,106 @@
+"""A fixed set of generated schedules, and planted bugs that generated schedules must find."""
+
+from collections import Counter
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from raytx import App, Flow, Tx
+from raytx.actors.runtime import erasure
+from raytx.actors.runtime.locking.keys_used import KeysUsed
+from raytx.actors.runtime.locking.locks import Entry, LockTable
+from raytx.actors.runtime.migrator import Migrator
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation import schedule
+from raytx.testing.simulation.seeded_random import SeededRandom
+from simulation import programs
+from simulation.generated import DAY_MS, Input, simulator
+from simulation.hunt import report
+from simulation.programs import Machine, Op, Program
+
+CROWD = {"transactions": 8, "mix": 0.5, "delay_ms": 30, "ticks": False}
+
+
+@pytest.mark.slow
+def test_a_few_schedules_cover_every_situation_without_a_violation(monkeypatch) -> None:
+    reached, findings, loop = Counter[str](), schedule.findings, programs._loop
+
+    def observed(cluster):
+        yield from findings(cluster)
+        reached.update(cluster.replayed)
+        reached.update(what for _, what, _ in cluster.trace)
+        reached.update(f"event {code or 'accepted'}" for _, code in cluster.signals)
+        reached["restarts"] += sum(one.execution & 0xFF > 1 for one in cluster.decisions.values())
+        reached["weeks"] += cluster.jumped_ms > 14 * DAY_MS
+        reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
+
+    monkeypatch.setattr(schedule, "findings", observed)
+    monkeypatch.setattr(programs, "_loop", lambda: (reached.update(["loop"]), loop()))
+    for seed in range(24):
+        drawn = simulator().workload.draw(SeededRandom(seed))
+        run = simulator().run(seed, replace(drawn, transactions=min(drawn.transactions, 8)))
+        assert run.violation is None, report(run)
+    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "weeks", "purged"}
+    assert set(+reached) >= expected | {"event accepted", "migration", "reshard", "relayed", "loop"}
+
+
+def first_failure(*, on_disk: bool = False, **options) -> schedule.Run:
+    runs = (
+        simulator(on_disk=on_disk).run(seed, Options(first_example=100 * seed, **CROWD | options))
+        for seed in range(60)
+    )
+    return next(run for run in runs if run.violation)
+
+
+async def _keep_lock_rows(*_) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "options"),
+    [
+        (LockTable, "_range_conflicts", lambda *_: (), {}),
+        (LockTable, "drop", LockTable.remove, {"decline": 0.1}),
+        (KeysUsed, "speculate", lambda _: None, {"transactions": 16}),
+        (Entry, "may_follow", lambda *_: True, {}),
+        (
+            Migrator,
+            "_finish_locking_steps",
+            _keep_lock_rows,
+            {"migrations": 1, "lose": 0.3, "phase_ms": 1_500},
+        ),
+    ],
+)
+def test_a_planted_bug_is_found(owner: type, name: str, wrong: object, options: dict) -> None:
+    with patch.object(owner, name, wrong):
+        run = first_failure(**options)
+    assert simulator().run(run.seed, run.options).violation is None
+
+
+def test_an_erasure_that_misses_the_ledgers_is_found() -> None:
+    with patch.object(erasure, "erase_ledger_rows", lambda *_: ""):
+        run = first_failure(on_disk=True, transactions=3, erasures=2)
+    assert "after its erasure" in run.violation[1]
+    assert simulator(on_disk=True).run(run.seed, run.options).violation is None
+
+
+def test_a_failing_schedule_is_shrunk_and_printed_with_its_command() -> None:
+    with patch.object(LockTable, "conflicts", lambda *_: {}):
+        run = first_failure(transactions=16, double=0.1)
+        text = report(run)
+    assert (len(run.transactions), bool(run.fired)) == (16, True)
+    assert text.count("Plan(") == 2
+    assert "with the faults []" in text
+    assert f"python -m tests.simulation.hunt --first-seed {run.seed} " in text
+
+
+def test_a_key_that_one_step_deletes_and_the_next_restores_changes_no_range() -> None:
+    async def visit(tx: Tx, data: Input) -> None:
+        kinds = ("pop", "put") if data.number % 2 else ("len",)
+        await tx.gather(*(tx.step("desk.run", Program(ops=[Op(one, "a")])) for one in kinds))
+
+    desk = Machine("desk")
+    flow = Flow(name="v", input=Input, run=visit, services=[desk], example=lambda n: {"number": n})
+    visits = Simulator(Workload(App([desk], [flow], [("v", {"number": 1})]), "v"))
+    run = visits.run(0, Options(transactions=6))
+    assert (run.violation, run.committed) == (None, 6)
