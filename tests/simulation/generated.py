@@ -217,7 +217,8 @@ class _FlowRun:
 
     async def start(self, stage: Stage, _index: int, saga: str = "") -> str:
         saga = saga or ("flow", f"saga{stage.choice % SAGAS}")[stage.choice % 5 % 2]
-        number = self.number // BLOCK * BLOCK + stage.choice % BLOCK
+        other = (self.number + 1 + stage.choice % (BLOCK - 1)) % BLOCK
+        number = self.number // BLOCK * BLOCK + other
         # Some keys are shared with other parents, and some are unique.
         key = f"{saga}/{number}/{self.tx.transaction * stage.catches}/{self.number % 2}"
         at = self.tx.now + _length(stage) if stage.choice % 3 == 0 else None

@@ -15,15 +15,21 @@ from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import programs
-from simulation.generated import DAY_MS, Input, simulator
+from simulation.generated import Input, simulator
 from simulation.hunt import report
 from simulation.programs import Machine, Op, Program
 
 CROWD = {"transactions": 8, "mix": 0.5, "delay_ms": 30, "ticks": False}
 
 
-@pytest.mark.slow
-def test_a_few_schedules_cover_every_situation_without_a_violation(monkeypatch) -> None:
+@pytest.mark.parametrize("seed", range(20))
+def test_a_generated_schedule_keeps_every_guarantee(seed: int) -> None:
+    drawn = simulator().workload.draw(SeededRandom(seed))
+    run = simulator().run(seed, replace(drawn, transactions=min(drawn.transactions, 8)))
+    assert run.violation is None, f"seed {seed}: {run.options}"
+
+
+def test_a_few_schedules_cover_every_situation(monkeypatch) -> None:
     reached, findings, loop = Counter[str](), schedule.findings, programs._loop
 
     def observed(cluster):
@@ -32,17 +38,19 @@ def test_a_few_schedules_cover_every_situation_without_a_violation(monkeypatch) 
         reached.update(what for _, what, _ in cluster.trace)
         reached.update(f"event {code or 'accepted'}" for _, code in cluster.signals)
         reached["restarts"] += sum(one.execution & 0xFF > 1 for one in cluster.decisions.values())
-        reached["weeks"] += cluster.jumped_ms > 14 * DAY_MS
         reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
 
     monkeypatch.setattr(schedule, "findings", observed)
     monkeypatch.setattr(programs, "_loop", lambda: (reached.update(["loop"]), loop()))
-    for seed in range(24):
-        drawn = simulator().workload.draw(SeededRandom(seed))
-        run = simulator().run(seed, replace(drawn, transactions=min(drawn.transactions, 8)))
-        assert run.violation is None, report(run)
-    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "weeks", "purged"}
-    assert set(+reached) >= expected | {"event accepted", "migration", "reshard", "relayed", "loop"}
+    options = Options(**CROWD, signal=0.4, snapshots=2, migrations=1, reshard=True)
+    options = replace(options, retention_ms=1_000)
+    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "clock", "purged"}
+    expected |= {"event accepted", "migration", "reshard", "relayed", "loop"}
+    for seed in range(30):
+        assert simulator().run(seed, replace(options, first_example=100 * seed)).violation is None
+        if set(+reached) >= expected:
+            return
+    pytest.fail(f"never reached: {expected - set(+reached)}")
 
 
 def first_failure(*, on_disk: bool = False, **options) -> schedule.Run:

@@ -145,7 +145,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         start()
         eraser = self.actor._eraser
         assert eraser is not None
-        eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)  # type: ignore[method-assign]
+        eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)  # type: ignore[assignment]
 
     def _forget(self, forget: Callable[..., T], request: ForgetRequest, now_ms: int) -> T:
         """Copy the content of the ended transactions before it is erased."""
