@@ -44,7 +44,7 @@ class Edit:
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        function = _find(self.where)
+        function = find_function(self.where)
         before = function.__code__
         text = _texts.get(before) or textwrap.dedent(inspect.getsource(function))
         places = list(re.finditer(_anywhere(self.old), text))
@@ -86,9 +86,8 @@ class Bug:
         breaks: the mistake and its consequence.
         changes: the edits to apply. A bug needs several if the product has a second line of
             defence.
-        workload: the check that must catch the bug: random schedules of "order", "trip" or
-            "purchase" (which has an external provider), the scenario "blackout", or the conformance
-            suite of the "log".
+        workload: the check that must catch the bug: random schedules of a workload in `catch.py`,
+            the scenario "blackout", or the conformance suite of the "log".
     """
 
     name: str
@@ -125,7 +124,7 @@ def _anywhere(code: str) -> str:
     return found
 
 
-def _find(where: str) -> FunctionType:
+def find_function(where: str) -> FunctionType:
     module, _, path = where.partition(":")
     found: Any = import_module(module)
     for name in path.split("."):
