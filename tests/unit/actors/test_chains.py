@@ -14,7 +14,7 @@ from raytx.actors.runtime.locking.locks import CHAIN_MAX
 from raytx.actors.runtime.locking.runner import SLICE_MS
 from raytx.actors.runtime.views import decided_writes
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.wire.messages import Caution, Committing, Status
+from raytx.orchestrator.wire.messages import Caution, Committing, Status, first_execution
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
@@ -281,3 +281,24 @@ def test_random_chains_give_the_results_of_a_serial_run_and_always_end(first_see
             votes |= {brief(r)[0]: r for r in rig.replies(command) if r.status is not Status.ACK}
         assert rig.state == serial, seed
         rig.assert_nothing_held()
+
+
+def test_a_restarted_service_reruns_the_stored_steps_of_a_voided_entry() -> None:
+    number = first_execution(1)
+    rig, second = rig_with("put a 0"), {"step": "t", "position": 1, "execution": number}
+    steps = chained(2, "add a 10", execution=number), chained(2, "add a 100", "get a", **second)
+    rig.send(chained(1, "add a 1"), *steps)
+    rig.restart()
+    rig.send(rollback(1))
+    rows = [(one.row.step, one.execution, one.position) for one in rig.store.lock_rows()]
+    assert rows == [("s", number, 0), ("t", number, 1)]
+    assert rig.send(*steps) == [(2, "yes"), (2, "yes", 110)]
+    rig.send(commit(2, execution=number))
+    assert (rig.state, rig.ledger(2)) == ({"a": 110}, {"s": "COMMITTED", "t": "COMMITTED"})
+
+
+def test_a_step_that_cannot_run_is_refused_and_holds_nothing() -> None:
+    rig = rig_with("put a 0")
+    (reply,) = rig.replies(chained(1, operation="missing"))
+    assert (reply.status, reply.code[:2], "missing" in reply.message) == (Status.NO, "E_", True)
+    rig.assert_nothing_held()

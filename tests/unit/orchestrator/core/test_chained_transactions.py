@@ -227,3 +227,14 @@ def test_a_transaction_leaves_the_chain_soon_after_the_one_ahead_calls_a_provide
     bench.release()
     bench.wait(100)
     assert (bench.said("second"), bench.said("third")) == (None, [])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_prepare_says_whether_it_rests_on_pending_writes_and_how_often_it_restarted(kind) -> None:
+    bench = behind_an_undecided(COUNT, kind, second=[COUNT[0], "right: put copy {0}"])
+    bench.cancel("first")
+    assert [
+        (one.step, one.is_speculative, one.restarts)
+        for _, one in bench.sent
+        if (one.transaction, one.kind) == (bench.ids["second"], Kind.PREPARE)
+    ] == [("s0", False, 0), ("s1", True, 0), ("s0", False, 1), ("s1", False, 1)]

@@ -291,3 +291,47 @@ def test_a_service_that_answers_everything_never_opens_the_breaker(
     for _ in range(seconds):
         schedule.second("good")
     assert not schedule.watched.turns
+
+
+def test_a_good_answer_after_the_window_ends_the_counting() -> None:
+    for good_ms, is_counting in ((WINDOW_MS - 1, True), (WINDOW_MS, False)):
+        watched = Watched()
+        watched.errors(transactions=1, since_ms=100, until_ms=100)
+        watched.breaker.on_good_answer(100 + good_ms)
+        assert watched.breaker.has_failures is is_counting
+
+
+@pytest.mark.parametrize(("errors", "opens"), [(7, False), (8, True)])
+def test_the_breaker_opens_at_four_failures_for_each_good_answer(errors: int, opens: bool) -> None:
+    watched = Watched()
+    for number in range(errors - 1):
+        watched.breaker.on_not_serving(f"t{number}", "E_DISK", 10)
+    for _ in range(2):
+        watched.breaker.on_good_answer(10)
+    watched.breaker.on_not_serving("last", "E_DISK", 10 + WINDOW_MS_MIN)
+    assert (watched.is_open, watched.breaker.last_error) == (opens, "E_DISK")
+    assert [why.split()[:3] for _, why in watched.turns] == [["8", "of", "10"]] * opens
+
+
+@pytest.mark.parametrize("finishing", [False, True])
+def test_each_interval_begins_on_time_and_allows_the_same_number_of_probes(finishing) -> None:
+    watched = Watched()
+    watched.silence()
+    breaker, times = watched.breaker, (4_999, 5_000, 5_999, 6_000)
+    sent = [sum(breaker.may_send(ms, finishing=finishing) for _ in range(9)) for ms in times]
+    assert sent == [0, PROBES, 0, PROBES]
+    quiet_ms = 6_000 + QUIET_PROBES * POLICY.probe_ms
+    times = (quiet_ms - 1, quiet_ms, quiet_ms + 999, quiet_ms + 1_000)
+    assert [sum(breaker.may_begin(ms) for _ in range(9)) for ms in times] == sent
+    breaker.on_sign_of_life(20_000)
+    assert (breaker.since_ms, "16000" in watched.turns[-1][1].split()) == (20_000, True)
+
+
+def test_a_reply_that_the_service_is_not_serving_ends_its_silence() -> None:
+    watched = Watched()
+    watched.silence(until_ms=3_000)
+    watched.breaker.on_not_serving("t0", "E_DISK", 3_500)
+    watched.silence(since_ms=4_000)
+    assert not watched.is_open
+    watched.errors(since_ms=4_000, until_ms=4_000)
+    assert (watched.is_open, watched.breaker.cause) == (True, Cause.FAILING)

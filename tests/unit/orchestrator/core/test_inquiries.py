@@ -1,0 +1,68 @@
+"""The exact answer to an inquiry, which a service carries out like any other command."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from raytx import RetryPolicy
+from raytx.orchestrator.definitions.saga import RollbackOrder
+from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    ActKind,
+    ActRequest,
+    Command,
+    Inquiry,
+    Kind,
+    Status,
+)
+from raytx.orchestrator.wire.records import Decision
+from unit.orchestrator.core.coordinator_bench import (
+    CALLER,
+    CoreBench,
+    commands,
+    saga,
+    step,
+    stored_transaction,
+)
+
+
+def answer_to(bench: CoreBench, prepare: Command) -> list[Command]:
+    return bench.core.inquire([Inquiry(prepare.transaction, prepare.step, 1)])[0]
+
+
+def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_resolved() -> None:
+    steps = step("a"), step("b", "a", finish_retry=RetryPolicy(attempts_max=1))
+    bench = CoreBench(saga(*steps, rollback_order=RollbackOrder.REVERSED))
+    (first,) = commands(bench.begun())
+    (second,) = commands(bench.reply(first, Status.YES))
+    not_in_doubt = Command(first.transaction, "a", Kind.PREPARE, 0, 1, "")
+    assert answer_to(bench, first) == []
+    bench.reply(second, Status.NOT_YET)
+    assert answer_to(bench, first) == [not_in_doubt]
+    (rollback,) = commands(bench.stored(bench.reply(second, Status.NO, "SOLD")))
+    assert answer_to(bench, first) == [not_in_doubt]
+    settled = replace(not_in_doubt, step="b", kind=Kind.ROLLBACK)
+    assert answer_to(bench, second) == [settled]
+    bench.stored(bench.reply(rollback, Status.ERROR, "E_BUSY"))
+    resolve = ActRequest(1, ActKind.RESOLVE, first.transaction, "ann", "", 1, "b")
+    bench.stored(bench.core.act(CALLER, resolve, bench.now_ms))
+    assert answer_to(bench, second) == [replace(settled, resolved=True)]
+
+
+@pytest.mark.parametrize(
+    ("decision", "decided", "row", "answer"),
+    [
+        (Decision.COMMIT, {}, 0, (Kind.COMMIT, 0)),
+        (Decision.COMMIT, {"commits": ["b"]}, 0, (Kind.ROLLBACK, 0)),
+        (Decision.COMMIT, {"commits": ["b"], "execution": 2}, 1, (Kind.COMMIT, 2)),
+        (Decision.COMMIT, {}, 1, (Kind.ROLLBACK, 1)),
+        (Decision.ABORT, {}, 1, (Kind.ROLLBACK, ALL_EXECUTIONS)),
+    ],
+)
+def test_a_row_of_an_ended_transaction_follows_the_log(decision, decided, row, answer) -> None:
+    stored = stored_transaction(1, decision, ended=True)
+    stored = replace(stored, decided=replace(stored.decided, **decided))
+    identity, (kind, execution) = stored.begun.transaction, answer
+    command = CoreBench(adopted=[]).core.answer_loaded(Inquiry(identity, "a", 1, row), stored, 0)
+    assert command == Command(identity, "a", kind, 0, 2, "", execution=execution)
