@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
@@ -19,7 +20,14 @@ from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
-from raytx.orchestrator.wire.messages import Caution, Committing, Inquiry, Position, first_execution
+from raytx.orchestrator.wire.messages import (
+    Caution,
+    Committing,
+    Inquiry,
+    Position,
+    Reply,
+    first_execution,
+)
 from raytx.testing.benches import ServiceBench
 from unit.actors.scripted_services import (
     NOW_MS,
@@ -50,7 +58,9 @@ class Rig:
         works = [Work(command, "shard") for command in commands]
         outcomes = run_batch(self.runner, self.store, works, self.retention, NOW_MS)
         assert all(one.reply.execution == one.work.command.execution for one in outcomes)
-        return [outcome.reply for outcome in outcomes]
+        # A shard decodes the replies strictly.
+        encoded = msgpack.encode([outcome.reply for outcome in outcomes])
+        return msgpack.decode(encoded, type=list[Reply])
 
     def send(self, *commands):
         return list(map(brief, self.replies(*commands)))

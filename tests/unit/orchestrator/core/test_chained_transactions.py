@@ -238,3 +238,12 @@ def test_a_prepare_says_whether_it_rests_on_pending_writes_and_how_often_it_rest
         for _, one in bench.sent
         if (one.transaction, one.kind) == (bench.ids["second"], Kind.PREPARE)
     ] == [("s0", False, 0), ("s1", True, 0), ("s0", False, 1), ("s1", False, 1)]
+
+
+def test_a_decision_relies_only_on_decisions_that_are_not_durable_yet() -> None:
+    bench, count = ChainBench(), [COUNT[0]]
+    bench.holds = lambda command: command.kind is Kind.COMMIT
+    bench.submit(first=count, second=count)
+    bench.submit(third=count)
+    relied = [[txn for txn, _ in one.relies_on] for some in bench.appends for one in some]
+    assert relied == [[], [bench.ids["first"]], []]

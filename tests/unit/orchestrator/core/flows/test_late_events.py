@@ -79,7 +79,9 @@ def test_the_sender_of_a_held_event_is_asked_to_send_it_again() -> None:
     bench = reminding(1)
     bench.wait(DAY_MS)
     first = bench.signal(7)
-    bench.wait(HELD_MS_MAX)
+    bench.wait(HELD_MS_MAX - 1)
+    assert bench.said(first) is None
+    bench.wait(1)
     second = bench.signal(7)
     assert (bench.said(first), bench.said(second)) == (("RETRY", "E_NOT_READY"), None)
     bench.run(bench.core.drop_partitions(range(256), bench.now_ms))
