@@ -308,7 +308,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "a retried prepare has a different request than the original",
         "make the step's request builder deterministic",
         parked_remedy="a step was prepared with values that have changed since: restore them and "
-        "run `raytx retry ID`, or run `raytx cancel ID` and submit the work again",
+        "run `raytx retry ID`, or give the work up with `raytx cancel ID`",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
         "the message contradicts the ledger, so nothing was changed and the step is parked",

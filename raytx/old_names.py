@@ -65,7 +65,7 @@ MOVED = {
     "orchestrator.core.flow_control": "orchestrator.core.service_limits",
     "orchestrator.core.flow_progress": "orchestrator.core.flows.progress",
     "orchestrator.core.flow_run": "orchestrator.core.flows.run",
-    "orchestrator.core.flow_stages": "orchestrator.core.flows.stages",
+    "orchestrator.core.flow_stages": "orchestrator.core.flows.driver",
     "orchestrator.core.ids": "orchestrator.wire.ids",
     "orchestrator.core.messages": "orchestrator.wire.messages",
     "orchestrator.core.records": "orchestrator.wire.records",
@@ -81,6 +81,13 @@ MOVED = {
     "orchestrator.serve": "serve",
     "orchestrator.testing": "testing",
     "orchestrator.transaction_log.typed_times": "orchestrator.admin.typed_times",
+    # These modules moved after commit 9ee530c.
+    "actors.runtime.serializable": "actors.runtime.locking.runner",
+    "orchestrator.core.flows.stages": "orchestrator.core.flows.driver",
+    **{
+        f"actors.runtime.{name}": f"actors.runtime.locking.{name}"
+        for name in ("claims", "contests", "keys_used", "locks", "wounds")
+    },
 }
 
 

@@ -90,6 +90,7 @@ class Parking:
     ) -> None:
         """Stop an undecided transaction; `progress` is the step that is to blame, if one is."""
         ends = ENDS.get(code, _BUG)
+        assert End.RETRY in ends, code
         txn.move_run(RunEvent.PARK)
         txn.stop_preparing()
         txn.deadline_ms = NEVER_MS

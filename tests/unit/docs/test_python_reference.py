@@ -40,6 +40,7 @@ INTERNAL = {
     "raytx.LedgerRow": set(),
     "raytx.Operator": set(),
     "raytx.Saga": {
+        "operations",
         "validate_input",
         "encode_input",
         "decode_input",
