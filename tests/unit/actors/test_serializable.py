@@ -485,3 +485,17 @@ def test_the_locks_of_a_step_that_only_reads_survive_a_restart(rig, read) -> Non
     assert rig.send(prepare(1, read))[0][1] == "yes"
     rig.restart()
     assert rig.send(prepare(2, "put absent 1")) == [(2, "waits", "absent", 1)]
+
+
+@pytest.mark.parametrize(
+    ("lines", "part"),
+    [
+        (["fill a 9", f"fill b {LOCK_ROW_BYTES_MAX}", "del z"], "state['b']"),
+        (["x" * LOCK_ROW_BYTES_MAX], "its request"),
+        ([*["get z"] * 3, f"fill b {LOCK_ROW_BYTES_MAX // 3}"], "its result"),
+    ],
+)
+def test_a_lock_row_that_is_too_large_is_refused_with_its_largest_part(rig, lines, part) -> None:
+    rig.seed(f"fill z {LOCK_ROW_BYTES_MAX // 4}")
+    (reply,) = rig.replies(prepare(1, *lines))
+    assert (reply.code, part in reply.message) == (ErrorCode.TOO_LARGE, True), reply.message

@@ -11,10 +11,24 @@ from raytx.orchestrator.core.failing_steps import TRIES_MIN, FailingStep
 from raytx.orchestrator.core.service_limits import BreakerReport
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, Status
+from raytx.orchestrator.wire.messages import (
+    ActKind,
+    ActRequest,
+    LockWait,
+    OutcomeMessage,
+    OutcomeStatus,
+    Status,
+)
 from raytx.orchestrator.wire.records import Ended, Pause, Pauses
 from unit.orchestrator.core.chain_bench import ChainBench
-from unit.orchestrator.core.coordinator_bench import CALLER, CoreBench, commands, saga, step
+from unit.orchestrator.core.coordinator_bench import (
+    CALLER,
+    CoreBench,
+    commands,
+    outcomes,
+    saga,
+    step,
+)
 from unit.orchestrator.core.effect_checks import check_effects
 
 
@@ -181,3 +195,41 @@ def test_a_message_that_a_pause_holds_back_does_not_time_out() -> None:
     held = bench.tick(5_000)
     assert (commands(held), held.log_events) == ([], [])
     assert not bench.core.service_limits.services["A"].breaker.has_failures
+
+
+@pytest.mark.parametrize(
+    ("name", "fate"), [("a", "committed"), ("b", "committed"), ("c", "performed")]
+)
+def test_a_resolution_says_what_the_step_counts_as(name: str, fate: str) -> None:
+    once = {"finish_retry": RetryPolicy(attempts_max=1)}
+    steps = (
+        step("a", **once),
+        step("b", after_commit=True, **once),
+        step("c", after_abort=True, **once),
+    )
+    bench = CoreBench(saga(*steps))
+    if name == "c":
+        finishing = bench.applied(bench.reply(*commands(bench.begun()), Status.NO, "SOLD"))
+    else:
+        finishing = bench.committed()
+    (command,) = (one for one in commands(finishing) if one.step == name)
+    resolve = ActRequest(1, ActKind.RESOLVE, command.transaction, "ann", "why", 7, name)
+    (early,) = outcomes(bench.core.act(CALLER, resolve, bench.now_ms))
+    assert (early.code, "still being tried" in early.message) == ("E_NOT_RESOLVABLE", True)
+    bench.stored(bench.reply(command, Status.ERROR, "E_BUSY"))
+    answer = outcomes(bench.stored(bench.core.act(CALLER, resolve, bench.now_ms)))[0]
+    assert (answer.transaction, answer.attempts) == (command.transaction, 0)
+    assert answer.message.endswith(f" {fate}")
+
+
+def test_lock_waits_are_listed_longest_first_and_counted_once() -> None:
+    bench, lock = CoreBench(serializable={"A"}), LockWait("key", "holder")
+    first, second = (commands(bench.begun(key=key))[0] for key in "ab")
+    for prepare in (second, first, second):
+        bench.now_ms += 10
+        bench.reply(prepare, Status.WORKING, lock=lock, ticket=1)
+    assert bench.core.lock_waits == [
+        (prepare.transaction, "sample", "a", "A", "key", "holder", since_ms)
+        for prepare, since_ms in ((second, 1_010), (first, 1_020))
+    ]
+    assert bench.core.executions.waits == {"A": 2}

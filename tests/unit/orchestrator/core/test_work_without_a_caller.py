@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy, Saga, Step, StepFailed
+from raytx.orchestrator.core.parking import FAULT_RETRY
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, Tick
@@ -292,3 +293,18 @@ def test_values_that_change_during_an_outage_park_the_work(saga) -> None:
     assert (bench.stored().decided, bench.marks()) == (None, [("", "E_FINGERPRINT")])
     bench.restart()
     heal(bench)
+
+
+@either
+def test_a_refusal_for_an_outage_parks_the_work_until_its_next_retry(define) -> None:
+    bench, pauses = started(define(), silent=["pay"]), []
+    for _ in range(4):
+        bench.reply(bench.sent[-1], Status.NO, code="E_UNAVAILABLE", message="down")
+        assert (bench.marks(), bench.stored().parked[0].service) == (UNAVAILABLE, "stock")
+        parked_ms = bench.now_ms
+        while bench.sent[-1].step != "pay":
+            bench.tick(100)
+        pauses.append(bench.now_ms - parked_ms)
+    delays = [FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(n, bench.id()) for n in (1, 2, 3, 4)]
+    assert pauses == pytest.approx(delays, abs=100)
+    assert [one.attempt for one in bench.sent if one.step == "pay"] == [1, 2, 3, 4]
