@@ -307,4 +307,4 @@ def test_a_refusal_for_an_outage_parks_the_work_until_its_next_retry(define) -> 
         pauses.append(bench.now_ms - parked_ms)
     delays = [FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(n, bench.id()) for n in (1, 2, 3, 4)]
     assert pauses == pytest.approx(delays, abs=100)
-    assert [one.attempt for one in bench.sent if one.step == "pay"] == [1, 2, 3, 4]
+    assert [one.attempt for one in bench.sent if one.step == "pay"] == [1, 2, 3, 4, 5]
