@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, NamedTuple, NoReturn
 from zlib import crc32
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ConfigDict
 
 from raytx import Call, NotYet, Refused, SerializableService, Service, ServiceAudit, State
 from raytx.orchestrator.cpu_limit import thread_limit
@@ -46,6 +46,8 @@ class Program(BaseModel):
 
 
 class Result(BaseModel):
+    # The simulator sends these as the bodies of events.
+    model_config = ConfigDict(json_schema_extra={"examples": [{"digest": 1}, {"digest": 2}]})
     digest: int = 0
     counter: int | None = None
 
