@@ -12,6 +12,10 @@ from collections import Counter
 
 from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
 from raytx.orchestrator.core.recovery import BATCH_MAX
+from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.sends import OWN_SERVICE, SignalStep, decode_send
 
 
 class WakeQuota:
@@ -33,7 +37,8 @@ class WakeQuota:
         self._used.clear()
         for one in self._woken:
             txn = by_id[one]
-            if txn.decided is None or one in self._open.parents.get(txn.begun.saga, ()):
+            is_parent = one in self._open.parents.get(txn.begun.saga, ())
+            if txn.decided is None or (is_parent and not _waits_for_a_wake(txn)):
                 self._used[txn.begun.saga] += 1 if is_idle(one) else PARKED_PER_SLOT
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
@@ -52,3 +57,14 @@ class WakeQuota:
             return False
         self._used[saga] += PARKED_PER_SLOT
         return True
+
+
+def _waits_for_a_wake(txn: Transaction) -> bool:
+    """Whether a signal is held until its target wakes, which may need the sender's room."""
+    return any(
+        one.step.service == OWN_SERVICE
+        and one.phase is not Phase.DONE
+        and one.error_code == ErrorCode.NOT_READY
+        and isinstance(decode_send(one.request), SignalStep)
+        for one in txn.steps.values()
+    )
