@@ -67,7 +67,7 @@ CORE: Final = (
             ),
             Edit(f"{_FLOW_DRIVER}.on_staged", "flow = _flow_of(txn)", "return"),
         ),
-        "trade",
+        "generated",
     ),
     Bug(
         "a participant in doubt learns a decision that is not durable",
@@ -92,7 +92,7 @@ CORE: Final = (
                 "if _is_orphan(txn, inquiry) or (inquiry.wound and txn.deciding):",
             ),
         ),
-        "swap",
+        "generated",
     ),
     Bug(
         "the deadline begins again",
@@ -137,12 +137,12 @@ CORE: Final = (
                 "first_execution(1)",
             ),
         ),
-        "trade",
+        "generated",
     ),
     Bug(
         "a bad release aborts a flow that has slept",
         "the flow is aborted instead of parked",
         (Edit(f"{_DECISIONS}.on_fault", "txn.parks_on_fault", "False"),),
-        "trade",
+        "generated",
     ),
 )

@@ -256,19 +256,19 @@ LOG: Final = (
         "an early event does not wake its flow",
         "a wait is not due although its event has arrived",
         (Edit(f"{_APPEND_BATCH}._sleep", "wake_ms = WAKE_SIGNALLED", "pass"),),
-        "trade",
+        "generated",
     ),
     Bug(
         "a wake ignores the event",
         "the flow sees a timeout instead of its event",
         (Edit(f"{_APPEND_BATCH}._wake", "by_event=by_event", "by_event=False"),),
-        "trade",
+        "generated",
     ),
     Bug(
         "a repeated wake is refused",
         "a shard that lost the first answer never resumes the flow",
         (Edit(f"{_APPEND_BATCH}._wake", "if is_repeat else", "if False else"),),
-        "trade",
+        "generated",
     ),
     Bug(
         "a woken flow is not exempt",
@@ -280,13 +280,13 @@ LOG: Final = (
                 "if txn < oldest and not (txn in self._open and self._open[txn].has_slept)",
             ),
         ),
-        "trade",
+        "generated",
     ),
     Bug(
         "a repeated stage is stored twice",
         "a replay sees the stage twice",
         (Edit(f"{_APPEND_BATCH}._stage", "if record.number < transaction.stages:", "if False:"),),
-        "trade",
+        "generated",
     ),
     Bug(
         "a cancelled sleeper sleeps on",
@@ -298,13 +298,13 @@ LOG: Final = (
                 "pass",
             ),
         ),
-        "trade",
+        "generated",
     ),
     Bug(
         "another body of an event is accepted",
         "a second body is not reported as a conflict",
         (Edit(f"{_APPEND_BATCH}._store_event", "if is_repeat else", "if True else"),),
-        "trade",
+        "party",
     ),
     Bug(
         "an event is accepted after its timeout",
@@ -316,7 +316,7 @@ LOG: Final = (
                 "if False:",
             ),
         ),
-        "trade",
+        "generated",
     ),
     Bug(
         "a load ignores idempotency keys",

@@ -358,7 +358,7 @@ SERVICES: Final = (
         "reads take no lock",
         "a writer changes a key that an undecided transaction has read",
         (Edit(f"{_KEYS_USED}.needs", "if key not in writes}", "if False}"),),
-        "swap",
+        "generated",
     ),
     Bug(
         "a refusal does not wait for locks",
@@ -370,13 +370,13 @@ SERVICES: Final = (
                 "needs = NOTHING if isinstance(result, Refused) else used.needs()",
             ),
         ),
-        "swap",
+        "generated",
     ),
     Bug(
         "locks are not rebuilt",
         "a restarted service has forgotten its locks",
         (Edit(f"{_STORE}.lock_rows", "return found", "return []"),),
-        "swap",
+        "generated",
     ),
     Bug(
         "a step sees the writes of another execution",
@@ -388,25 +388,25 @@ SERVICES: Final = (
                 "",
             ),
         ),
-        "swap",
+        "generated",
     ),
     Bug(
         "wounds are not repeated",
         "a lost wound leaves a deadlock",
         (Edit(f"{_SERVICE_ACTOR}._attend_waiting", "self._wounds.repeat()", "pass"),),
-        "swap",
+        "generated",
     ),
     Bug(
         "a view lacks decided commits",
         "a snapshot misses commits that are decided but not applied",
         (Edit(f"{_VIEW}.__init__", "in position.committing", "in ()"),),
-        "swap",
+        "generated",
     ),
     Bug(
         "services keep asking about sleepers",
         "a hold is asked about for as long as its flow sleeps",
         (Edit(f"{_INQUIRER}._let_sleep", "self._in_doubt.remove(key)", "pass"),),
-        "trade",
+        "generated",
     ),
     Bug(
         "a commit applies its rows in reverse",
@@ -418,7 +418,7 @@ SERVICES: Final = (
                 "[batch.state.writes.update(one.writes) for one in reversed(entry.rows.values())]",
             ),
         ),
-        "settle",
+        "generated",
     ),
     Bug(
         "the second void repeats the key of the first",

@@ -17,25 +17,23 @@ from conformance.log_batches import run_log
 from raytx.orchestrator.runtime.app import load_app
 from raytx.testing import Options, Scenario, Simulator, Workload, given
 from seeded.patching import Bug
+from simulation import generated
 
 LOG_SEEDS_MAX = 50
 # The number of further seeds to try, with the same options, if the known seed no longer catches a
 # bug.
 FURTHER = 300
 SEEDS = Path(__file__).with_name("seeds.json")
-# The app and saga of each workload for random schedules.
-SCHEDULES = {
+# The app and saga of each workload that is not generated.
+_SAGAS = {
     "order": ("actors.orders:app", "place_order"),
     "locking order": ("actors.shop.serializable:app", "place_order"),
     "trip": ("seeded.trips:app", "trip"),
     "purchase": ("simulation.checkout:app", "buy"),
     "providers": ("simulation.shop_with_providers:app", "place_order"),
-    # These workloads take locks in opposite orders, add compensating steps and scans, and run as a
-    # flow with waits.
-    "swap": ("simulation.exchange:app", "swap"),
-    "settle": ("simulation.exchange:app", "settle"),
-    "trade": ("simulation.exchange:app", "trade"),
+    "party": ("simulation.club:app", "party"),
 }
+SCHEDULES = (*_SAGAS, "generated")
 Schedule = tuple[int, Options]
 
 
@@ -60,7 +58,9 @@ class Caught:
 @cache
 def simulator(workload: str) -> Simulator:
     """The simulator of a workload; the unchanged product creates its seed data."""
-    app, saga = SCHEDULES[workload]
+    if workload == "generated":
+        return generated.simulator()
+    app, saga = _SAGAS[workload]
     return Simulator(Workload(load_app(app), saga))
 
 
