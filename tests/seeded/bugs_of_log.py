@@ -304,7 +304,7 @@ LOG: Final = (
         "another body of an event is accepted",
         "a second body is not reported as a conflict",
         (Edit(f"{_APPEND_BATCH}._store_event", "if is_repeat else", "if True else"),),
-        "party",
+        "generated",
     ),
     Bug(
         "an event is accepted after its timeout",

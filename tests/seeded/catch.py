@@ -31,7 +31,6 @@ _SAGAS = {
     "trip": ("seeded.trips:app", "trip"),
     "purchase": ("simulation.checkout:app", "buy"),
     "providers": ("simulation.shop_with_providers:app", "place_order"),
-    "party": ("simulation.club:app", "party"),
 }
 SCHEDULES = (*_SAGAS, "generated")
 Schedule = tuple[int, Options]
