@@ -302,3 +302,10 @@ def test_a_step_that_cannot_run_is_refused_and_holds_nothing() -> None:
     (reply,) = rig.replies(chained(1, operation="missing"))
     assert (reply.status, reply.code[:2], "missing" in reply.message) == (Status.NO, "E_", True)
     rig.assert_nothing_held()
+
+
+def test_a_strict_scan_waits_for_a_pending_write_instead_of_seeing_it() -> None:
+    rig = rig_with("put a/1 0")
+    rig.send(chained(1, "put a/1 5"))
+    strict = prepare(2, "scan a/", "add a x", caution=Caution.STRICT)
+    assert rig.send(strict) == [(2, "waits", "a/1", 1)]

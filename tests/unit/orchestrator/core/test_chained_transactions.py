@@ -247,3 +247,10 @@ def test_a_decision_relies_only_on_decisions_that_are_not_durable_yet() -> None:
     bench.submit(third=count)
     relied = [[txn for txn, _ in one.relies_on] for some in bench.appends for one in some]
     assert relied == [[], [bench.ids["first"]], []]
+
+
+def test_a_builder_that_fails_on_the_changed_result_aborts_its_saga() -> None:
+    second = ["left: get a", "right: put copy {0:d}"]
+    bench = behind_an_undecided(COUNT, "saga", second=second)
+    bench.cancel("first")
+    assert (bench.said("second"), bench.state("right")) == ("E_BUILDER_FAILED", {})

@@ -245,3 +245,29 @@ def test_a_stage_records_each_rollback_once() -> None:
     bench.submit()
     stages = [(one.abandoned, one.released) for one in bench.records if isinstance(one, Staged)]
     assert stages == [([], []), (["room", "seat"], []), ([], ["room", "seat"])]
+
+
+def test_the_siblings_of_a_refused_step_get_a_second_to_answer() -> None:
+    async def gathers(tx, _) -> None:
+        await tx.gather(take(tx, -1), ship(tx))
+
+    bench = FlowBench(gathers)
+    bench.silent = {"ship"}
+    bench.submit()
+    bench.tick(999)
+    assert bench.stored().decided is None
+    bench.tick(1)
+    assert bench.stored().decided.code == "NEGATIVE"
+
+
+def test_a_later_step_that_stays_does_not_hold_up_a_sleepers_rollback() -> None:
+    async def falls_back(tx, _) -> None:
+        try:
+            await take(tx, -1)
+        except StepFailed:
+            await ship(tx)
+        await tx.wait(approval)
+
+    bench = FlowBench(flow_of(falls_back, rollback_order=RollbackOrder.REVERSED))
+    bench.submit()
+    assert (bench.inquire("take"), bench.inquire("ship")) == ("ROLLBACK", "")
