@@ -123,7 +123,9 @@ def test_a_saga_is_reported_once_its_quota_has_been_full_for_a_while() -> None:
 
 def test_a_committed_flow_uses_its_quota_only_while_it_waits_to_start_others() -> None:
     transactions = OpenTransactions()
-    transactions.by_id["t"] = SimpleNamespace(decided=True, begun=SimpleNamespace(saga="a"))
+    transactions.by_id["t"] = SimpleNamespace(
+        decided=True, steps={}, begun=SimpleNamespace(saga="a")
+    )
     quota = WakeQuota(transactions, 40)
     quota.add("t")
     assert quota.measure() == {}
