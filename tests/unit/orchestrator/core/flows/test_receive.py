@@ -8,7 +8,7 @@ from loguru import logger
 
 from raytx import Event, StepFailed, WaitTimeout
 from raytx.orchestrator.flow_log import flows_muted
-from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Staged, Woken
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
@@ -313,3 +313,19 @@ def test_an_event_after_an_empty_inbox_is_taken_by_the_next_receive() -> None:
     assert bench.said(sent) is None
     finish(bench)
     assert (bench.said(sent), value_of(bench)) == (("ACCEPTED", ""), ["late"])
+
+
+@pytest.mark.parametrize(("code", "wakes"), [("E_NOT_READY", 2), ("E_OVERLOADED", 1)])
+def test_a_sender_whose_signal_is_held_leaves_room_for_its_target_to_wake(code, wakes) -> None:
+    async def function(tx, number) -> None:
+        await tx.sleep(number.n * HOUR)
+        tx.signal(approval, number, key="other")
+
+    bench = FlowBench(function, open_max=4)
+    bench.silent = {"signal"}
+    bench.submit("sender", 1)
+    bench.submit("target", 2)
+    bench.wait(3_600_000)
+    bench.reply(bench.sent[-1], Status.NOT_YET, code=code, retry_after_ms=DAY_MS)
+    bench.wait(3_600_000)
+    assert bench.core.wakes == wakes
