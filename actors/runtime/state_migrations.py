@@ -59,7 +59,7 @@ def pending_migrations(
     """Return the migrations that a store has not had, given its meta value `STATE_MIGRATIONS`.
 
     Only a deploy rejects an unnamed migration that has changed. A service that restarts must not,
-    because it may have computed a migration's arguments anew.
+    because it may have recomputed a migration's arguments.
 
     Raises:
         DefiniteError: E_CONFIG if the code lacks a migration, has moved it, or has another in its

@@ -1,4 +1,4 @@
-"""Migrations are told apart by what they are, and not by where or when they were defined."""
+"""The identity of a migration does not depend on where or when it was defined."""
 
 import os
 import subprocess
