@@ -7,6 +7,8 @@ import sysconfig
 from contextlib import suppress
 from pathlib import Path
 
+# The subfolder of the data directory that holds the copies of the code.
+CODE_FOLDER = "code"
 # The manifest that lists the files of a deployment's code copy, stored at its top level.
 CODE_MANIFEST = "code.json"
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
@@ -20,10 +22,21 @@ def code_path() -> list[str]:
 
 
 def import_deployed_first() -> None:
-    """Put the deployed code copy first on the import path, ahead of Ray's driver folder."""
+    """Put the deployed code copy first on the import path, ahead of Ray's driver folder.
+
+    After a reload, the path that a worker inherits has an earlier copy, which is removed.
+    """
     entries = code_path()
     if sys.path[: len(entries)] != entries:
-        sys.path[:] = [*entries, *(entry for entry in sys.path if entry not in entries)]
+        others = (entry for entry in sys.path if entry not in entries and not _is_copy(entry))
+        sys.path[:] = [*entries, *others]
+
+
+def _is_copy(entry: str) -> bool:
+    return any(
+        folder.parent.name == CODE_FOLDER and (folder / CODE_MANIFEST).is_file()
+        for folder in Path(entry).parents
+    )
 
 
 def import_path() -> list[str]:

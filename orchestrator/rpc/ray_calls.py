@@ -14,7 +14,8 @@ from ray.exceptions import RayError
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.connection import SocketTransport
-from raytx.orchestrator.rpc.transport import CALL_S_MAX, MakePort, SharedCall
+from raytx.orchestrator.rpc.transport import CALL_S_MAX, LOG_ACTOR, MakePort, SharedCall
+from raytx.orchestrator.wire.runs import of_start
 
 
 class RayPort:
@@ -32,7 +33,9 @@ class RayPort:
         # Look the actor up in a thread, because `get_actor` blocks while it asks the cluster's
         # head.
         self._lookup = SharedCall(
-            lambda: asyncio.to_thread(ray.get_actor, actor, namespace=namespace)
+            lambda: asyncio.to_thread(
+                ray.get_actor, actor, namespace=namespace_of(actor, namespace)
+            )
         )
 
     def __repr__(self) -> str:
@@ -61,6 +64,11 @@ class RayTransport:
 
     def close(self) -> None:
         """Do nothing: these ports keep no connection."""
+
+
+def namespace_of(actor: str, namespace: str) -> str:
+    """Return the namespace of a run's actor. The log stays in its namespace during a reload."""
+    return of_start(namespace) if actor == LOG_ACTOR else namespace
 
 
 def port_maker(

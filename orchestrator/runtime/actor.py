@@ -9,12 +9,14 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
 from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.settings import LogLevel, Transport, unpack_settings
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.rpc.batching import HOLD_S_MAX
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import MakePort
@@ -26,6 +28,7 @@ from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.time_limit import TimeLimit
+from raytx.orchestrator.wire.runs import is_reload, of_start
 
 # Python's default thresholds suit small programs, and would trigger hundreds of collections per
 # second here.
@@ -33,6 +36,8 @@ GC_THRESHOLDS = (100_000, 50, 100)
 # How often an actor whose store is on a database server confirms that it still owns the store.
 CONFIRM_EVERY_S = 2.0
 OPEN_RETRY_S = 1.0
+# How often an actor that stands by reads the record, in case its supervisor was killed.
+STANDBY_POLL_S = 1.0
 
 T = TypeVar("T")
 
@@ -56,6 +61,18 @@ class Process:
     def is_shared(self, data: str) -> bool:
         """Return whether the data is on a server, which may fail over."""
         return place_at(data).is_shared
+
+    def current_run(self, data: str, run: str) -> str:
+        """Return the run that the record names, or "" if it is not of the same start as `run`.
+
+        Raises E_UNREACHABLE if the database does not answer.
+        """
+        with suppress(DefiniteError):
+            place = place_at(data)
+            record = place.running() or place.record()
+            if record is not None and of_start(record.run) == of_start(run):
+                return record.run
+        return ""
 
     def port_maker(self, deployment: str, transport: Transport, refused: Counter[str]) -> MakePort:
         from raytx.orchestrator.rpc.ray_calls import port_maker  # noqa: PLC0415 - ray is slow to import, and readers of databases do not need it
@@ -87,7 +104,8 @@ class Actor:
     """An asynchronous Ray actor that opens its store in the background, and then serves.
 
     The actor's state is "recovering" at first. The state then becomes "serving", or "refused" if
-    the actor cannot use its data. `deployment` is the Ray namespace. `settings` comes from
+    the actor cannot use its data. During a reload, the new actors are in "standby" until the
+    handover. `deployment` is the Ray namespace. `settings` comes from
     `Settings.pack`. `methods` lists the methods that other processes may call over a socket.
     """
 
@@ -108,6 +126,7 @@ class Actor:
         self._refusal: dict[str, str] = {}
         # This event is set once the actor is serving, or has refused to serve.
         self._opened = asyncio.Event()
+        self._record_changed = asyncio.Event()
         self._endpoint = Endpoint(methods)
         self._watchdog = self._process.make_watchdog(self._settings.stuck_after_ms)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -119,6 +138,32 @@ class Actor:
     async def close_endpoint(self) -> None:
         """Close the actor's connections, as the exit of its process would."""
         await self._endpoint.close()
+
+    async def read_record(self) -> bytes:
+        """Tell an actor that stands by to read the record now."""
+        self._record_changed.set()
+        return b""
+
+    async def _stand_by(self, data: str, run: str) -> None:
+        """Wait until the record names this actor's run, which a replaced run waits for in vain."""
+        if not is_reload(run) and (
+            # A database server refuses the actors of a replaced run by itself.
+            self._process.is_shared(data) or self._process.current_run(data, run) in ("", run)
+        ):
+            return
+        # Collect the garbage of the imports now, instead of while callers wait.
+        self._process.start_serving()
+        while True:
+            self._record_changed.clear()
+            try:
+                if await asyncio.to_thread(self._process.current_run, data, run) == run:
+                    self._state, self._detail = "recovering", ""
+                    return
+                self._state, self._detail = "standby", ""
+            except IndefiniteError as error:
+                self._report_unavailable(error.message)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._record_changed.wait(), STANDBY_POLL_S)
 
     def _status(
         self, role: str, *, epoch: int, restarts: int, detail: Any = None, **more: Any

@@ -1,5 +1,7 @@
 """Remembers which deployment this actor belongs to, so that handlers can open clients to it."""
 
+from raytx.orchestrator.wire.runs import of_start
+
 _namespace = ""
 
 
@@ -9,4 +11,4 @@ def become_actor_of(namespace: str) -> None:
 
 
 def is_actor_of(namespace: str) -> bool:
-    return namespace == _namespace
+    return of_start(namespace) == of_start(_namespace)

@@ -73,6 +73,7 @@ _META: Final = (
     "undone",
     "label_names",
     "pauses_version",
+    "pins",
     "retention",
     LAST_VERSION,
     STATE_MIGRATIONS,

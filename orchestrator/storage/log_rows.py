@@ -29,6 +29,7 @@ from raytx.orchestrator.wire.records import (
     Parked,
     Pause,
     Pauses,
+    Pin,
     Record,
     Resolved,
     Sent,
@@ -62,6 +63,8 @@ _FLOW_SIZES = (
 )
 # The meta value with every label name that was ever stored, one per line.
 LABEL_NAMES = "label_names"
+# The meta value with the pinned sagas, as msgpack.
+PINS = "pins"
 
 
 class Envelope(Wire, frozen=True):
@@ -271,6 +274,10 @@ def load_labels(sql: Sql, transactions: Sequence[str]) -> dict[str, dict[str, st
     for txn, name, value in sorted(sql.rows_in(query, transactions)):
         found.setdefault(txn, {})[name] = value
     return found
+
+
+def decode_pins(stored: bytes | None) -> list[Pin]:
+    return msgspec.msgpack.decode(stored, type=list[Pin]) if stored else []
 
 
 def load_pauses(sql: Sql, version: int) -> Pauses:

@@ -123,7 +123,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     # One of "starting", "serving" or "stopped".
     state: str
     namespace: str
-    # The id of the run, which changes at every start.
+    # The id of the run, which changes at every start and reload; see `wire.runs`.
     run: str
     app: str
     app_path: list[str]
@@ -157,9 +157,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     # If true, the deployment outlives its owner. Any supervisor on the same Ray cluster keeps the
     # deployment running until `raytx down`.
     on_cluster: bool = False
-    # On a cluster: the fallback copy to run if `code` fails to start, and the nodes that were
-    # usable at the start.
+    # The copy of the code that ran before `definitions.code`, for `raytx reload --previous`.
+    previous_code: str = ""
     code_before: str = ""
+    # On a cluster: the number of nodes that were usable at the start.
     nodes: int = 0
     # The saga definitions of the last run that reached the serving state. Open transactions may
     # have begun under these definitions.
@@ -311,6 +312,10 @@ class Place(ABC):
 
     def begin_run(self, run: str) -> None:  # noqa: B027 - on one machine the lock does that
         """Allow only the actors of this run to open the stores from now on."""
+
+    def hand_over(self, record: DeploymentRecord) -> None:
+        """Write the record of a reload's run and begin that run, in one durable step."""
+        self.write_record(record)
 
     def hold(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
         """Keep other machines from starting a deployment here until `release`.

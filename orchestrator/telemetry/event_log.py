@@ -88,6 +88,8 @@ EVENTS: Final = {
     "WARNING": {
         "paused": "an operator has paused a saga or a service",
         "resumed": "an operator has ended a pause",
+        "pinned": "an operator has sent a saga's new transactions to one version",
+        "unpinned": "an operator has ended a pin",
         "breaker_opened": "a service is unresponsive, so transactions that need it are rejected",
         "provider_breaker_opened": "a service's provider is unresponsive, so transactions that "
         "need it abort",

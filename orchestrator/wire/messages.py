@@ -284,6 +284,8 @@ class ActKind(IntEnum):
     PAUSE = 3
     RESUME = 4
     FORGET = 5
+    PIN = 6
+    UNPIN = 7
 
 
 class ActRequest(Wire, frozen=True):

@@ -316,6 +316,8 @@ class Act(Wire, frozen=True, tag="act"):
     service: str = ""
     # The schedule whose missed ticks were released (RESUME) or dropped (CANCEL).
     schedule: str = ""
+    # The version to which `saga` was pinned.
+    version: int = 0
 
 
 FlowRecord = Staged | Woken | Signalled | Sent
@@ -501,11 +503,22 @@ class Pause(Wire, frozen=True):
     at_ms: int
 
 
+class Pin(Wire, frozen=True):
+    """An operator's choice of the version that a saga's new transactions run."""
+
+    saga: str
+    version: int
+    who: str
+    reason: str
+    at_ms: int
+
+
 class Pauses(Wire, frozen=True):
-    """Everything that is paused; the version rises with every change."""
+    """Everything that is paused or pinned; the version rises with every change."""
 
     version: int = 0
     paused: list[Pause] = []  # noqa: RUF012
+    pins: list[Pin] = []  # noqa: RUF012
 
 
 NOTHING_PAUSED = Pauses()

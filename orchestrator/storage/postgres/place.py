@@ -144,6 +144,14 @@ class PostgresPlace(Place):
             why = "another supervisor has taken over" if self.lease.is_lost else "no answer"
             raise unreachable_error(f"{self.data}: cannot begin a run: {why}")
 
+    def hand_over(self, record: DeploymentRecord) -> None:
+        assert self.lease is not None
+        # The lease keeps sending the write, so it may still take effect after a timeout.
+        while not self.lease.write(BEGIN_S_MAX, record=record, run=record.run):
+            if self.lease.is_lost:
+                raise unreachable_error(f"{self.data}: another supervisor has taken over")
+        super().write_record(record)
+
     def end_run(self, services: Iterable[str]) -> None:
         """Open every store under a run that has no actors, to fence any remaining actor."""
         self.begin_run(run := uuid.uuid4().hex)

@@ -1,0 +1,20 @@
+"""The ids of a deployment's runs, and the Ray namespaces that end with those ids.
+
+Every start begins a run. A reload begins another run with new shards and services, but keeps the
+transaction log of the start. Its id is therefore the start's id with a suffix, and so is its
+namespace. These functions take either an id or a namespace.
+"""
+
+
+def of_start(run: str) -> str:
+    """Return the run that the deployment started with, which has the log."""
+    return run.partition(".")[0]
+
+
+def of_reload(run: str, suffix: str) -> str:
+    """Return a run that can replace this one."""
+    return f"{of_start(run)}.{suffix}"
+
+
+def is_reload(run: str) -> bool:
+    return "." in run
