@@ -127,6 +127,19 @@ def test_only_a_lasting_cycle_of_waits_is_a_deadlock() -> None:
     assert waits("b", "a", 9_000) == set()
 
 
+def test_a_later_step_that_waits_for_the_same_holder_begins_a_new_wait() -> None:
+    deadlocks = Deadlocks()
+
+    def waits(waiter: str, step: str, holder: str, now_ms: int) -> set[str]:
+        reply = Reply(waiter, step, Kind.PREPARE, 1, Status.WORKING, lock=LockWait("key", holder))
+        return set(deadlocks.waits(reply, now_ms))
+
+    assert waits("a", "first", "b", 0) == waits("b", "only", "a", 0) == set()
+    assert waits("b", "only", "a", 5_000) == waits("a", "second", "b", 5_000) == set()
+    assert waits("b", "only", "a", 10_000) == set()
+    assert waits("a", "second", "b", 10_000) == {"a", "b"}
+
+
 @pytest.mark.slow
 def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.MonkeyPatch) -> None:
     reached, findings = Counter[str](), schedule.findings

@@ -211,16 +211,17 @@ class Deadlocks:
     """
 
     def __init__(self) -> None:
-        # When each lock wait was first and last reported, keyed by waiter, execution and holder.
-        self._waits: dict[tuple[str, int, str], tuple[int, int]] = {}
+        # When each lock wait was first and last reported, keyed by waiter, execution, step and
+        # holder. Two steps that wait for the same holder in turn are separate waits.
+        self._waits: dict[tuple[str, int, str, str], tuple[int, int]] = {}
 
     def waits(self, reply: Reply, now_ms: int) -> list[str]:
         """Note that a step waits for a lock; return the transactions of a lasting cycle, if any."""
         assert reply.lock is not None
-        wait = (reply.transaction, reply.execution, reply.lock.holder)
+        wait = (reply.transaction, reply.execution, reply.step, reply.lock.holder)
         self._waits[wait] = (self._waits.get(wait, (now_ms,))[0], now_ms)
         graph: TopologicalSorter[str] = TopologicalSorter()
-        for (waiter, _, holder), (first_ms, last_ms) in self._waits.items():
+        for (waiter, _, _, holder), (first_ms, last_ms) in self._waits.items():
             if last_ms - first_ms > DEADLOCK_MS_MAX and now_ms - last_ms < DEADLOCK_MS_MAX / 2:
                 graph.add(waiter, holder)
         try:

@@ -34,6 +34,7 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.world import World
 
 
@@ -161,7 +162,11 @@ class JournalStores(Stores):
     def read_log(self, owner: LogTables | None = None) -> LogContents:
         if isinstance(owner, MemoryLogTables):
             return owner.contents
-        return LogContents.of(self.journals["log"])
+        try:
+            return LogContents.of(self.journals["log"])
+        except KeyError as missing:
+            text = f"the log's store was changed after {missing} had been deleted from it"
+            self._world.violation(Guarantee.INTACT, text)
 
     def read_service(self, name: str) -> LedgerReader:
         return self._world.app.by_service[name].local_reader(self.journals[name])
