@@ -31,6 +31,13 @@ class FaultKind(StrEnum):
     DISK_ERROR = "disk-error"
     # The data directory's file system is full for a while.
     FULL_DISK = "full-disk"
+    # SIGKILL of the log or one service, whose database loses its unsynced writes.
+    POWER = "power"
+    # SIGKILL of PostgreSQL's WAL writer, which was frozen before. The server loses its unsynced
+    # commits and recovers, while the actors keep running.
+    WAL_WRITER = "wal-writer"
+    # The same, but the server crashes because one of an actor's backends is killed.
+    BACKEND = "backend"
     # SIGKILL of the load driver, which is started again and repeats its keys.
     DRIVER = "driver"
     # SIGKILL of Ray's raylet.
@@ -41,6 +48,8 @@ class FaultKind(StrEnum):
     KEEPER = "keeper"
     # SIGKILL of every process of the deployment at once, and of the driver.
     ALL = "all"
+    # The same, and every database loses its unsynced writes.
+    BLACKOUT = "blackout"
     # SIGKILL of every process on a machine, which also loses its disk. Used only by --nodes.
     NODE = "node"
     # SIGSTOP of a node's raylet. The node's actors keep running alongside their successors. Used
@@ -61,23 +70,30 @@ ONE_ACTOR = frozenset(
         FaultKind.STRACE,
         FaultKind.SLOW_DISK,
         FaultKind.DISK_ERROR,
+        FaultKind.POWER,
     }
 )
+# Faults that crash the server of `--postgres`.
+SERVER_KINDS = frozenset({FaultKind.WAL_WRITER, FaultKind.BACKEND})
+# Faults that lose unsynced writes. They need a deployment that the run has prepared for that.
+LOSS_KINDS = SERVER_KINDS | {FaultKind.POWER, FaultKind.BLACKOUT}
+# Faults that kill the whole deployment.
+TOTAL = (FaultKind.BLACKOUT, FaultKind.ALL)
 HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
 # The faults that a load driver survives when it runs in the injector's own process.
-ON_ACTORS = ONE_ACTOR | {FaultKind.TOGETHER}
+ON_ACTORS = (ONE_ACTOR - LOSS_KINDS) | {FaultKind.TOGETHER}
 PLANNED = frozenset(FaultKind) - {
     FaultKind.FAILOVER,
     FaultKind.NODE,
     FaultKind.ZOMBIE,
     FaultKind.PARTITION,
 }
-USUAL = PLANNED - {FaultKind.FULL_DISK}
+USUAL = PLANNED - LOSS_KINDS - {FaultKind.FULL_DISK}
 # Faults of actors that have a database.
 DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ERROR})
-LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, FaultKind.ALL})
+LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, *TOTAL})
 # Faults that hit a node or a database server but leave the actors running.
-OUTSIDE = frozenset({FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION})
+OUTSIDE = SERVER_KINDS | {FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION}
 # Faults that do not kill a process directly.
 LEAVES_ALIVE = OUTSIDE | {
     FaultKind.STOP,
@@ -98,9 +114,12 @@ _FREQUENT = {
     FaultKind.SLOW_DISK: (4, 3.0),
     FaultKind.DISK_ERROR: (4, 2.0),
     FaultKind.FULL_DISK: (3, 5.0),
+    FaultKind.POWER: (30, 0.6),
+    FaultKind.WAL_WRITER: (10, 2.5),
+    FaultKind.BACKEND: (10, 2.5),
 }
 _COST_S = {kind: cost_s for kind, (_, cost_s) in _FREQUENT.items()}
-_COST_S |= {FaultKind.DRIVER: 4.0} | dict.fromkeys((*HEAD, FaultKind.ALL), 12.0)
+_COST_S |= {FaultKind.DRIVER: 4.0} | dict.fromkeys((*HEAD, *TOTAL), 12.0)
 _ALL_EVERY_S = 90.0
 _HEAD_EVERY_S = 100.0
 _DRIVER_EVERY_S = 60.0
@@ -110,7 +129,8 @@ _STOP_MS = (200, 4_000)
 _LONG_STOP_MS = (6_000, 9_000)
 _LONG_STOP_SHARE = 0.1
 _SLOW_MS = (1_000, 3_000)
-_FULL_MS = (1_000, 4_000)
+# How long the disk stays full, or the WAL writer stays frozen.
+_HOLD_MS = {FaultKind.FULL_DISK: (1_000, 4_000)} | dict.fromkeys(SERVER_KINDS, (50, 500))
 _SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
 
 
@@ -175,9 +195,8 @@ def make_plan(
 
 def _rare(draw: random.Random, budget_s: float, kinds: Collection[FaultKind]) -> list[FaultKind]:
     """Return the slow faults, which occur a fixed number of times, in random order."""
-    found = (
-        [FaultKind.ALL] * max(1, round(budget_s / _ALL_EVERY_S)) if FaultKind.ALL in kinds else []
-    )
+    totals = cycle(kind for kind in TOTAL if kind in kinds)
+    found = list(islice(totals, max(1, round(budget_s / _ALL_EVERY_S))))
     if FaultKind.DRIVER in kinds:
         found += [FaultKind.DRIVER] * max(1, round(budget_s / _DRIVER_EVERY_S))
     if heads := [kind for kind in HEAD if kind in kinds]:
@@ -228,11 +247,12 @@ def _step(
         return replace(step, actors=tuple(draw.sample(list(actors), min(many, len(actors)))))
     if kind in DISK_KINDS:
         return _disk_step(draw, replace(step, actors=(draw.choice(with_database),)))
-    if kind is FaultKind.FULL_DISK:
-        return replace(step, hold_ms=draw.randint(*_FULL_MS))
+    if kind in _HOLD_MS:
+        return replace(step, hold_ms=draw.randint(*_HOLD_MS[kind]))
     if kind not in ONE_ACTOR:
         return step
-    step = replace(step, actors=(next(victims),))
+    victim = draw.choice(with_database) if kind is FaultKind.POWER else next(victims)
+    step = replace(step, actors=(victim,))
     if kind is FaultKind.STOP:
         span = _LONG_STOP_MS if draw.random() < _LONG_STOP_SHARE else _STOP_MS
         return replace(step, hold_ms=draw.randint(*span))
@@ -249,9 +269,9 @@ def _disk_step(draw: random.Random, step: PlannedFault) -> PlannedFault:
 
 def refuse_file_faults(named: Collection[FaultKind]) -> None:
     """Raise E_INVALID_INPUT for faults that a deployment in PostgreSQL cannot have."""
-    if found := sorted((DISK_KINDS | {FaultKind.FULL_DISK}).intersection(named)):
+    if found := sorted((DISK_KINDS | {FaultKind.FULL_DISK, FaultKind.POWER}).intersection(named)):
         raise invalid_input(
-            f"faults: {', '.join(found)} need database files, but --data names PostgreSQL: drop "
+            f"faults: {', '.join(found)} need database files, but the data is in PostgreSQL: drop "
             "these faults, or give --data a directory"
         )
 

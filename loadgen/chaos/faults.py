@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import sys
+import tempfile
 import threading
 import time
 from collections import defaultdict
@@ -19,7 +20,10 @@ import ray.util
 from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
+    LOSS_KINDS,
     PLANNED,
+    SERVER_KINDS,
+    TOTAL,
     USUAL,
     FaultKind,
     make_plan,
@@ -28,6 +32,7 @@ from raytx.loadgen.chaos.fault_plan import (
 )
 from raytx.loadgen.chaos.find_processes import send
 from raytx.loadgen.chaos.inject import FaultInjector, has_strace
+from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.ray_cluster import (
     SHARD,
@@ -53,6 +58,7 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import Decided
+from raytx.testing.disk.sync_shim import SyncShim, can_build
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 
@@ -72,7 +78,7 @@ def choose_fault(options: ChaosOptions) -> Fault:
 
 
 def _conflict(options: ChaosOptions) -> str:
-    planned = options.faults or options.disk_mb or options.rpc_percent
+    planned = options.faults or options.disk_mb or options.rpc_percent or options.postgres
     loses_nodes = options.zombies or options.partitions
     if options.lag_ms and not options.failovers:
         return "--lag-ms needs --failovers"
@@ -83,12 +89,14 @@ def _conflict(options: ChaosOptions) -> str:
             f"--{'nodes' if options.nodes else 'failovers'} is a separate run that starts its own "
             "servers: drop --data and the options for other faults"
         )
+    if options.postgres and (options.data or options.disk_mb):
+        return "--postgres starts its own server: drop --data and --disk-mb"
     if options.zombies and options.partitions:
         return "--zombies and --partitions are separate runs: drop one of them"
     if loses_nodes and planned:
         return (
-            "--faults, --disk-mb and --rpc-percent cannot be combined with --zombies or "
-            "--partitions"
+            "--faults, --disk-mb, --postgres and --rpc-percent cannot be combined with --zombies "
+            "or --partitions"
         )
     return ""
 
@@ -111,10 +119,13 @@ class PlannedFaults(Fault):
         self._plan = make_plan(options.seed, minutes * 60, actors, kinds)
         super().__init__(options, len(self._plan.steps))
         self.seconds = minutes * 60
+        self._losses: LostWrites | None = None
+        self._environment: Mapping[str, str] = os.environ
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
         # When --faults restricts the kinds of fault, the head may be down most of the time, so
         # require less of the run.
-        self.required = RequiredFaults(deployments=self._plan.kinds()[FaultKind.ALL] // 2)
+        totals = sum(step.kind in TOTAL for step in self._plan.steps)
+        self.required = RequiredFaults(deployments=totals // 2)
         if kinds >= USUAL - DISK_KINDS:
             commits = round(self.COMMITS_PER_MINUTE * minutes)
             self.required = RequiredFaults(
@@ -127,11 +138,22 @@ class PlannedFaults(Fault):
 
     def environment(self) -> Mapping[str, str]:
         if not (percent := self.options.rpc_percent):
-            return os.environ
+            return self._environment
         failure = {"num_failures": 10**6, "req_failure_prob": percent, "resp_failure_prob": percent}
-        return os.environ | {"RAY_testing_rpc_failure": json.dumps({self._PUSH_TASK: failure})}
+        return {
+            **self._environment,
+            "RAY_testing_rpc_failure": json.dumps({self._PUSH_TASK: failure}),
+        }
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        if self.options.postgres:
+            server = stack.enter_context(PostgresServer())
+            data, self._losses = _temporary_location(server.url, stack), ServerCrashes(server)
+        elif LOSS_KINDS.intersection(self._plan.kinds()):
+            scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="raytx-syncs-"))
+            shim = SyncShim(Path(scratch))
+            self._environment = os.environ | shim.environment(tracks=True)
+            self._losses = PowerCuts(shim, data, self.counts)
         app, settings = self.options.app_path, self.settings()
         deployed = CliDeployment(data, app, settings, environment=self.environment())
         return stack.enter_context(deployed)
@@ -164,11 +186,17 @@ class PlannedFaults(Fault):
             )
             if not self.counts["calls_lost"]:
                 yield "no lost call was noticed"
+        if self._losses is not None:
+            yield from self._losses.problems()
+        if self.options.postgres and self.campaign.deployed.place.losses():
+            yield "lost commits were reported, although the server lost none that was synced"
 
     @cached_property
     def _injector(self) -> FaultInjector:
         campaign = self.campaign
-        return FaultInjector(campaign.targets, campaign.load, campaign.deployed.up, campaign.record)
+        return FaultInjector(
+            campaign.targets, campaign.load, campaign.deployed.up, campaign.record, self._losses
+        )
 
 
 def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
@@ -176,9 +204,21 @@ def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
     named = parse_kinds(options.faults, PLANNED)
     full_disk = {FaultKind.FULL_DISK} if options.disk_mb else set()
     kinds = named or USUAL | full_disk
-    if options.data is not None and place_at(options.data).is_shared:
+    is_shared = options.postgres or (options.data is not None and place_at(options.data).is_shared)
+    if is_shared:
         refuse_file_faults([*(named or ()), *full_disk])
+    server_kinds = SERVER_KINDS | {FaultKind.BLACKOUT}
+    if options.postgres:
+        return named or (kinds - DISK_KINDS) | server_kinds
+    if found := sorted(kinds & (server_kinds if is_shared else SERVER_KINDS)):
+        raise invalid_input(
+            f"faults: {', '.join(found)} would crash PostgreSQL, so the run must start its own "
+            "server: give --postgres, and no --data"
+        )
+    if is_shared:
         return kinds - DISK_KINDS
+    if not named and can_build():
+        kinds |= LOSS_KINDS - SERVER_KINDS
     if FaultKind.FULL_DISK in kinds and not options.disk_mb:
         message = "full-disk needs a small file system: give --disk-mb 512"
         raise config_error(message)

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import ray
 
-from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, FaultKind, PlannedFault
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, LOSS_KINDS, FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
+from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import config_error
@@ -33,7 +34,8 @@ class FaultInjector:
     """Injects the steps of a plan, one after the other.
 
     `bring_up` restarts the deployment after its supervisor was killed. `on_fault` is called twice
-    for every fault: once at the injection, and once after the recovery.
+    for every fault: once at the injection, and once after the recovery. The faults that lose
+    unsynced writes need `losses`.
     """
 
     def __init__(
@@ -42,8 +44,9 @@ class FaultInjector:
         load: Load,
         bring_up: Callable[[], None],
         on_fault: Callable[[InjectedFault], None],
+        losses: LostWrites | None = None,
     ) -> None:
-        self._targets, self._load = targets, load
+        self._targets, self._load, self._losses = targets, load, losses
         self._bring_up, self._on_fault = bring_up, on_fault
         self._healing = threading.Event()
         self.faults: list[InjectedFault] = []
@@ -54,6 +57,8 @@ class FaultInjector:
         if step.kind in LOSES_DRIVER:
             self._lose_driver(step)
             self._load.start()
+        elif step.kind in LOSS_KINDS:
+            self._lose_writes(step)
         else:
             self._harm_actors(step)
         await_recoveries(self._load, self.faults[before:], self._on_fault)
@@ -95,6 +100,19 @@ class FaultInjector:
                 with injected(process, step.calls, f"{fault}:when={step.at}"):
                     self._record(step, actor, missed=not wait_for_exit(process, STRACE_S_MAX))
 
+    def _lose_writes(self, step: PlannedFault) -> None:
+        losses = self._losses
+        if isinstance(losses, ServerCrashes):
+            with losses.crashing(step.kind):
+                self._healing.wait(step.hold_ms / 1_000)
+            self._record(step, "database")
+            return
+        assert isinstance(losses, PowerCuts)
+        (actor,) = step.actors
+        processes = self._targets.living_processes(actor)
+        losses.cut(actor, processes)
+        self._kill(step, actor, *processes)
+
     def _lose_driver(self, step: PlannedFault) -> None:
         at_ns, targets = time.monotonic_ns(), self._targets
         match step.kind:
@@ -106,6 +124,13 @@ class FaultInjector:
             case FaultKind.ALL:
                 self._kill(step, "deployment", *targets.all_processes())
                 self._load.kill()
+                self._bring_up()
+            case FaultKind.BLACKOUT:
+                assert self._losses is not None
+                processes = targets.all_processes()
+                with self._losses.blackout(processes):
+                    self._kill(step, "deployment", *processes)
+                    self._load.kill()
                 self._bring_up()
             case _:
                 server = "raylet" if step.kind is FaultKind.RAYLET else "gcs_server"

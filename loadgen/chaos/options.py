@@ -95,6 +95,12 @@ class ChaosOptions:
         int | None,
         Option(min=400, help="Put the data on a tmpfs of this size and fill it up, too."),
     ] = None
+    postgres: Annotated[
+        bool,
+        Option(
+            "--postgres", help="Put the data on a temporary PostgreSQL server and crash it, too."
+        ),
+    ] = False
     transport: Annotated[
         Transport, Option(help="How the deployment's processes call each other.")
     ] = Transport.DIRECT

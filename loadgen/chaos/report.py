@@ -11,7 +11,7 @@ from rich.live import Live
 from rich.markup import escape
 from rich.table import Table
 
-from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, FaultKind
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, TOTAL, FaultKind
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.recovery_times import InjectedFault
 from raytx.loadgen.checker.report import verdict
@@ -100,7 +100,11 @@ class ChaosReport:
         required = self.required
         had = [
             ("kills", sum(fault.killed for fault in self.faults), required.kills),
-            ("kills of the whole deployment", kinds[FaultKind.ALL], required.deployments),
+            (
+                "kills of the whole deployment",
+                sum(kinds[kind] for kind in TOTAL),
+                required.deployments,
+            ),
             *((f"faults {kind}", kinds[kind], least) for kind, least in required.others.items()),
         ]
         return [

@@ -8,8 +8,8 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -31,6 +31,7 @@ class PostgresServer:
     Args:
         scratch: the parent of the server's temporary directory, or "" for the system default.
         empty: if true, the server has no data and does not start until `copy` or `follow`.
+        environment: more variables for the server's processes.
         settings: server settings that differ from the defaults.
 
     Attributes:
@@ -41,7 +42,14 @@ class PostgresServer:
         DefiniteError: E_CONFIG if PostgreSQL is not installed, or one of its programs failed.
     """
 
-    def __init__(self, scratch: str = "", *, empty: bool = False, **settings: str) -> None:
+    def __init__(
+        self,
+        scratch: str = "",
+        *,
+        empty: bool = False,
+        environment: Mapping[str, str] | None = None,
+        **settings: str,
+    ) -> None:
         programs = find_programs()
         if programs is None:
             raise config_error(
@@ -49,6 +57,7 @@ class PostgresServer:
                 "initdb on the PATH"
             )
         self._programs, self._empty = programs, empty
+        self._environment = environment or {}
         self._held: list[psutil.Process] = []
         self.directory = Path(tempfile.mkdtemp(prefix="raytx-pg-", dir=scratch or None))
         self.url = f"postgresql://{USER}@/{USER}?host={self.directory}"
@@ -86,7 +95,16 @@ class PostgresServer:
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
-        self._run("pg_ctl", "-l", self.directory / "log", "-t", START_S_MAX, "-w", "start")
+        self._run(
+            "pg_ctl",
+            "-l",
+            self.directory / "log",
+            "-t",
+            START_S_MAX,
+            "-w",
+            "start",
+            more=self._environment,
+        )
 
     def stop(self) -> None:
         """Stop the server without a checkpoint, as a crash would."""
@@ -97,6 +115,28 @@ class PostgresServer:
                 with suppress(psutil.NoSuchProcess):
                     self._held.pop().kill()
             _wait(lambda: not running.exists(), "stop")
+
+    @contextmanager
+    def crashing(self, *, by_backend: bool = False) -> Iterator[None]:
+        """Freeze the WAL writer during a `with` block, then crash the server and let it recover.
+
+        The server loses the asynchronous commits that no other commit has flushed. Its main process
+        survives, so clients cannot tell from the server's start time that it has crashed. The
+        crash is caused by killing the WAL writer, or with `by_backend` a client's backend.
+        """
+        find = "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type ="
+        self.wait_for(f"{find} 'walwriter'")
+        writer = psutil.Process(self.sql(f"{find} 'walwriter'"))
+        backend = by_backend and self.sql(f"{find} 'client backend' ORDER BY backend_start")
+        victims = [*([psutil.Process(backend)] if backend else []), writer]
+        writer.suspend()
+        try:
+            yield
+        finally:
+            for victim in victims:
+                with suppress(psutil.NoSuchProcess):
+                    victim.kill()
+            _wait(lambda: self._wal_writers() - {writer.pid}, "recover from its crash")
 
     def copy(self, primary: PostgresServer, *options: str) -> None:
         """Stop the server, and replace its data with a base backup of another server."""
@@ -145,18 +185,31 @@ class PostgresServer:
 
     def cpu_s(self) -> float:
         """Return the CPU time of the server and all its processes so far, in seconds."""
-        server = psutil.Process(int((self._data / "postmaster.pid").read_text().split()[0]))
+        server = self._main_process()
         return sum(_cpu_s(process) for process in [server, *server.children()])
+
+    def _main_process(self) -> psutil.Process:
+        return psutil.Process(int((self._data / "postmaster.pid").read_text().split()[0]))
+
+    def _wal_writers(self) -> set[int]:
+        """Return the WAL writer's pid, if there is one. It starts when recovery is complete."""
+        found = set()
+        for child in self._main_process().children():
+            with suppress(psutil.NoSuchProcess):
+                if "walwriter" in " ".join(child.cmdline()):
+                    found.add(child.pid)
+        return found
 
     def _configure(self) -> None:
         with (self._data / "postgresql.conf").open("a") as file:
             file.writelines(f"{name} = '{value}'\n" for name, value in self._settings.items())
 
-    def _run(self, program: str, *arguments: object) -> None:
+    def _run(self, program: str, *arguments: object, more: Mapping[str, str] | None = None) -> None:
         done = subprocess.run(  # noqa: S603 - PostgreSQL's own programs
             [str(word) for word in (self._programs / program, "-D", self._data, *arguments)],
             check=False,
             cwd=self.directory,
+            env={**os.environ, **(more or {})},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -12,6 +12,7 @@ from raytx.loadgen.chaos.fault_plan import (
     ON_ACTORS,
     ONE_ACTOR,
     PLANNED,
+    SERVER_KINDS,
     USUAL,
     FaultKind,
     make_plan,
@@ -52,12 +53,14 @@ def test_each_planned_fault_has_the_parameters_of_its_kind():
         assert (len(step.actors) == 1) == (step.kind in ONE_ACTOR)
         assert (len(step.actors) > 1) == (step.kind is FaultKind.TOGETHER)
         assert (step.hold_ms > 0) == (
-            step.kind in (FaultKind.STOP, FaultKind.SLOW_DISK, FaultKind.FULL_DISK)
+            step.kind in (FaultKind.STOP, FaultKind.SLOW_DISK, FaultKind.FULL_DISK, *SERVER_KINDS)
         )
         assert (step.at > 0) == (step.kind in (FaultKind.STRACE, FaultKind.DISK_ERROR))
         assert bool(step.calls) == (step.kind in DISK_KINDS)
         assert step.times == 1 or step.kind is FaultKind.NESTED
-        assert not (step.kind in DISK_KINDS and step.actors[0].startswith("shard-"))
+        assert not (
+            step.kind in DISK_KINDS | {FaultKind.POWER} and step.actors[0].startswith("shard-")
+        )
         assert str(step).startswith(step.kind)
 
 
