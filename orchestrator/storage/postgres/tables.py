@@ -55,6 +55,7 @@ from raytx.orchestrator.storage.postgres.schema import (
 )
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import (
+    LOG_KIND,
     Columns,
     LogChanges,
     ServiceChanges,
@@ -68,6 +69,7 @@ from raytx.orchestrator.storage.tables import (
     writes_of,
 )
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.runs import of_start
 
 T = TypeVar("T")
 
@@ -247,7 +249,8 @@ class PostgresTables(Tables, PostgresSql):
                 "WHERE store = ? RETURNING epoch, opens - 1",
                 [run, run, store.number],
             )
-            if connection.value("SELECT run FROM deployment") not in ("", run):
+            current = connection.value("SELECT run FROM deployment")
+            if (of_start(current) if self._kind == LOG_KIND else current) not in ("", run):
                 raise DefiniteError(
                     ErrorCode.STORE_REFUSED,
                     f"{self.name}: the deployment has been restarted since this actor started",
