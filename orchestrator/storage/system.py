@@ -102,8 +102,11 @@ def processor_count() -> int:
     return os.cpu_count() or 1
 
 
-def sync_file(fd: int) -> None:
-    """Make a file or directory durable. On macOS, fsync leaves the data in the drive's cache."""
+def sync_file(fd: int, *, data_only: bool = False) -> None:
+    """Make a file or directory durable. On macOS, fsync leaves the data in the drive's cache.
+
+    `data_only` may omit the file's timestamps, which saves a write to the file system's journal.
+    """
     if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
         try:
             fcntl.fcntl(fd, full_sync)
@@ -114,7 +117,7 @@ def sync_file(fd: int) -> None:
                 raise
         else:
             return
-    os.fsync(fd)
+    (getattr(os, "fdatasync", os.fsync) if data_only else os.fsync)(fd)
 
 
 def allocate(fd: int, size: int) -> None:

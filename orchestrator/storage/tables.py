@@ -156,8 +156,22 @@ class Tables(ABC):
         """Start a write transaction."""
 
     @abstractmethod
-    def commit(self) -> None:
-        """Commit atomically and durably, if this process still owns the store."""
+    def commit(self, *, sync: bool = True) -> None:
+        """Commit atomically, if this process still owns the store.
+
+        With `sync`, this commit and all earlier ones are durable. Without it, the engine may skip
+        the sync. Readers see such a commit at once, but a crash may lose the latest unsynced
+        commits. An owner that outlives such a loss gets `SupersededError` from its next call.
+        """
+
+    @abstractmethod
+    def sync(self) -> None:
+        """Like `confirm`, and make all commits durable. Call this between write transactions."""
+
+    @property
+    @abstractmethod
+    def is_synced(self) -> bool:
+        """Whether all of this owner's commits are known to be durable."""
 
     @abstractmethod
     def rollback(self) -> None:
@@ -188,7 +202,7 @@ class Tables(ABC):
 
     @property
     def sequence(self) -> int:
-        """The number of commits, which is used to detect an outdated copy of the store.
+        """The number of synced commits, which is used to detect an outdated copy of the store.
 
         It is 0 if the store cannot be replaced separately from the deployment's other stores.
         """

@@ -283,12 +283,12 @@ class _LedgerInMemory(MemoryServiceTables):
             self._transaction = AppTransaction(self._database, timeouts, IDLE_TIMEOUT)
         return self._transaction
 
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         transaction, self._transaction = self._transaction, None
         if transaction is not None:
             transaction.finish(IDLE_TIMEOUT)
             self._database.script("COMMIT")
-        super().commit()
+        super().commit(sync=sync)
 
     def rollback(self) -> None:
         transaction, self._transaction = self._transaction, None

@@ -12,6 +12,7 @@ import pytest
 from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from postgres.owners import Log, Service, Stores
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.tables import (
     LogChanges,
     ServiceChanges,
@@ -163,7 +164,8 @@ def test_the_test_with_two_owners_detects_a_missing_claim(stores, kind):
         take_over(stores, kind)
 
 
-def test_the_test_with_cut_connections_detects_a_missing_claim(stores, proxy, kind):
+def test_the_test_with_cut_connections_detects_a_missing_claim(stores, proxy, kind, monkeypatch):
+    monkeypatch.setattr(PostgresTables, "_finds_last_turn", lambda *_: True)
     stores.rows(NO_CLAIM)
     with pytest.raises((StoreError, StaleMemoryError), match="duplicate key"):
         cut_turns(stores, proxy, kind, CUTS)

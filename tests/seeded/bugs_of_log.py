@@ -116,8 +116,8 @@ LOG: Final = (
         (
             Edit(
                 f"{_MEMORY_TABLES}.commit",
-                "self._journal.commit",
-                '(self._journal.entries.append if self.name == "log" else self._journal.commit)',
+                "turn, sync=sync",
+                'turn, sync=sync and self.name != "log"',
             ),
         ),
     ),

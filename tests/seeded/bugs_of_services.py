@@ -151,13 +151,7 @@ SERVICES: Final = (
     Bug(
         "a service replies before its sync",
         "rows are answered before they are synced",
-        (
-            Edit(
-                f"{_MEMORY_TABLES}.commit",
-                "self._journal.commit",
-                '(self._journal.commit if self.name == "log" else self._journal.entries.append)',
-            ),
-        ),
+        (Edit(f"{_MEMORY_TABLES}.commit", "turn, sync=sync", 'turn, sync=self.name == "log"'),),
     ),
     Bug(
         "a service opens without a sync",

@@ -33,9 +33,13 @@ class Journal:
         self.is_full = False
         self.at: Callable[[Journal, Point], None] = _nothing
 
-    def commit(self, entry: Any) -> None:
+    def commit(self, entry: Any, *, sync: bool = True) -> None:
         self.at(self, Point.WRITE)
         self.entries.append(entry)
+        if sync:
+            self.sync()
+
+    def sync(self) -> None:
         self.at(self, Point.SYNC)
         self.synced = len(self.entries)
         self.at(self, Point.SYNCED)

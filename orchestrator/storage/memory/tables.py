@@ -99,6 +99,9 @@ class MemoryTables(Tables, Generic[C]):
         opening = Turn(opened_in=run)
         journal.commit(opening)
         self.contents.apply(opening)
+        # The length of the journal after this owner's last commit.
+        self._length = len(journal.entries)
+        self._is_synced = True
         self.restarts = self.contents.meta["restarts"]
 
     def begin(self) -> None:
@@ -107,12 +110,23 @@ class MemoryTables(Tables, Generic[C]):
     def write(self, changes: LogChanges | ServiceChanges) -> None:
         self._changes = changes
 
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         self.confirm()
         turn = Turn(self._purged, self._changes)
-        self._journal.commit(turn)
+        self._journal.commit(turn, sync=sync)
         self.contents.apply(turn)
+        self._length, self._is_synced = len(self._journal.entries), sync
         self.rollback()
+
+    def sync(self) -> None:
+        self.confirm()
+        if not self._is_synced:
+            self._journal.sync()
+            self._is_synced = True
+
+    @property
+    def is_synced(self) -> bool:
+        return self._is_synced
 
     def rollback(self) -> None:
         self._purged, self._changes = (), None
@@ -120,6 +134,8 @@ class MemoryTables(Tables, Generic[C]):
     def confirm(self) -> None:
         if self._journal.owner != self.epoch:
             raise SupersededError(f"{self.name}: a successor owns the journal")
+        if len(self._journal.entries) < self._length:
+            raise SupersededError(f"{self.name}: the journal has lost unsynced commits")
 
     def meta(self, name: str, default: Any = None) -> Any:
         return self.contents.meta.get(name, default)

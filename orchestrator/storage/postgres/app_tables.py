@@ -72,6 +72,10 @@ class AppTables(PostgresServiceTables):
         finally:
             self._take_back(transaction)
 
+    def commit(self, *, sync: bool = True) -> None:  # noqa: ARG002 - the port
+        """Always sync, because the app's own tables cannot be redone."""
+        super().commit()
+
     def rollback(self) -> None:
         super().rollback()
         transaction, self._transaction = self._transaction, None

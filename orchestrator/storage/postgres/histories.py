@@ -102,33 +102,38 @@ def replaced_tables(
 
 
 def report_loss(
-    connection: PostgresConnection, store: StoreEntry, history: int, turn: int, decisions: int
+    connection: PostgresConnection,
+    store: StoreEntry,
+    history: int,
+    turns: tuple[int, int],
+    decisions: int,
 ) -> None:
-    """Record and log how many of an owner's confirmed commits the database lacks.
+    """Record and log how many of an owner's synced commits the database lacks.
 
-    The owner held the store during `history`. `turn` is the number of the owner's last confirmed
-    commit, and `decisions` is the number of decisions up to that commit. The connection must be in
-    a later history.
+    The owner held the store during `history`. `turns` are the numbers of the owner's last synced
+    commit and of its last commit, and `decisions` is the number of its decisions. The connection
+    must be in a later history.
     """
+    synced, last = turns
     # Record no loss if the database is more than one commit ahead of this owner, because a
     # successor has then owned the store.
-    ((turns, lost_decisions),) = connection.rows(
+    ((lost_turns, lost_decisions),) = connection.rows(
         "UPDATE losses SET lost_turns = greatest(lost_turns, ? - turn, 0), "
         "lost_decisions = greatest(lost_decisions, ? - decisions, 0) "
         "WHERE store = ? AND history = (SELECT min(floor) FROM histories WHERE floor > ?) "
         "AND turn <= ? RETURNING lost_turns, lost_decisions",
-        [turn, decisions, store.number, history, turn + 1],
+        [synced, decisions, store.number, history, last + 1],
     ) or [(0, 0)]
-    if turns:
+    if lost_turns:
         log_event(
             "history_cut",
             level="CRITICAL",
             code=ErrorCode.STORE_REFUSED,
-            turns=turns,
+            turns=lost_turns,
             decisions=lost_decisions,
             message=(
-                f"the database has lost the last {turns} commits of {store.kind}: the database "
-                "was replaced by a lagging standby or a backup"
+                f"the database has lost the last {lost_turns} commits of {store.kind}: the "
+                "database was replaced by a lagging standby or a backup"
             ),
         )
 

@@ -27,12 +27,12 @@ _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 class PostgresLogTables(PostgresTables, SqlLogTables):
     _STATEMENTS = statements_of(LogChanges)
 
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         cuts = self.meta(CUTS, [(0, 0)])
         if self._changes is not None and cuts[-1][0] != self._history:
             cut = self._history, self.meta("last_record")
             self._changes.meta.append((CUTS, [*cuts, cut][-CUTS_MAX:]))
-        super().commit()
+        super().commit(sync=sync)
 
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         dropped = set()

@@ -49,8 +49,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         self._watermark_ms, self._exempt = watermark_ms, exempt
         return False
 
-    def commit(self) -> None:
-        super().commit()
+    def commit(self, *, sync: bool = True) -> None:
+        super().commit(sync=sync)
         # Purge only after the commit, because the watermark that rejects messages for the purged
         # rows must be durable first.
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:

@@ -9,7 +9,10 @@ owner of the previous number. Failures are handled as follows:
 - After a broken connection, the same write is sent again. If the first attempt was committed, this
   owner has already claimed the number, so nothing is written twice.
 - The owner waits for a server that is unavailable or full, as if the call were slow.
-- If the database has lost commits, the owner reports how many and exits (`histories.py`).
+- If the database has lost synced commits, the owner reports how many and exits (`histories.py`).
+- If it has lost only unsynced commits, the owner exits without a report. A crash of one backend
+  causes such a loss without changing the server's `ORIGIN`, so every new connection must find the
+  owner's last claim before it is used.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
@@ -88,6 +91,7 @@ _LAST_TURN: Final = (
     f"SELECT number, owner, decisions, {PRESENT} FROM turns "
     "WHERE store = ? ORDER BY number DESC LIMIT 1"
 )
+_HAS_TURN: Final = "SELECT true FROM turns WHERE store = ? AND number = ? AND owner = ?"
 _SIZE: Final = (
     "SELECT COALESCE(sum(pg_total_relation_size(COALESCE(relid, to_regclass(name)))), 0)::bigint "
     "FROM string_to_table(?, ' ') name LEFT JOIN pg_partition_tree(to_regclass(name)) ON true"
@@ -111,8 +115,8 @@ class PostgresTables(Tables, PostgresSql):
         self.commit_ms = Histogram(BOUNDS_OF_COMMITS_MS)
         self._connection: PostgresConnection | None = None
         self._owner = secrets.randbits(63)
-        # The last confirmed claim, and the number of decisions up to it.
-        self._turn = self._decisions = 0
+        # The last confirmed claim, the last synced one, and the number of decisions so far.
+        self._turn = self._synced_turn = self._decisions = 0
         # The number of rows written since the newest day began, and the value of that number when
         # the queries were last planned.
         self._written = self._planned = 0
@@ -149,7 +153,7 @@ class PostgresTables(Tables, PostgresSql):
     def write(self, changes: LogChanges | ServiceChanges) -> None:
         self._changes = changes
 
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         changes, self._changes, began_s = self._changes, None, time.perf_counter()
         assert changes is not None
         meta = [(name, msgspec.msgpack.encode(value)) for name, value in changes.meta]
@@ -158,11 +162,27 @@ class PostgresTables(Tables, PostgresSql):
         new_days = sorted(self._days_of(changes) - self._days)
         if new_days:
             self._written = self._planned = 0
-        self._send_turn(new_days, decisions, arguments)
-        self._turn, self._decisions = self._turn + 1, decisions
+        if sync := sync or bool(new_days):
+            self._send_turn(new_days, decisions, arguments)
+        else:
+            self.rows(self._function.unsynced_call, [*self._claim(decisions), *arguments])
+        self._decisions = decisions
+        self._count_turn(is_synced=sync)
         self._meta.update(changes.meta)
         self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
         self._plan_again(changes)
+
+    def sync(self) -> None:
+        if self.is_synced:
+            self.confirm()
+            return
+        # A synchronous commit also flushes all earlier commits, and waits for the standby.
+        self.rows(self._function.call, [*self._claim(self._decisions), *self._function.no_changes])
+        self._count_turn()
+
+    @property
+    def is_synced(self) -> bool:
+        return self._synced_turn == self._turn
 
     def rollback(self) -> None:
         self._changes = None
@@ -266,6 +286,7 @@ class PostgresTables(Tables, PostgresSql):
                 last = connection.rows(_LAST_TURN, [store.number])
             self._turn, _, self._decisions, _ = last[0]
             connection.script(self._function.definition)
+        self._synced_turn = self._turn
         self._read_meta(connection)
 
     def _read_meta(self, connection: PostgresConnection) -> None:
@@ -283,6 +304,11 @@ class PostgresTables(Tables, PostgresSql):
             self._planned = self._written
             self.rows("DISCARD PLANS")
 
+    def _count_turn(self, *, is_synced: bool = True) -> None:
+        self._turn += 1
+        if is_synced:
+            self._synced_turn = self._turn
+
     def _claim(self, decisions: int) -> list[int]:
         """The arguments of the SQL function `claim` for the next write transaction."""
         return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
@@ -296,7 +322,7 @@ class PostgresTables(Tables, PostgresSql):
                     work(connection)
 
         self._call(turn)
-        self._turn += 1
+        self._count_turn()
         self._call(self._read_meta)
 
     def _call(self, work: Callable[[PostgresConnection], T]) -> T:
@@ -321,6 +347,8 @@ class PostgresTables(Tables, PostgresSql):
                 connection = self._connect()
                 if connection.value(f"SELECT {ORIGIN}") != self._origin:
                     self._give_up(connection)
+                if not self._finds_last_turn(connection):
+                    self._give_up(connection)
             try:
                 result = work(connection)
             except psycopg.Error as error:
@@ -337,6 +365,9 @@ class PostgresTables(Tables, PostgresSql):
             raise
         return result
 
+    def _finds_last_turn(self, connection: PostgresConnection) -> bool:
+        return bool(connection.value(_HAS_TURN, [self._store.number, self._turn, self._owner]))
+
     def _note(self, error: psycopg.Error) -> None:
         if not may_pass(error):
             self._ended = StoreError(f"{self.name}: {describe(error)}")
@@ -346,13 +377,16 @@ class PostgresTables(Tables, PostgresSql):
 
     def _give_up(self, connection: PostgresConnection) -> NoReturn:
         """Stop this owner, because the store's latest claim is no longer this owner's."""
-        is_cut = (connection.value(_LAST_TURN, [self._store.number]) or 0) < self._turn
+        last = connection.value(_LAST_TURN, [self._store.number]) or 0
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
-        if not is_cut and present == [(self._history, self._origin)]:
+        if last >= self._synced_turn and present == [(self._history, self._origin)]:
             reason = f"a successor has taken it over from epoch {self.epoch}"
+            if last < self._turn:
+                reason = "the database has crashed, so a successor must redo the unsynced commits"
         else:
             enter_history(connection, self._history)
-            report_loss(connection, self._store, self._history, self._turn, self._decisions)
+            turns = self._synced_turn, self._turn
+            report_loss(connection, self._store, self._history, turns, self._decisions)
             reason = (
                 "the database was restarted or replaced, so a successor must read the database "
                 "again"
@@ -411,7 +445,8 @@ class TurnFunction:
 
     Each column of a list is passed as one array, so any number of rows takes one round trip. The
     function belongs to the program, not to the schema, so every owner recreates it by running
-    `definition`. The statement `call` takes the arguments of `claim`, followed by `arguments`.
+    `definition`. The statement `call` takes the arguments of `claim`, followed by `arguments` or
+    `no_changes`. `unsynced_call` takes the same, and does not wait for the disk or a standby.
     """
 
     def __init__(self, prefix: str, statements: Mapping[str, Statement]) -> None:
@@ -433,6 +468,8 @@ class TurnFunction:
             f"IF NOT claim($1, $2, $3, $4, $5) THEN RETURN; END IF;\n{''.join(body)}END $$"
         )
         self.call = f"SELECT {prefix}turn({', '.join(f'?::{one}' for one in types)})"
+        self.unsynced_call = f"{self.call}, set_config('synchronous_commit', 'off', true)"
+        self.no_changes = [None] * (len(types) - len(_CLAIM_TYPES))
 
     def arguments(self, changes: object) -> list[Array | None]:
         found: list[Array | None] = []

@@ -99,6 +99,9 @@ class WriteAheadLog:
         )
         self._due = pages + (self._pages if copied == pages else max(self._pages // _RETRIES, 1))
 
+    def sync(self) -> None:
+        self._file.sync_data()
+
     def close(self) -> None:
         self._file.close()
 

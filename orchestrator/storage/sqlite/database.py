@@ -183,7 +183,7 @@ class OwnedDatabase:
 
     `connection` is in autocommit mode: write only between `begin` and `commit`. `epoch` rises at
     every opening, `restarts` counts the earlier openings in this run, and `sequence` counts the
-    commits without gaps.
+    synced commits without gaps.
     """
 
     def __init__(
@@ -212,6 +212,8 @@ class OwnedDatabase:
             self.uuid = _check(self.connection, path, kind, self._mark, expected_uuid)
             refuse_newer(path, self.meta("schema"), migrations)
             self.sequence: int = self.meta("sequence")
+            # The number of commits after `sequence`, and whether SQLite still syncs every commit.
+            self._unsynced, self._syncs_commits = 0, True
             self._reserved = ReservedSpace(files, path, reserved_bytes)
             self.wal = WriteAheadLog(self.connection, path, files)
             undo.callback(self.wal.close)
@@ -228,21 +230,35 @@ class OwnedDatabase:
         if self.wal.is_due():
             self._checkpoint()
         self.connection.execute("BEGIN IMMEDIATE")
+        self.confirm()
+
+    def confirm(self) -> None:
+        """Roll back and raise E_STORE_REFUSED if another process has become the owner."""
         if self.meta("epoch") != self.epoch:
-            self.connection.execute("ROLLBACK")
+            self.rollback()
             raise refused(self.path, f"a successor has taken it over from epoch {self.epoch}")
 
-    def commit(self) -> None:
-        """Make the transaction durable, then raise the high-water mark.
+    def commit(self, *, sync: bool = True) -> None:
+        """Commit the transaction; with `sync`, make it durable and raise the high-water mark.
+
+        SQLite cannot change its `synchronous` level within a transaction. The first commit without
+        `sync` is therefore still synced, and from then on this class syncs the write-ahead log
+        itself. Until then, no reader sees a commit before it is durable.
 
         After an error the outcome is unknown, and this process must exit without answering.
         """
-        sequence, began_s = self.sequence + 1, time.perf_counter()
+        sequence, began_s = self.sequence + self._unsynced + 1, time.perf_counter()
         try:
             self.set_meta("sequence", sequence)
             self.connection.execute("COMMIT")
-            self.sequence = sequence
-            self._raise_mark()
+            if self._syncs_commits:
+                self.sequence = sequence
+                self._raise_mark()
+            else:
+                self._unsynced += 1
+            if not sync and self._syncs_commits:
+                self.connection.execute("PRAGMA synchronous = NORMAL")
+                self._syncs_commits = False
         except (sqlite3.Error, OSError) as error:
             self._note(error)
             if lacks_index(error):
@@ -250,8 +266,22 @@ class OwnedDatabase:
                 # database.
                 self._reserved.release(error)
             raise
+        if sync:
+            self.sync()
         self._committed = True
         self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
+
+    @property
+    def is_synced(self) -> bool:
+        return not self._unsynced
+
+    def sync(self) -> None:
+        """Make all commits durable, then raise the high-water mark; errors are as for `commit`."""
+        if self._unsynced:
+            with self._syncing():
+                self.wal.sync()
+                self.sequence, self._unsynced = self.sequence + self._unsynced, 0
+                self._raise_mark()
 
     def rollback(self) -> None:
         if self.connection.in_transaction:
@@ -380,6 +410,7 @@ class OwnedDatabase:
         from being copied, the disk counts as full as soon as there is no room to copy the whole log
         into the database.
         """
+        self.sync()
         try:
             self.wal.checkpoint()
             held = self.wal.held_bytes
@@ -415,13 +446,21 @@ class OwnedDatabase:
     def _sync_mark_and_directory(self) -> None:
         """Sync the mark, and the directory that contains the write-ahead log.
 
-        SQLite also syncs the directory of a new log, but ignores errors in that sync. A sync that
-        fails for lack of space (a thin volume, a server's quota) is raised as EIO instead of as a
-        full disk. The reason is that any failed sync leaves pages that are wrongly marked clean.
+        SQLite also syncs the directory of a new log, but ignores errors in that sync.
         """
-        try:
+        with self._syncing():
             self._mark.sync()
             self.files.sync_directory(self.path.parent)
+
+    @contextlib.contextmanager
+    def _syncing(self) -> Iterator[None]:
+        """Note the failure of a sync in the `with` block.
+
+        A sync that fails for lack of space (a thin volume, a server's quota) is raised as EIO
+        instead of as a full disk, because any failed sync leaves pages wrongly marked as clean.
+        """
+        try:
+            yield
         except OSError as error:
             if is_full(error):
                 error.errno = errno.EIO

@@ -60,6 +60,9 @@ class DataFile(Protocol):
     def sync(self) -> None:
         """Make everything that was written durable."""
 
+    def sync_data(self) -> None:
+        """Like `sync`, except for the file's timestamps."""
+
     def close(self) -> None: ...
 
 
@@ -180,6 +183,9 @@ class _RealFile:
 
     def sync(self) -> None:
         sync_file(self._fd)
+
+    def sync_data(self) -> None:
+        sync_file(self._fd, data_only=True)
 
     def close(self) -> None:
         os.close(self._fd)

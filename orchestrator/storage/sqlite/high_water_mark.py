@@ -1,10 +1,11 @@
-"""The high-water mark: a database's number of commits, stored in a separate file.
+"""The high-water mark: a database's number of synced commits, stored in a separate file.
 
 A copy of the database that is older than its mark is refused.
 
 The mark file has two checksummed slots in separate sectors. The slots are overwritten alternately,
 so a torn write damages one slot and leaves the older value intact. The mark is written after each
-commit and not synced, so the mark may lag behind the database but is never ahead.
+sync of the database, and is not synced itself. It may therefore lag behind the database, but is
+never ahead.
 """
 
 import struct

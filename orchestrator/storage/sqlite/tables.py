@@ -138,11 +138,24 @@ class SqliteTables(Tables):
         except (sqlite3.Error, OSError) as error:
             raise self._failure(error) from error
 
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         try:
-            self.database.commit()
+            self.database.commit(sync=sync)
         except (sqlite3.Error, OSError) as error:
             raise self._failure(error) from error
+
+    def sync(self) -> None:
+        try:
+            self.database.confirm()
+            self.database.sync()
+        except DefiniteError as error:
+            raise SupersededError(str(error)) from error
+        except (sqlite3.Error, OSError) as error:
+            raise self._failure(error) from error
+
+    @property
+    def is_synced(self) -> bool:
+        return self.database.is_synced
 
     def rollback(self) -> None:
         try:
@@ -391,8 +404,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         self._execute(_SET_META, [meta])
         self.commit()
 
-    def commit(self) -> None:
-        super().commit()
+    def commit(self, *, sync: bool = True) -> None:
+        super().commit(sync=sync)
         self._has_deleted = False
 
     def rollback(self) -> None:

@@ -131,6 +131,8 @@ class _SimulatedFile:
     def sync(self) -> None:
         self._disk.sync(self._handle)
 
+    sync_data = sync
+
     def close(self) -> None:
         self._disk.close(self._handle)
 

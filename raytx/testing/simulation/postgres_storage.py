@@ -178,9 +178,9 @@ class _SimulatedTables(PostgresTables):
         # Never measure the store's size, which the simulation does not use.
         self._size_due_s = math.inf
 
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         self._stores.at(Point.WRITE, self._role)
-        super().commit()
+        super().commit(sync=sync)
         self._stores.at(Point.SYNCED, self._role)
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
@@ -188,7 +188,8 @@ class _SimulatedTables(PostgresTables):
             with connection.driver.transaction():
                 return connection.rows(query, values)
 
-        return self._call(write) if query is self._function.call else super().rows(query, values)
+        is_write = query.startswith(self._function.call)
+        return self._call(write) if is_write else super().rows(query, values)
 
     def _plan_again(self, changes: object) -> None:
         """Keep the query plans, because the tables stay small."""
@@ -216,9 +217,9 @@ class _ServiceTables(_SimulatedTables, PostgresServiceTables):
 
 
 class _AppTables(AppTables, _ServiceTables):
-    def commit(self) -> None:
+    def commit(self, *, sync: bool = True) -> None:
         try:
-            super().commit()
+            super().commit(sync=sync)
         except BaseException:
             # A real server would roll back when the crashed process loses its connection.
             self.rollback()
