@@ -276,9 +276,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "the transaction is parked because a failover or restore of the database may have lost its "
         "decision, and it has external steps",
         "wait for an operator's decision",
-        parked_remedy="a failover or restore may have lost the decision: check the external "
-        "systems, "
-        "then run `raytx retry ID` to commit, or `raytx cancel ID` to abort",
+        parked_remedy="a provider may have served it before a failover or restore: compare first "
+        "(`raytx reconcile`), then run `raytx retry ID` to continue, `raytx cancel ID` to abort, "
+        "or `raytx resolve` for a step that is done",
         definite=False,
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(

@@ -1,7 +1,8 @@
 """A marketplace checkout with several sellers, 3-D Secure, a review and a second carrier.
 
 It needs FastAPI, which raytx does not install: run `pip install fastapi -e '.[serve]'` in raytx's
-repository. Start it with `uvicorn marketplace:api`, and review orders with `raytx console`.
+repository. Start it with `raytx up --app marketplace:app` and `uvicorn marketplace:api`, and review
+orders with `raytx console`.
 """
 
 import os
@@ -139,7 +140,7 @@ app = App(services=services, sagas=[checkout])
 
 @asynccontextmanager
 async def lifespan(api: FastAPI) -> AsyncIterator[None]:
-    with raytx.connect(os.getenv("RAYTX_DATA", "raytx-data"), app=app) as api.state.client:
+    with raytx.connect(os.getenv("RAYTX_DATA", "raytx-data"), start=False) as api.state.client:
         yield
 
 

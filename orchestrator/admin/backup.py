@@ -20,7 +20,14 @@ import msgspec
 
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.deploy.code_copy import FOLDER, fetch_code, pack_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.deploy.successor import note_copy
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    RaytxError,
+    config_error,
+    unreachable_error,
+)
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.contents import digest_of
@@ -35,6 +42,7 @@ from raytx.orchestrator.storage.place import (
     stopped,
 )
 from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.storage.restores import BACKUP_NOTE
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
 from raytx.orchestrator.storage.sqlite.snapshots import QuerySnapshot, take_snapshots
@@ -49,8 +57,7 @@ Progress = Callable[[str, int, int], None]
 
 # A backup stops when the deployment's disk has less free space than this.
 ROOM_BYTES: Final = 64 << 20
-# This file marks a backup as complete, and records where and when the backup was taken.
-MARKER: Final = "backup.json"
+MARKER: Final = BACKUP_NOTE
 _UNFINISHED: Final = ".unfinished-"
 
 
@@ -59,7 +66,7 @@ class Backup(msgspec.Struct, frozen=True):
 
     All databases reflect the same point in time, `taken_ms` (Unix ms). Running `raytx up` on the
     backup finishes the `open` transactions. `left_out` describes the app's data that the backup
-    does not contain.
+    does not contain. `last_record` is the sequence of the log's newest record.
     """
 
     source: str
@@ -69,6 +76,7 @@ class Backup(msgspec.Struct, frozen=True):
     bytes: int
     seconds: float
     left_out: list[str] = []
+    last_record: int = 0
 
 
 def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[str] = ()) -> Backup:
@@ -87,7 +95,9 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
             with loaded(place, copy, lambda kind: progress(kind, 0, 0)):
                 copied = sum(path.stat().st_size for path in draft.glob("*/*.sqlite"))
         with closing(REAL_FILES.connect(copy.log_path, "rw")) as connection:
-            counts = counts_of(SqliteSql(connection))
+            log = SqliteSql(connection)
+            counts = counts_of(log)
+            last_record = log.value("SELECT value FROM meta WHERE name = 'last_record'")
         backup = Backup(
             source=place.data,
             taken_ms=taken_ms,
@@ -96,9 +106,9 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
             bytes=copied,
             seconds=round(time.monotonic() - began_s, 2),
             left_out=list(left_out),
+            last_record=last_record,
         )
-        with closing(REAL_FILES.open(draft / MARKER, create=True)) as file:
-            file.write(msgspec.json.format(msgspec.json.encode(backup), indent=2) + b"\n", 0)
+        copy.write_note(MARKER, backup)
     return backup
 
 
@@ -227,13 +237,15 @@ def copy_deployment(
     progress: Callable[[str], None],
     *,
     tables_match: bool = False,
+    is_move: bool = False,
 ) -> Copied:
     """Audit a stopped deployment, copy it, compare every row, and audit the copy.
 
     The target is a new or empty directory or schema. With `tables_match`, the caller confirms that
     the target database has the tables of each `SqlService` as they were at the source's last
-    commit. After a `DefiniteError`, the copy has been removed. After E_UNREACHABLE, the copy is
-    either absent, or complete but unchecked.
+    commit. With `is_move`, the source refuses to start from then on. After a `DefiniteError`, the
+    copy has been removed. After E_UNREACHABLE, the copy is either absent, or complete but perhaps
+    unchecked.
     """
     if source.running() is not None:
         raise DefiniteError(
@@ -252,6 +264,21 @@ def copy_deployment(
         )
     with ExitStack() as stack:
         stack.callback(source.lock().release)
+        copied = _copy_checked(source, target, app, progress, tables_match=tables_match)
+        try:
+            note_copy(source, target, time.time_ns() // 1_000_000, is_move=is_move)
+        except RaytxError as error:
+            raise unreachable_error(
+                f"the copy at {target.data} is complete, but the source could not be marked as "
+                f"copied ({error.message}): make sure that nothing starts {source.data} again"
+            ) from error
+    return copied
+
+
+def _copy_checked(
+    source: Place, target: Place, app: App, progress: Callable[[str], None], *, tables_match: bool
+) -> Copied:
+    with ExitStack() as stack:
         # The copy appears atomically, because a database is filled in one transaction, and a
         # directory is renamed only when it is complete.
         draft = target
@@ -284,7 +311,7 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
     """Fill an empty data location from another, and empty it again if the `with` block fails."""
     # Read the webhook positions before the log. Otherwise the positions could count an outcome as
     # sent although its transaction is still undecided in the copy.
-    webhooks = source.read_note(WEBHOOKS)
+    webhooks, backup = source.read_note(WEBHOOKS), source.read_note(BACKUP_NOTE)
     with source.read_all() as snapshots:
         # Copy the code first, because a reload could replace and delete the code while the rows are
         # being copied.
@@ -302,6 +329,9 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
             target.write_note(
                 WEBHOOKS, webhooks | {"log": manifest.log, "history": 0, "sequence": sent.sequence}
             )
+        if backup is not None:
+            # The copy of a backup is a backup too.
+            target.write_note(BACKUP_NOTE, backup)
         if (source.path / NEXT_SAMPLE).is_file():
             shutil.copy(source.path / NEXT_SAMPLE, target.path)
         yield

@@ -67,7 +67,7 @@ class Observed:
 
     `without_reserve` lists the databases that have used up their reserved space on a full disk.
     `unauthenticated` is the address of the Ray cluster, if other machines can reach the cluster
-    without a token.
+    without a token. `is_inspected` is true if the deployment was started with `--paused`.
     """
 
     actors: Sequence[Mapping[str, Any]]
@@ -79,6 +79,7 @@ class Observed:
     paused: Sequence[str] = ()
     losses: Sequence[Loss] = ()
     unreadable: str = ""
+    is_inspected: bool = False
 
 
 def observe(
@@ -100,11 +101,14 @@ def observe(
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
         losses=losses,
+        is_inspected=bool(record.all_settings.get("paused")),
     )
 
 
 def advise(observed: Observed) -> list[Advice]:
-    found = [advice for rule in RULES for advice in rule(observed)]
+    # Open transactions are expected to stand still during an inspection.
+    expected = (overdue, in_doubt, unfinished) if observed.is_inspected else ()
+    found = [advice for rule in RULES if rule not in expected for advice in rule(observed)]
     return sorted(found, key=lambda advice: list(Severity).index(advice.severity))
 
 
@@ -131,7 +135,7 @@ def describe_loss(loss: Loss) -> Advice:
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
         f"outcomes reported to callers between {iso(loss.kept_ms)} and the failover or restore "
         "may no longer be valid: look up their keys and compare with external systems first, "
-        "because a lost key runs again if it is submitted (docs/how-to/failover.md)",
+        "because a lost key runs again if it is submitted; `raytx reconcile` lists what to compare",
     )
 
 
@@ -275,7 +279,7 @@ def parked(observed: Observed) -> Iterator[Advice]:
         where = f" at {service}" if service else ""
         message = observed.backlog.parked_messages.get((service, code), "")
         example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
-        yield warning(
+        yield (problem if code == ErrorCode.FAILOVER else warning)(
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
             f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
         )
@@ -371,6 +375,11 @@ def restarting(observed: Observed) -> Iterator[Advice]:
 
 
 def paused(observed: Observed) -> Iterator[Advice]:
+    if observed.is_inspected:
+        yield problem(
+            "the deployment was started with --paused: no transaction begins or continues",
+            "when the inspection is over, run `raytx down` and then `raytx up`",
+        )
     for what in observed.paused:
         yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")
 

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import decimal
+import logging
 import operator
 import os
 import time
@@ -28,17 +29,24 @@ from raytx.orchestrator.client.locate import (
     named_directory,
 )
 from raytx.orchestrator.client.query_sender import SnapshotQuery
+from raytx.orchestrator.client.standby import Standby
 from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, check_key, in_ms
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.attachment import END_S_MAX, Deployment, attach_or_start
+from raytx.orchestrator.deploy.attachment import (
+    END_S_MAX,
+    Deployment,
+    attach_or_start,
+    join_running,
+)
 from raytx.orchestrator.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.deploy.in_process.hosts import is_hosted, share_or_start
 from raytx.orchestrator.deploy.record import poll
+from raytx.orchestrator.deploy.successor import COPIED
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -56,6 +64,7 @@ from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
 from raytx.orchestrator.transaction_log.queries import (
     TransactionQuery,
@@ -131,15 +140,18 @@ class Client:
     A client is thread-safe. When used as a context manager, it is closed on exit.
     """
 
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(
+        self, deployment: Deployment, *, standby: Standby | None = None, only_joins: bool = False
+    ) -> None:
         self.deployment = deployment
+        self._standby, self._only_joins = standby, only_joins
         self._current_traceparent: Callable[[], str] | None = None
         if deployment.settings.tracing:
             from raytx.orchestrator.telemetry.tracer import current_traceparent  # noqa: PLC0415 - an extra
 
             self._current_traceparent = current_traceparent
         self._used: dict[str, _Used] = {}
-        self._connection: Connection | InheritedConnection = open_connection(deployment)
+        self._connection: Connection | InheritedConnection = self._open()
         _CLIENTS.add(self)
 
     def __enter__(self) -> Self:
@@ -584,6 +596,8 @@ class Client:
         if self._connection.close():
             self.deployment.wait_for_end()
         self.deployment.detach()
+        if self._standby is not None:
+            self._standby.close()
 
     def leave_to_parent(self) -> None:
         """After a fork, make the child process open its own connection when it uses this client."""
@@ -591,10 +605,17 @@ class Client:
         if isinstance(before, Connection):
             before.leave_to_parent()
         self.deployment = self.deployment.for_child_process()
+        self._standby = self._standby and self._standby.for_child_process()
         self._connection = InheritedConnection(before, self._reopen)
 
+    def _open(self) -> Connection:
+        if self._standby is not None:
+            return open_connection(self.deployment, self._standby.take_over)
+        # A client that only joins waits for whichever program starts the deployment again.
+        return open_connection(self.deployment, (lambda _: None) if self._only_joins else None)
+
     def _reopen(self) -> Connection:
-        connection = self._connection = open_connection(self.deployment)
+        connection = self._connection = self._open()
         return connection
 
 
@@ -605,6 +626,7 @@ def connect(
     settings: Settings | None = None,
     address: str | None = None,
     in_process: bool | None = None,
+    start: bool = True,
 ) -> Client:
     """Connect to the deployment on a data directory, or start an embedded one there.
 
@@ -622,10 +644,12 @@ def connect(
         in_process: run the deployment in this process, without Ray, until this process closes its
             last client. The default is false, unless `RAYTX_IN_PROCESS` is 1, no `address` is given
             and no deployment is running.
+        start: whether to start the deployment if none is running. With False, the call only joins
+            a deployment, and `settings`, `address` and `in_process` must be omitted.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
-        IndefiniteError: E_UNREACHABLE.
+        IndefiniteError: E_UNREACHABLE, also if `start` is False and no deployment is running.
     """
     if module := app_module_being_loaded():
         raise config_error(
@@ -635,10 +659,27 @@ def connect(
         )
     _check_data(data)
     _check_settings(settings)
+    _check_start(start, settings=settings, address=address, in_process=in_process)
     refuse_green_threads()
     # Connecting may import the app's module, whose decimal settings are not the program's.
     with decimal.localcontext():
-        return _connect(named_directory(data), app, settings, address, in_process=in_process)
+        if not start:
+            return _join(named_directory(data), app)
+        client = _connect(named_directory(data), app, settings, address, in_process=in_process)
+    # An in-process deployment logs its warnings in this program anyway.
+    is_unheard = client.deployment.owned and not client.deployment.record.in_process
+    for warning in client.deployment.warnings if is_unheard else ():
+        if warning.startswith(COPIED):
+            tell_program(logging.WARNING, "%s: %s", client.deployment.place.data, warning)
+    return client
+
+
+def _join(directory: Path, app: str | App | None) -> Client:
+    if is_hosted(place := place_at(directory)):
+        return connect_in_process(directory, None, None)
+    deployment = join_running(place, app_in_process(app)[0] or None)
+    use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+    return Client(deployment, only_joins=True)
 
 
 def _connect(
@@ -649,19 +690,46 @@ def _connect(
     *,
     in_process: bool | None,
 ) -> Client:
-    if _runs_here(directory, address, in_process=in_process):
+    if not _runs_here(directory, address, in_process=in_process):
+        return _connect_to_other_process(directory, app, settings, address)
+    until_s = time.monotonic() + END_S_MAX
+    while True:
         try:
             return connect_in_process(directory, app, settings)
         except DefiniteError as error:
-            if error.code != ErrorCode.DATA_DIR_IN_USE:
+            if error.code != ErrorCode.DATA_DIR_IN_USE or time.monotonic() > until_s:
                 raise
             if in_process and place_at(directory).running():
                 advice = "To use that deployment, connect without in_process=True"
                 raise DefiniteError(error.code, f"{error.message}. {advice}") from None
-            # Without an explicit choice, share the deployment that another program has started.
-            if in_process or not _is_running(directory):
+            if in_process:
                 raise
-    return _connect_to_other_process(directory, app, settings, address)
+            # Without an explicit choice, share the deployment that another program has started.
+            # Try again if that program is just leaving.
+            was_taken = place_at(directory).is_taken()
+            if _is_running(directory):
+                if (client := _join_as_standby(directory, app, settings)) is not None:
+                    return client
+            elif not was_taken:
+                return connect_in_process(directory, app, settings)
+
+
+def _join_as_standby(
+    directory: Path, app: str | App | None, settings: Settings | None
+) -> Client | None:
+    """Join another program's deployment; return None if it is an in-process one that has gone."""
+    record = place_at(directory).running()
+    if record is not None and not record.in_process:
+        return _connect_to_other_process(directory, app, settings, None)
+    try:
+        deployment = join_running(place_at(directory), named_app(app)[0])
+        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        # An app without an import path exists only in the program that runs it.
+        standby = Standby(deployment, settings) if deployment.app_path else None
+        return Client(deployment, standby=standby)
+    except IndefiniteError:
+        time.sleep(REJOIN_S)
+        return None
 
 
 def connect_in_process(
@@ -686,6 +754,14 @@ def _check_data(data: object) -> None:
             f"data: must be a directory or a PostgreSQL URL; got {type(data).__name__}{advice}",
             "data",
         )
+
+
+def _check_start(start: object, **arguments_of_start: object) -> None:
+    if not isinstance(start, bool):
+        raise config_error(f"start: must be True or False, got {start!r}", "start")
+    for name, value in arguments_of_start.items():
+        if value and not start:
+            raise config_error(f"{name}: applies only to a start, so omit it or start=False", name)
 
 
 def _check_settings(settings: object) -> None:

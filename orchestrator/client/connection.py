@@ -74,6 +74,7 @@ _STALE_ENDS_MAX = 1_000
 
 # A shard and a saga. The saga is included because a shard may be full for just one saga.
 Slot = tuple[int, str]
+HostLeft = Callable[[Callable[[str], None]], None]
 
 __all__ = ["Connection", "InheritedConnection", "Request", "open_connection"]
 
@@ -89,8 +90,11 @@ _RETRY, _REJECTED, _WAITING = OutcomeStatus.RETRY, OutcomeStatus.REJECTED, Outco
 _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStatus.ACTED)
 
 
-def open_connection(deployment: Deployment) -> Connection:
-    """Connect to a deployment's shards, and follow the deployment when it restarts."""
+def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -> Connection:
+    """Connect to a deployment's shards, and follow the deployment when it restarts.
+
+    For `host_left`, see `GatewayTransport`. It gets a function that fails all requests.
+    """
     refuse_green_threads()
 
     def began(record: DeploymentRecord) -> None:
@@ -98,6 +102,9 @@ def open_connection(deployment: Deployment) -> Connection:
         if isinstance(make_port, SocketTransport):
             make_port.reconnect()
         connection.move(record.shards, _open_max(deployment.settings))
+
+    def fail(text: str) -> None:
+        connection.fail(text)
 
     async def release() -> bool:
         if make_port is not gateway:
@@ -108,9 +115,10 @@ def open_connection(deployment: Deployment) -> Connection:
         deployment.place,
         deployment.record,
         began,
-        lambda text: connection.fail(text),  # noqa: PLW0108 - it is created below
+        fail,
         stays=deployment.used,
         connected=deployment.connected,
+        host_left=host_left and partial(host_left, fail),
     )
     make_port: MakePort = (
         SocketTransport(gateway) if deployment.settings.transport is Transport.DIRECT else gateway

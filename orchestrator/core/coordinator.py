@@ -90,6 +90,7 @@ from raytx.orchestrator.wire.records import (
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
 _SHARD_IS_FULL = "the shard has reached its limit of open transactions"
+_PAUSED = "the deployment was started with --paused, for inspection only"
 
 
 class Coordinator:
@@ -105,6 +106,8 @@ class Coordinator:
         clock_step_ms: how far the wall clock has been adjusted since the process started.
         drain_until_ms: no transaction begins, and no sleeper wakes, before this time.
         log_waits_for: why the log cannot reach its database, or "".
+        is_paused: whether the deployment runs for inspection only. The shell must then pass no
+            open transactions and not poll for sleepers.
     """
 
     def __init__(
@@ -124,6 +127,7 @@ class Coordinator:
         self.clock_step_ms = 0
         self.drain_until_ms = 0
         self.log_waits_for = ""
+        self.is_paused = False
         self._newest = admission.newest(sagas.values())
         self._needs = {name: admission.needs_of(saga) for name, saga in self._newest.items()}
         self._open_max = open_max
@@ -218,7 +222,9 @@ class Coordinator:
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
         subscriber = Subscriber(caller, None, cancel=True)
-        if txn is not None:
+        if self.is_paused:
+            self._refuse_while_paused(caller)
+        elif txn is not None:
             self._join(txn, subscriber)
         elif transaction:
             self._call.look_up(Lookup(subscriber, "", transaction))
@@ -256,7 +262,9 @@ class Coordinator:
         """Store an event for a flow, which is found by key if no id is given."""
         effects = self._start_call(now_ms)
         txn = self._open.find(request.key, request.transaction)
-        if txn is None:
+        if self.is_paused:
+            self._refuse_while_paused(caller)
+        elif txn is None:
             self._signals.look_up(caller, request, is_brief=True)
         elif txn.run_state is RunState.NEW:
             self._call.ask_to_retry(caller, "the transaction is not durable yet")
@@ -274,6 +282,8 @@ class Coordinator:
             )
             unknown = rejection(caller, ErrorCode.UNKNOWN, f"no {what} in the log")
             self._call.answer(caller, lookup.default or unknown)
+        elif self.is_paused and (not stored.ended_ms or stored.resolved):
+            self._call.ask_to_retry(caller, _PAUSED)
         elif isinstance(request, SignalRequest):
             self._signals.signal(caller, request, stored, is_brief=lookup.is_brief)
         elif request is None or not stored.begun.may_sleep or stored.decided is not None:
@@ -334,11 +344,14 @@ class Coordinator:
         epoch = self._open.epochs.get(partition_of(inquiry.transaction), 0)
         if stored is None:
             return inquiries.answer_unknown(inquiry, epoch, watermark_ms)
-        return inquiries.answer_stored(stored, inquiry, epoch)
+        return None if self.is_paused else inquiries.answer_stored(stored, inquiry, epoch)
 
     def act(self, caller: ReplyTo, request: ActRequest, now_ms: int) -> Effects:
         effects = self._start_call(now_ms)
-        self._operator_actions.act(caller, request)
+        if self.is_paused:
+            self._refuse_while_paused(caller)
+        else:
+            self._operator_actions.act(caller, request)
         return effects
 
     def pause(self, pauses: Pauses, now_ms: int) -> Effects:
@@ -543,6 +556,8 @@ class Coordinator:
         """Return the refusal for a database outage, drain, open breaker or pause, if any."""
         if self.log_waits_for:
             return database_away(caller.number, self.log_waits_for)
+        if self.is_paused:
+            return rejection(caller, ErrorCode.PAUSED, _PAUSED, admission.PAUSED_RETRY_MS)
         if self._call.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
         service_limits, needs = (
@@ -562,6 +577,11 @@ class Coordinator:
         if self._paused and (why := self._paused.refusal_of(saga, needs.services)):
             return rejection(caller, ErrorCode.PAUSED, why, admission.PAUSED_RETRY_MS)
         return None
+
+    def _refuse_while_paused(self, caller: ReplyTo) -> None:
+        self._call.answer(
+            caller, rejection(caller, ErrorCode.PAUSED, _PAUSED, admission.PAUSED_RETRY_MS)
+        )
 
     def _overload_of(self, saga: str) -> Overload | None:
         """Return the overload that blocks this saga, or None if there is none."""
@@ -666,6 +686,13 @@ class Coordinator:
             self._protocol.start(txn)
             return
         subscribers, txn.subscribers = txn.subscribers, []
+        if result.status is _STORED and result.stored is not None:
+            # The transaction may have run before, so it is treated like one found after the loss.
+            self._open.forget(txn)
+            txn = self._recovery.resume_now(self._recovery.restore(result.stored))
+            for subscriber in subscribers:
+                self._join(txn, subscriber)
+            return
         if result.status is _STORED and not record.start_ms:
             fitting = [
                 subscriber for subscriber in subscribers if subscriber.fits(record.fingerprint)

@@ -14,7 +14,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import finishing_execution
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.parking import Parking
+from raytx.orchestrator.core.parking import HELD_CODES, Parking
 from raytx.orchestrator.core.requests import build_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
@@ -154,7 +154,7 @@ class Finishing:
                 # A step that an earlier incarnation parked has no due time, so this condition does
                 # not skip such a step.
                 continue
-            if progress.error_code == ErrorCode.KEY_ABORTED:
+            if progress.error_code in HELD_CODES:
                 continue
             unknown = unknown_results(txn, step)
             if not unknown:

@@ -9,7 +9,7 @@ transaction is parked as a whole if aborting it would do harm:
 
 It then keeps its holds and gives up its locks, until one of the `ENDS` of its code. No deadline
 ends a parked transaction. After the decision, single steps are parked instead. They are retried
-slowly until they succeed or an operator resolves them.
+slowly until they succeed or an operator resolves them, except those with a code in `HELD_CODES`.
 """
 
 from __future__ import annotations
@@ -62,6 +62,9 @@ ENDS: Final[Mapping[str, End]] = {
     ErrorCode.SUSPECT: End.CANCEL,
 }
 
+# A step that is parked with one of these codes is sent only after an operator's retry.
+HELD_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)
+
 # See `park_if_failing`. These attempts take a few seconds.
 FAULT_ATTEMPTS = 8
 FAULT_RETRY = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
@@ -113,6 +116,15 @@ class Parking:
         self.park(
             txn, ErrorCode.FAILOVER, f"{lost}, and other systems may have acted on it{detail}"
         )
+
+    def park_performs_of_backup(self, txn: Transaction) -> None:
+        """Park the steps after a decision that predates a restore, except starts and signals."""
+        why = "the step may have run after the backup was taken, and would now run again"
+        for progress in txn.steps.values():
+            is_external = progress.step.is_performed and progress.step.service != OWN_SERVICE
+            if is_external and progress.phase is Phase.WAITING:
+                self.park_step(txn, progress, ErrorCode.FAILOVER, why)
+                progress.note_error(ErrorCode.FAILOVER)
 
     def park_undefined(self, txn: Transaction) -> None:
         """Record that the transaction cannot continue until its saga's version is deployed."""
@@ -224,8 +236,7 @@ def restore_parking(txn: Transaction, stored: StoredTransaction) -> None:
         if (progress := txn.steps.get(parked.step)) is not None:
             txn.may_be_parked = True
             progress.set_parked(parked=True)
-            if parked.code == ErrorCode.KEY_ABORTED:
-                # This code keeps the step from being sent again.
+            if parked.code in HELD_CODES:
                 progress.note_error(parked.code)
 
 

@@ -12,7 +12,8 @@ undecided may already have been decided. The ledgers have lost the same commits 
 external systems have not; for example, a payment may have been captured. A transaction with
 external steps is therefore parked. An operator's retry prepares the transaction again with a new
 deadline. If a refusal, a timeout or a restart occurs before the commit, the transaction is parked
-again.
+again. The same applies to a tick or a child that the log begins a second time. After a restore,
+the steps that follow an earlier decision are parked too, since providers forget idempotency keys.
 """
 
 from __future__ import annotations
@@ -200,6 +201,8 @@ class Recovery:
         restore_waits(txn, stored, self._call.wall_ms)
         if txn.may_be_parked or txn.waits:
             self._open.update_slot(txn)
+        if stored.may_be_performed:
+            self._parking.park_performs_of_backup(txn)
         may_be_lost = stored.predates_loss and self._is_external(txn.saga)
         if stored.decided is None and (may_be_lost or parked_code(stored) == ErrorCode.FAILOVER):
             txn.decision_may_be_lost = True

@@ -195,6 +195,9 @@ class Settings(_Strict):
             "[tracing](../how-to/tracing.md)"
         ),
     )
+    paused: bool = Field(
+        default=False, description="start for inspection only: nothing begins or continues"
+    )
     faults: dict[str, FaultSettings] = Field(
         default={}, description="simulated failures, by service name"
     )

@@ -30,6 +30,7 @@ from raytx.orchestrator.deploy.record import (
     wait_for_deployment,
 )
 from raytx.orchestrator.deploy.start_stop import bring_up
+from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -243,6 +244,19 @@ def attach_or_start(
             if error.code != ErrorCode.DATA_DIR_IN_USE or refused == ATTEMPTS_MAX:
                 raise
         poll(place.is_taken, lambda is_taken: not is_taken or bool(place.running()), START_S_MAX)
+
+
+def join_running(place: Place, app_path: str | None) -> Deployment:
+    """Find the deployment on a data location and keep it alive, but never start one.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, also if the deployment has moved; E_CONFIG.
+        IndefiniteError: E_UNREACHABLE if no deployment runs there.
+    """
+    while (found := _find(place, app_path)) is None:
+        check_successor(place)
+        wait_for_deployment(place)
+    return found
 
 
 def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[str, App, str]:

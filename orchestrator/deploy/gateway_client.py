@@ -56,11 +56,13 @@ _READ_BYTES = 1 << 16
 class GatewayTransport:
     """One event loop's connection to the gateway, reopened on demand.
 
-    The transport reports changes through three callbacks:
+    The transport reports changes through four callbacks:
 
     - `began` receives the new record after the transport has connected to a different run.
     - `ended` receives the reason when the deployment will not come back by itself.
     - `connected` receives the record when a connection opens, and None when it breaks.
+    - `host_left` is called while the program that ran an in-process deployment has no successor.
+      Without this callback, the deployment counts as ended.
 
     If `stays` is true, this client keeps an embedded deployment alive.
     """
@@ -74,10 +76,11 @@ class GatewayTransport:
         *,
         stays: bool,
         connected: Callable[[DeploymentRecord | None], None] = lambda _: None,
+        host_left: Callable[[], None] | None = None,
     ) -> None:
         self._place, self._record, self._began, self._ended = place, record, began, ended
         self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
-        self._tell_connected = connected
+        self._tell_connected, self._host_left = connected, host_left
         self._session: Session | None = None
         self._connecting = SharedCall(self._connect)
         self._rejoining: asyncio.Task[None] | None = None
@@ -178,12 +181,15 @@ class GatewayTransport:
 
     def _note_absence(self, *, restarts: bool) -> None:
         path, now_s = self._place.data, time.monotonic()
-        if self._record.in_process and self._stays and not restarts:
+        host_left = self._host_left if self._record.in_process else None
+        if host_left is not None and not restarts:
+            host_left()
+        if self._record.in_process and self._stays and not (restarts or host_left):
             self._ended(
                 f"the deployment on {path} has stopped, together with the client of process "
                 f"{self._record.owner.pid} that ran it: connect again"
             )
-        elif not self._record.keeper and not is_alive(self._record.owner):
+        elif not (self._record.keeper or host_left or is_alive(self._record.owner)):
             self._ended(
                 f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
                 f"{self._place.path}/logs)"

@@ -11,6 +11,7 @@ from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.deploy.deploy_check import stored_definitions
+from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
@@ -69,7 +70,7 @@ def prepare_place(place: Place, app: App) -> list[str]:
         refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
     warnings = place.check_location()
     place.prepare()
-    return warnings
+    return [*warnings, *check_successor(place)]
 
 
 def checked_app(app_path: str, settings: Settings | None) -> App:

@@ -312,9 +312,12 @@ class Shard(Actor):
         if self._spans is not None:
             self._spans.adopted(taken.open)
         epochs = dict(zip(partitions, taken.epochs, strict=True))
-        self._apply(self._core.take_partitions(epochs, taken.open, self._now_ms()))
+        is_paused = self._core.is_paused = self._settings.paused
+        resumed = [] if is_paused else taken.open
+        self._apply(self._core.take_partitions(epochs, resumed, self._now_ms()))
         self._start_serving()
-        self._start_timers(app)
+        if not is_paused:
+            self._start_timers(app)
         if is_shared:
             self._spawn(self._confirm())
             self._spawn(self._confirm_regularly(self._confirm))

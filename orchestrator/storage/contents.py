@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.storage.restores import RESTORES
 from raytx.orchestrator.storage.tables import (
     FLOW_RECORD_COLUMNS,
     LABEL_COLUMNS,
@@ -75,6 +76,7 @@ _META: Final = (
     "pauses_version",
     "pins",
     "retention",
+    RESTORES,
     LAST_VERSION,
     STATE_MIGRATIONS,
     PURGED,

@@ -20,6 +20,7 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
+from raytx.orchestrator.storage.restores import RESTORES, decode_restores
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.system import sync_file
 from raytx.orchestrator.storage.tables import ANY_LENGTH, LogTables, ServiceTables, StoreSnapshot
@@ -179,7 +180,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
 def split_settings(settings: Settings) -> dict[str, Any]:
     """Split settings into the record's `settings` and `later_settings` fields."""
     earlier = settings.model_dump(mode="json")
-    return {"settings": earlier, "later_settings": {"apply_wait_ms": earlier.pop("apply_wait_ms")}}
+    later = {"apply_wait_ms": earlier.pop("apply_wait_ms")}
+    if earlier.pop("paused"):
+        later["paused"] = True
+    return {"settings": earlier, "later_settings": later}
 
 
 def stopped(record: DeploymentRecord) -> DeploymentRecord:
@@ -336,7 +340,9 @@ class Place(ABC):
 
     def losses(self) -> list[Loss]:
         """The losses caused by failovers and restores, oldest first."""
-        return []
+        with contextlib.closing(self.read_log_of_any_release()) as log:
+            restores = decode_restores(log.meta.get(RESTORES), log.damaged)
+        return [Loss(one.at_ms, one.kept_ms, 0, 0, is_counted=False) for one in restores]
 
     def renew_statistics(self) -> None:  # noqa: B027 - for engines that keep samples of the data
         """Replace the samples of stored content that the database keeps for planning queries."""
@@ -389,10 +395,10 @@ class Place(ABC):
     def settings(self) -> dict[str, Any]:
         """Return the last deployment's settings, which are the defaults for the next one.
 
-        Simulated failures are left out.
+        Simulated failures and a pause are left out.
         """
         record = self.record()
-        known = Settings.model_fields.keys() - {"faults"}
+        known = Settings.model_fields.keys() - {"faults", "paused"}
         found = record.all_settings if record else {}
         return {name: value for name, value in found.items() if name in known}
 

@@ -86,6 +86,7 @@ EVENTS: Final = {
         "fatal": "a process exits because of a disk or database error",
     },
     "WARNING": {
+        "restored": "the deployment has started from a backup",
         "paused": "an operator has paused a saga or a service",
         "resumed": "an operator has ended a pause",
         "pinned": "an operator has sent a saga's new transactions to one version",

@@ -17,10 +17,11 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import LogLookups, SqlLookups
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.telemetry.event_log import iso, log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
 from raytx.orchestrator.transaction_log.eraser import Eraser
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
+from raytx.orchestrator.transaction_log.lost_work import backup_time_ms
 from raytx.orchestrator.transaction_log.store import REPLY_BYTES_MAX, LogStore
 from raytx.orchestrator.wire.erasure import ErasureProgress, ForgetRequest
 from raytx.orchestrator.wire.ids import is_id
@@ -77,7 +78,21 @@ class LogProcess(Process):
     """The process of the log, with its database."""
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
-        return LogStore(place_at(spec.data_dir).open_log(spec.run), spec.run, retention_ms)
+        place = place_at(spec.data_dir)
+        store = LogStore(place.open_log(spec.run), spec.run, retention_ms)
+        try:
+            taken_ms = backup_time_ms(place)
+            if taken_ms and store.start_from_backup(taken_ms, self.wall_ms()):
+                message = f"started from a backup of {iso(taken_ms)}: run `raytx reconcile`"
+                log_event("restored", level="WARNING", message=message)
+            unwitnessed = (one.at_ms for one in place.losses() if not one.is_counted)
+            store.restore_ms = max(unwitnessed, default=0)
+        except BaseException as error:
+            store.close()
+            if isinstance(error, IndefiniteError):
+                raise StoreUnavailableError(error.message) from error
+            raise
+        return store
 
     def read_log(self, spec: LogSpec) -> LogLookups:
         """Take a snapshot of the log, which includes any writes of this process's successor."""
@@ -374,7 +389,8 @@ class TransactionLog(Actor):
                 records=self._store.last_record,
                 open=self._store.open_count,
             )
-            self._purging = self._spawn(self._purge())
+            if not self._settings.paused:
+                self._purging = self._spawn(self._purge())
             if self._store.tables.is_remote:
                 self._spawn(self._confirm_regularly(self._confirm))
                 self._spawn(self._read_losses())

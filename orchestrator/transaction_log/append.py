@@ -44,6 +44,7 @@ from raytx.orchestrator.storage.tables import (
     LogMemory,
     OpenTransaction,
 )
+from raytx.orchestrator.transaction_log.lost_work import LastLoss, due_ms_of_child
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.erasure import ERASED
@@ -117,7 +118,8 @@ class AppendBatch:
     """Applies append requests in order, and collects their changes.
 
     The batch modifies `memory` and `known` in place. After `finish`, `changes` is complete and
-    `last_record` includes the batch's records.
+    `last_record` includes the batch's records. `parents` has the `LastLoss.earliest_commit_ms` of
+    each flow whose children begin in the batch.
     """
 
     def __init__(
@@ -131,14 +133,16 @@ class AppendBatch:
         last_record: int,
         now_ms: int,
         watermark_ms: int,
-        loss_ms: int,
+        loss: LastLoss,
+        parents: Mapping[str, int],
     ) -> None:
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_act = memory.last_act
         self._bound, self._stored, self._acts = known
         self._changes, self._index, self._schedules = changes, index, schedules
         self.last_record = last_record
-        self._now_ms, self._watermark_ms, self._loss_ms = now_ms, watermark_ms, loss_ms
+        self._now_ms, self._watermark_ms, self._loss = now_ms, watermark_ms, loss
+        self._parents = parents
         self._admitting = True
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
@@ -208,7 +212,7 @@ class AppendBatch:
         """Begin a transaction, unless its key is bound to another transaction."""
         bound = self._bound.get(record.key)
         if bound == record.transaction:
-            return STORED
+            return STORED if record.origin is None else self._started(bound)
         if record.origin is not None and not self._is_pending(record.origin):
             return ALREADY_SENT
         if bound is not None:
@@ -217,12 +221,34 @@ class AppendBatch:
             return FENCED
         if not self._admitting:
             return FULL
-        self._store_begun(record)
+        self._store_begun(self._dated(record) if self._loss.at_ms else record)
         if record.start_ms:
             self._stage(record.delay())
         if record.origin is not None:
             self._note_effect(record.origin, record.transaction, record.began_ms)
-        return STORED
+        return STORED if record.origin is None else self._started(record.transaction)
+
+    def _dated(self, record: Begun) -> Begun:
+        """Set `due_ms` if the transaction may have run before, in commits that were lost."""
+        if record.origin is None:
+            return record
+        if isinstance(record.origin, Tick):
+            due_ms = record.origin.at_ms
+        else:
+            parent = record.origin.transaction
+            decided = self._open[parent].decided
+            assert decided is not None
+            earliest_ms = self._parents.get(parent, self._loss.at_ms)
+            due_ms = due_ms_of_child(record, earliest_ms, decided.at_ms)
+        return replace(record, due_ms=due_ms) if due_ms < self._loss.at_ms else record
+
+    def _started(self, txn: str) -> AppendResult:
+        """Answer the Begun record of a tick or a child. A delayed one is flagged when it wakes."""
+        begun = self._new.get(txn) or self._stored[txn].begun
+        if begun.start_ms or not self._loss.may_be_repeat(begun):
+            return STORED
+        stored = replace(self._load(txn), predates_loss=True)
+        return AppendResult(AppendStatus.STORED, stored=stored)
 
     def _is_pending(self, origin: Parent | Tick) -> bool:
         """Whether a parent's step or a schedule's tick has yet to take effect."""
@@ -474,12 +500,17 @@ class AppendBatch:
 
     def _woken_result(self, record: Woken) -> AppendResult:
         txn = record.transaction
-        flow = self._flows[txn]
-        may_be_lost = _earliest_wake_ms(flow, record.stage) < self._loss_ms
+        flow, stored = self._flows[txn], self._load(txn)
+        may_be_lost = self._loss.may_have_woken(stored, flow, record.stage)
         is_retried = txn in self._stored and self._stored[txn].predates_loss
         if record.known_events is not None:
             flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
-        stored = replace(self._load(txn), predates_loss=may_be_lost, retried_after_loss=is_retried)
+        stored = replace(
+            stored,
+            predates_loss=may_be_lost,
+            retried_after_loss=is_retried,
+            may_be_performed=self._loss.may_have_performed(stored),
+        )
         return AppendResult(AppendStatus.STORED, stored=stored.with_records(flow))
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
@@ -707,22 +738,6 @@ def _may_be_left_behind(flow: FlowRecords, event: Signalled) -> bool:
         if not wait.any_of or wait.until_ms > wait.since_ms + 1:
             return False
     return False
-
-
-def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
-    """Return the earliest time at which a wait may have ended without the log knowing it.
-
-    The record that ended the wait may have been among the commits that a failover lost.
-
-    If the awaited event is missing, the failover may have lost the event too, at any time since the
-    wait began. An event that arrived after the failover lets the flow continue, because otherwise
-    every sleeper would need an operator.
-    """
-    wait = flow.stages[stage].wait
-    assert wait is not None
-    if event := flow.awaited(wait):
-        return max(wait.since_ms, min(event.at_ms, wait.until_ms))
-    return wait.since_ms if wait.event else max(wait.since_ms, wait.until_ms)
 
 
 def _has_room_for(flow: FlowRecords, event: Signalled) -> bool:

@@ -11,10 +11,12 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from raytx.orchestrator.rpc.batching import count_that_fits
 from raytx.orchestrator.storage.log_rows import LABEL_NAMES, TimeIndex, decode_label_names
+from raytx.orchestrator.storage.restores import RESTORES, Restore, decode_restores
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
     LAST_VERSION,
@@ -28,14 +30,15 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
+from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
-from raytx.orchestrator.wire.ids import epoch_of
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Position
+from raytx.orchestrator.wire.ids import PARTITIONS
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
 from raytx.orchestrator.wire.records import (
     Act,
     AppendReply,
@@ -102,6 +105,9 @@ class LogStore:
         self._schedules: ScheduleStates
         self.undone: UndoneWork
         self.last_record = 0
+        # See `LastLoss`.
+        self.restore_ms = 0
+        self._parent_dates: dict[str, int] = {}
         # No sleeper is due before this time.
         self._first_wake_ms: float
         try:
@@ -173,6 +179,16 @@ class LogStore:
         if request.deployment_run != self._run:
             return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
         return self._on_reserved_space(lambda: self._take(request, now_ms))
+
+    def start_from_backup(self, taken_ms: int, now_ms: int) -> bool:
+        """Record that the commits since a backup are lost; return False if that is known already.
+
+        Every epoch is raised, so that its id shows whether a transaction predates the restore.
+        """
+        if any(one.kept_ms == taken_ms for one in self._restores):
+            return False
+        self._on_reserved_space(lambda: self._save_restore(taken_ms, now_ms))
+        return True
 
     def may_be_due(self, now_ms: int) -> bool:
         """False if `due` would find nothing; safe to call from any thread."""
@@ -281,6 +297,7 @@ class LogStore:
                     for r, new in zip(requests, fresh, strict=True)
                 ]
             )
+            loss = self._last_loss()
             batch = AppendBatch(
                 self._memory,
                 known,
@@ -290,7 +307,8 @@ class LogStore:
                 last_record=self.last_record,
                 now_ms=now_ms,
                 watermark_ms=self._watermark.ms,
-                loss_ms=self.tables.loss_ms,
+                loss=loss,
+                parents=self._date_parents(requests, loss) if loss.at_ms else {},
             )
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
@@ -353,12 +371,13 @@ class LogStore:
             open_ids = sorted(txn for txn in open_ids if txn > request.after)
             sizes = self.tables.sizes(open_ids)
             count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
+            loss = self._last_loss()
             stored = [
                 replace(
                     one,
                     recoveries=held[one.begun.transaction].recoveries,
-                    predates_loss=one.predates_loss
-                    or epoch_of(one.begun.transaction) < self.tables.loss_epoch,
+                    predates_loss=one.predates_loss or loss.may_have_run(one.begun),
+                    may_be_performed=loss.may_have_performed(one),
                 )
                 for one in self.tables.stored(open_ids[:count])
             ]
@@ -437,6 +456,35 @@ class LogStore:
         self._schedules = ScheduleStates(self.tables, self.undone)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
+        self._restores = decode_restores(self.tables.meta(RESTORES), self.tables.damaged)
+
+    def _save_restore(self, taken_ms: int, now_ms: int) -> None:
+        epoch = max((owner.epoch for owner in self._owners.values()), default=0) + 1
+        restore = Restore(max(now_ms, taken_ms + 1), taken_ms, epoch, self.last_record)
+        with self._writing() as changes:
+            changes.owners = [(partition, -1, epoch, "") for partition in range(PARTITIONS)]
+            changes.meta.append((RESTORES, msgspec.msgpack.encode([*self._restores, restore])))
+        self._load()
+
+    def _last_loss(self) -> LastLoss:
+        epoch, at_ms = self.tables.loss_epoch, self.tables.loss_ms
+        for restore in self._restores[-1:]:
+            epoch, at_ms = max(epoch, restore.epoch), max(at_ms, restore.at_ms)
+        return LastLoss(epoch, at_ms, self.restore_ms)
+
+    def _date_parents(self, requests: Sequence[AppendRequest], loss: LastLoss) -> dict[str, int]:
+        """Return `LastLoss.earliest_commit_ms` for the flows that start others in these requests.
+
+        The dates are cached, because a parent may have thousands of children.
+        """
+        dates = {txn: at_ms for txn, at_ms in self._parent_dates.items() if txn in self._open}
+        records = (item.record for request in requests for item in request.records)
+        origins = (one.origin for one in records if isinstance(one, Begun))
+        for txn in sorted({one.transaction for one in origins if isinstance(one, Parent)}):
+            if txn not in dates and txn in self._open and self._open[txn].decided:
+                dates[txn] = loss.earliest_commit_ms(self.tables.stored([txn])[0])
+        self._parent_dates = dates
+        return dates
 
     def _change_pause(self, act: Act, now_ms: int) -> bool:
         paused = {(one.saga, one.service): one for one in self.pauses.paused}

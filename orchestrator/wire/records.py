@@ -83,6 +83,9 @@ class Begun(Wire, frozen=True, tag="begun"):
     origin: Parent | Tick | None = None
     # If this is not 0, the transaction is delayed: it sleeps until this time, in Unix ms.
     start_ms: int = 0
+    # Set by the log for a tick or a child that may already have run under another id, in commits
+    # that were lost: the earliest time of that run, in Unix ms.
+    due_ms: int = 0
 
     @property
     def may_sleep(self) -> bool:
@@ -412,7 +415,7 @@ class StoredTransaction(Wire, frozen=True):
     # The latest record of each step that waits.
     waits: list[Parked] = []  # noqa: RUF012
     # Whether a failover or restore may have lost the decision. This is set only in the reply to a
-    # `TakeRequest` or a `Woken`.
+    # `TakeRequest`, a `Woken` or a `Begun`.
     predates_loss: bool = False
     # Set if `begun.is_flow`, and also for a delayed saga until that saga wakes.
     flow: FlowRecords | None = None
@@ -424,6 +427,8 @@ class StoredTransaction(Wire, frozen=True):
     retried_after_loss: bool = False
     # When a delayed saga woke, in Unix ms; 0 for any other transaction.
     woken_ms: int = 0
+    # Whether the decision predates a restore, so that the steps after it may have run long ago.
+    may_be_performed: bool = False
 
     @property
     def sleeper(self) -> FlowRecords | None:

@@ -121,6 +121,9 @@ def copy(
             help="Confirm that TO's database has the SqlService tables as of FROM's last commit.",
         ),
     ] = False,
+    move: Annotated[
+        bool, typer.Option("--move", help="Retire FROM, so that it refuses to start again.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Copy a stopped deployment from a directory into PostgreSQL, or back.
@@ -128,7 +131,7 @@ def copy(
     The source and the copy are audited, and compared row by row. Open transactions continue when a
     deployment starts on the copy. The tables of a SqlService are not copied.
 
-    Example: raytx copy orders postgresql://shop@db/orders
+    Example: raytx copy --move orders postgresql://shop@db/orders
     """
     with interrupted_by_sigterm():
         place = existing(source)
@@ -137,13 +140,14 @@ def copy(
             raise config_error(f"--app: {place.data} does not name an app; the audit needs one")
         deployed = import_app(place, app_path(place, app, ""))
         made = copy_deployment(
-            place, place_at(target), deployed, print_note, tables_match=tables_match
+            place, place_at(target), deployed, print_note, tables_match=tables_match, is_move=move
         )
         text = (
             f"from {made.source}: {_audited(made.before)}\n"
             f"to {made.target}: {_audited(made.after)}\n"
             + "".join(f"left out: {one}\n" for one in made.left_out)
-            + "every row is the same; start only one of the two from now on"
+            + "every row is the same; "
+            + ("the source no longer starts" if move else "start only one of the two from now on")
         )
         print_result(msgspec.to_builtins(made), Text(text), as_json=as_json)
 

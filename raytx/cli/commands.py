@@ -14,6 +14,7 @@ from raytx.cli.lifecycle import down, parse_settings, reload, up
 from raytx.cli.operate import acts, cancel, catch_up, forget, pause, resolve, resume, retry
 from raytx.cli.options import as_command
 from raytx.cli.query import query
+from raytx.cli.reconcile import reconcile
 from raytx.cli.show import show
 from raytx.cli.signal import signal
 from raytx.cli.status import metrics, status
@@ -91,6 +92,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "query": query,
         "export": export,
         "audit": audit,
+        "reconcile": reconcile,
         "metrics": metrics,
         "console": console,
     },

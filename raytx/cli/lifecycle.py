@@ -18,6 +18,7 @@ from raytx.cli.options import (
     cluster_folder,
 )
 from raytx.cli.output import EXIT_BAD, print_note, print_result
+from raytx.orchestrator.admin.deployed import existing
 from raytx.orchestrator.definitions.settings import LogLevel, Settings, make_settings
 from raytx.orchestrator.deploy import start_stop
 from raytx.orchestrator.deploy.attachment import attach
@@ -29,6 +30,7 @@ from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
 from raytx.orchestrator.values.json_documents import read_plain
@@ -41,6 +43,13 @@ Address = Annotated[
 Dashboard = Annotated[bool, typer.Option(help="Start Ray's dashboard with the Ray head.")]
 Foreground = Annotated[
     bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
+]
+Paused = Annotated[
+    bool, typer.Option("--paused", help="For inspection only: no transaction begins or continues.")
+]
+Restored = Annotated[
+    bool,
+    typer.Option("--restored", help="The data is a backup that another tool made, such as cp."),
 ]
 Level = Annotated[
     LogLevel | None, typer.Option(case_sensitive=False, help="Lowest level in the log files.")
@@ -66,6 +75,8 @@ def up(
     foreground: Foreground = False,
     log_level: Level = None,
     setting: Assignments = None,
+    paused: Paused = False,
+    restored: Restored = False,
     as_json: Json = False,
 ) -> None:
     """Start a deployment on a data directory, and return once it is ready.
@@ -77,11 +88,15 @@ def up(
     place = place_at(data)
     folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
     app_was_chosen = app is not None or place.record() is not None
-    settings = parse_settings(setting or [], place.settings(), shards=shards, log_level=log_level)
+    chosen = {"shards": shards, "log_level": log_level, "paused": paused}
+    settings = parse_settings(setting or [], place.settings(), **chosen)
     path = app_path(place, app, str(context.obj))
     code = "" if app or folder else add_deployed_code(place, path)
     if code:
         print_note(f"{path} was not found here: running the copy in {place.path}/code")
+    # The start is refused below if the deployment is running.
+    if restored and existing(data).running() is None:
+        mark_as_restored(place)
     began_s = time.monotonic()
     with output.progress_messages() as progress:
         record, supervisor = start_stop.bring_up(

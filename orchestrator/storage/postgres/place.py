@@ -241,7 +241,8 @@ class PostgresPlace(Place):
 
     def losses(self) -> list[Loss]:
         with borrowed(self.url) as connection:
-            return read_losses(connection)
+            found = read_losses(connection)
+        return sorted([*found, *super().losses()])
 
     def renew_statistics(self) -> None:
         with borrowed(self.url) as connection:

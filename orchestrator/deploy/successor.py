@@ -1,0 +1,45 @@
+"""Keeps a deployment that was copied from running twice, once at each location."""
+
+from contextlib import closing
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.restores import COPY_NOTE
+from raytx.orchestrator.telemetry.event_log import iso
+
+COPIED = "this deployment was copied"
+
+
+def note_copy(source: Place, target: Place, at_ms: int, *, is_move: bool) -> None:
+    """Record at the source that it has a complete copy. A move is never downgraded to a copy."""
+    before = source.read_note(COPY_NOTE)
+    if is_move or not (before and before["moved"]):
+        note = {"to": target.data, "at_ms": at_ms, "moved": is_move}
+        source.write_note(COPY_NOTE, note | {"last_record": _last_record(source)})
+
+
+def check_successor(place: Place) -> list[str]:
+    """Return a warning if the data has been copied and has not changed since.
+
+    Raises:
+        DefiniteError: E_DATA_DIR if the deployment has moved.
+    """
+    note = place.read_note(COPY_NOTE) if place.exists() else None
+    if note is None:
+        return []
+    where = f"to {note['to']} at {iso(note['at_ms'])}"
+    if note["moved"]:
+        raise DefiniteError(
+            ErrorCode.DATA_DIR,
+            f"the deployment on {place.data} was moved {where}, and must not run in both places: "
+            "use the new location (docs/how-to/postgres.md says how to take a move back)",
+        )
+    if note["last_record"] != _last_record(place):
+        return []
+    danger = "if the copy runs too, the same balances and holds can be spent twice"
+    return [f"{COPIED} {where}: {danger}; `raytx copy --move` retires the source"]
+
+
+def _last_record(place: Place) -> int:
+    with closing(place.read_log_of_any_release()) as log:
+        return int(log.meta["last_record"])

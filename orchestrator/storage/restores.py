@@ -1,0 +1,38 @@
+"""The starts from a backup that a log remembers, and the notes that backups and copies leave."""
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.errors import DefiniteError
+
+# This note marks a backup as complete, and records where and when the backup was taken.
+BACKUP_NOTE: Final = "backup.json"
+# This note of a location that was copied names the copy.
+COPY_NOTE: Final = "copied.json"
+# The meta value of the log that lists its `Restore`s.
+RESTORES: Final = "restores"
+
+
+class Restore(NamedTuple):
+    """The first start from a backup.
+
+    The start was at `at_ms`, and the backup is from `kept_ms` (both Unix ms). `epoch` is higher
+    than every epoch in the backup, and `sequence` is the backup's last record.
+    """
+
+    at_ms: int
+    kept_ms: int
+    epoch: int
+    sequence: int
+
+
+def decode_restores(stored: Any, damaged: Callable[[str], DefiniteError]) -> list[Restore]:
+    """Decode the meta value `RESTORES`, oldest first."""
+    try:
+        return msgspec.msgpack.decode(stored, type=list[Restore]) if stored else []
+    except (msgspec.MsgspecError, TypeError) as error:
+        raise damaged(
+            f"it is damaged: its meta value {RESTORES!r} is unreadable: {error}"
+        ) from error

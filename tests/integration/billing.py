@@ -1,0 +1,79 @@
+"""Runs `billing_app` in this process, on either engine and with a clock that can be set ahead."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner, Result
+
+from integration import billing_app
+from raytx import App, Client, Settings, TransactionQuery, connect
+from raytx.cli.commands import build_cli
+from raytx.orchestrator.deploy.record import poll
+
+
+class Billing:
+    def __init__(self, folder: Path, server_url: str, patch: pytest.MonkeyPatch) -> None:
+        self._folder, self._server_url, self.days_ahead = folder, server_url, 0.0
+        self.data = self.new_location()
+        real_ns = time.time_ns
+        patch.setattr(time, "time_ns", lambda: real_ns() + int(self.days_ahead * 86_400e9))
+        for books in (billing_app.charged, billing_app.mailed, billing_app.broken):
+            books.clear()
+
+    def new_location(self) -> str:
+        name = f"t{uuid.uuid4().hex[:12]}"
+        return f"{self._server_url}&schema={name}" if self._server_url else str(self._folder / name)
+
+    def start(self, app: App = billing_app.app, **settings: Any) -> Client:
+        chosen = Settings(**settings) if settings else None
+        return connect(self.data, app=app, settings=chosen, in_process=True)
+
+    def run(self, *words: object) -> Result:
+        data = () if words[0] == "copy" else ("--data", self.data)
+        return CliRunner().invoke(build_cli(""), [*map(str, words), *data])
+
+    def ask(self, *words: object) -> Any:
+        done = self.run(*words, "--json")
+        assert done.exit_code == 0, done.output
+        return json.loads(done.stdout)
+
+    def back_up(self) -> Path:
+        self.ask("backup", backup := self._folder / f"backup-{uuid.uuid4().hex}")
+        return backup
+
+    def restore(self, backup: Path) -> None:
+        """Restore a backup as the manual says, and use the result from now on."""
+        self.data = self.new_location()
+        if self._server_url:
+            self.ask("copy", backup, self.data)
+        else:
+            shutil.copytree(backup, self.data, symlinks=True)
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def billing(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Billing:
+    url = request.getfixturevalue("postgres").url if request.param == "postgres" else ""
+    return Billing(tmp_path, url, monkeypatch)
+
+
+def until(read: Callable[[], Any], expected: Any) -> None:
+    assert poll(read, lambda found: found == expected, 60, 0.02) == expected
+
+
+def keys(client: Client, **filters: Any) -> list[str]:
+    found = client.transactions(TransactionQuery(limit=10_000, **filters)).answer()
+    return sorted(one.key for one in found)
+
+
+def charges() -> list[str]:
+    return sorted(billing_app.charged.values())

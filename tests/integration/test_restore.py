@@ -1,0 +1,214 @@
+"""A deployment that starts from a backup repeats nothing at a provider by itself."""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from integration import billing_app
+from integration.billing import Billing, billing, charges, keys, until  # noqa: F401 - a fixture
+from integration.billing_app import Bill, scheduled
+from postgres.test_histories import dump
+from raytx import Client, DefiniteError, IndefiniteError, connect
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
+
+# ruff: noqa: F811 - the tests take the fixture
+
+ANN = Bill(what="ann")
+
+
+def parked(client: Client) -> list[str]:
+    return keys(client, parked=True, code="E_FAILOVER")
+
+
+def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) -> None:
+    billing.start(scheduled).close()
+    backup, billing.days_ahead = billing.back_up(), 2
+    with billing.start(scheduled) as client:
+        until(lambda: len(keys(client, state="committed")), 4)
+        ticks = keys(client, saga="fee")
+    billing.restore(backup)
+    with billing.start(scheduled) as client:
+        until(lambda: parked(client), ticks)
+        until(lambda: len(keys(client, saga="nothing", state="committed")), 2)
+        assert not billing.ask("status")["healthy"]
+    with billing.start(scheduled) as client:
+        found = billing.ask("reconcile")
+        (loss,), taken = found["losses"], json.loads((backup / "backup.json").read_text())
+        assert loss["kept_ms"] == taken["taken_ms"] < found["parked"][0]["due_ms"] < loss["at_ms"]
+        assert [(one["key"], one["services"], one["provider_key"]) for one in found["parked"]] == [
+            (key, ["cards"], None) for key in ticks
+        ]
+        text = billing.run("reconcile").stdout
+        assert text.index("lost window") < text.index(ticks[1]) < text.index("compare")
+        assert text.index("compare") < text.index("Submit")
+        assert len(charges()) == 2
+
+        billing.ask("cancel", ticks[0])
+        billing.ask("retry", ticks[1])
+        assert client.lookup(key=ticks[1]).outcome(60).committed
+        until(lambda: billing.ask("status")["healthy"], True)
+        billing.days_ahead = 3
+        until(lambda: len(keys(client, saga="fee", state="committed")), 2)
+        assert (len(charges()), parked(client)) == (4, [])
+    assert billing.run("audit").exit_code == 0
+
+
+def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None:
+    with billing.start() as client:
+        client.submit("renew", ANN, key="renew/ann/1").waiting().answer(60)
+        backup = billing.back_up()
+        for period in (1, 2):
+            billing.days_ahead += 1.01
+            until(
+                lambda period=period: f"renew/ann/{period + 1}" in keys(client, sleeping=True), True
+            )
+        until(charges, ["ann/1", "ann/2"])
+    billing.restore(backup)
+    with billing.start() as client:
+        for period in (2, 3):
+            until(lambda: keys(client, sleeping=True), [f"renew/ann/{period}"])
+            billing.days_ahead += 1.01
+        until(charges, ["ann/1", "ann/2", "ann/3"])
+        assert parked(client) == ["collect/ann/1", "collect/ann/2"]
+
+
+def test_only_the_delayed_starts_that_were_due_are_parked(billing: Billing) -> None:
+    with billing.start() as client:
+        for days in (1, 5):
+            client.submit("later", Bill(what=str(days), period=days))
+        until(lambda: keys(client, sleeping=True), ["fee/1", "fee/5"])
+    billing.restore(billing.back_up())
+    billing.days_ahead = 2
+    with billing.start() as client:
+        until(lambda: parked(client), ["fee/1"])
+        (work,) = billing.ask("reconcile")["parked"]
+        billing.days_ahead = 6
+        until(charges, ["5/5"])
+        billing.ask("retry", "fee/1")
+        until(charges, ["1/1", "5/5"])
+    assert any(key.startswith(work["provider_key"]) for key in billing_app.charged)
+
+
+def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) -> None:
+    billing_app.broken.add("mail")
+    with billing.start() as client:
+        for name in ("sent", "unsent"):
+            assert client.submit("announce", Bill(what=name), key=name).outcome(60).committed
+        backup = billing.back_up()
+        billing_app.broken.clear()
+    billing.restore(backup)
+    billing_app.mailed.clear()
+    for _ in range(2):
+        with billing.start() as client:
+            until(lambda: parked(client), ["sent", "unsent"])
+    with billing.start() as client:
+        step = billing.ask("reconcile")["parked"][0]["step"]
+        billing.ask("resolve", "sent", step, "--reason", "the mail server has it")
+        billing.ask("retry", "unsent")
+        until(lambda: keys(client, state="committed"), ["sent", "unsent"])
+    assert billing_app.mailed == ["unsent"]
+
+
+def test_a_restored_dump_parks_overdue_ticks(postgres, tmp_path, monkeypatch) -> None:
+    billing = Billing(tmp_path, postgres.url, monkeypatch)
+    billing.days_ahead = -1
+    billing.start(scheduled).close()
+    dump(SimpleNamespace(place=place_at(billing.data)))()
+    billing.days_ahead = 0
+    with billing.start(scheduled) as client:
+        until(lambda: len(parked(client)), 1)
+    assert charges() == []
+
+
+def test_a_copy_by_another_tool_can_be_declared_a_backup(billing: Billing) -> None:
+    billing.start(scheduled).close()
+    billing.days_ahead = 1
+    mark_as_restored(place_at(billing.data))
+    with billing.start(scheduled) as client:
+        until(lambda: len(parked(client)), 1)
+    assert charges() == []
+
+
+@pytest.mark.parametrize(("has_run_since", "losses"), [(False, 1), (True, 0)])
+def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
+    tmp_path: Path, monkeypatch, has_run_since: bool, losses: int
+) -> None:
+    billing = Billing(tmp_path, "", monkeypatch)
+    billing.start().close()
+    note = json.loads((billing.back_up() / "backup.json").read_text())
+    del note["last_record"]
+    billing.days_ahead = 1
+    if has_run_since:
+        with billing.start() as client:
+            client.submit("nothing", ANN).outcome(60)
+    place_at(billing.data).write_note("backup.json", note)
+    billing.start().close()
+    assert len(place_at(billing.data).losses()) == losses
+
+
+def test_a_paused_start_answers_questions_and_continues_nothing(billing: Billing) -> None:
+    billing_app.broken.add("mail")
+    with billing.start(scheduled) as client:
+        client.submit("fee", ANN, key="paid").outcome(60)
+        client.submit("announce", ANN, key="open").outcome(60)
+        client.submit("renew", ANN, key="asleep").waiting().answer(60)
+    billing_app.broken.clear()
+    billing.days_ahead = 1.1
+    with billing.start(scheduled, paused=True) as client:
+        before = billing.ask("list")
+        assert client.lookup(key="paid").outcome(60).results == {"charge": ANN.model_dump()}
+        waiting = [client.lookup(key=key) for key in ("open", "asleep")]
+        for refused in (client.submit("fee", ANN), client.cancel(key="asleep")):
+            with pytest.raises(DefiniteError, match=r"E_PAUSED.*inspection"):
+                refused.outcome(60)
+        assert billing.run("cancel", "asleep").exit_code == 1
+        status = billing.ask("status")
+        assert not status["healthy"]
+        assert "--paused" in status["advice"][0]["what"]
+        assert billing.ask("list") == before
+        assert not any(one.done() for one in waiting)
+    assert (charges(), billing_app.mailed) == (["ann/1"], [])
+    with billing.start(scheduled):
+        until(lambda: (len(charges()), billing_app.mailed), (3, ["ann"]))
+
+
+def test_a_moved_deployment_names_its_successor(billing: Billing, tmp_path: Path) -> None:
+    billing.start().close()
+    billing.ask("copy", "--move", billing.data, tmp_path / "successor")
+    billing.ask("copy", billing.data, tmp_path / "another")
+    for start in (billing.start, lambda: connect(billing.data, start=False)):
+        with pytest.raises(DefiniteError, match=f"E_DATA_DIR.* moved to {tmp_path}/successor"):
+            start()
+    with connect(tmp_path / "successor", in_process=True) as client:
+        assert client.deployment.warnings == []
+        assert billing.ask("reconcile")["losses"] == []
+
+
+def test_a_copied_deployment_warns_until_it_has_changed(billing: Billing, tmp_path, caplog) -> None:
+    billing.start().close()
+    billing.ask("copy", billing.data, tmp_path / "copy")
+    with caplog.at_level(logging.WARNING, "raytx"), billing.start() as client:
+        assert client.submit("nothing", ANN).outcome(60).committed
+    assert caplog.text.count(f"was copied to {tmp_path}/copy") == 1
+    shutil.rmtree(tmp_path / "copy")
+    with billing.start() as client:
+        assert client.deployment.warnings == []
+
+
+def test_a_client_that_only_joins_starts_nothing(billing: Billing) -> None:
+    with pytest.raises(IndefiniteError, match="no deployment runs"):
+        connect(billing.data, app=billing_app.app, start=False)
+    assert not place_at(billing.data).exists()
+    with billing.start(), connect(billing.data, start=False) as joined:
+        assert joined.submit("nothing", ANN).outcome(60).committed
+    with pytest.raises(IndefiniteError, match="no deployment runs"):
+        connect(billing.data, start=False)
+    with pytest.raises(DefiniteError, match="in_process: applies only to a start"):
+        connect(billing.data, start=False, in_process=True)
