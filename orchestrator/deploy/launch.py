@@ -112,6 +112,7 @@ def new_record(
         keeper=supervision.stays,
         code=supervision.code.digest if supervision.code else "",
         reload_error=supervision.reload_error,
+        previous_code=last.previous_code if (last := place.record()) else "",
         services=[service.name for service in app.services],
         shards=settings.shards,
         input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},

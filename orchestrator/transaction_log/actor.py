@@ -13,9 +13,10 @@ import msgspec
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
 from raytx.orchestrator.runtime.actor import OPEN_RETRY_S, Actor, Process
+from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import LogLookups, SqlLookups
-from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.place import Loss, Place
 from raytx.orchestrator.storage.tables import StoreFullError, StoreUnavailableError
 from raytx.orchestrator.telemetry.event_log import iso, log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, directory_bytes, free_bytes
@@ -36,6 +37,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TakeRequest,
 )
+from raytx.orchestrator.wire.runs import is_reload, of_start
 
 PURGE_EVERY_S = 10.0
 # Transactions deleted per batch. A batch takes about 20 ms, which bounds the delay of appends.
@@ -49,6 +51,12 @@ _DUE = msgspec.msgpack.Decoder(DueRequest)
 _MOVE = msgspec.msgpack.Decoder(ScheduleMove)
 _FORGET = msgspec.msgpack.Decoder(ForgetRequest)
 _ACT = msgspec.msgpack.Decoder(Act)
+_PAUSE_EVENTS = {
+    ActKind.PAUSE: "paused",
+    ActKind.RESUME: "resumed",
+    ActKind.PIN: "pinned",
+    ActKind.UNPIN: "unpinned",
+}
 
 
 class LogSpec(msgspec.Struct, frozen=True):
@@ -78,17 +86,14 @@ class LogProcess(Process):
     """The process of the log, with its database."""
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
-        place = place_at(spec.data_dir)
-        store = LogStore(place.open_log(spec.run), spec.run, retention_ms)
+        place, store = place_at(spec.data_dir), None
         try:
-            taken_ms = backup_time_ms(place)
-            if taken_ms and store.start_from_backup(taken_ms, self.wall_ms()):
-                message = f"started from a backup of {iso(taken_ms)}: run `raytx reconcile`"
-                log_event("restored", level="WARNING", message=message)
-            unwitnessed = (one.at_ms for one in place.losses() if not one.is_counted)
-            store.restore_ms = max(unwitnessed, default=0)
+            run = self.current_run(spec.data_dir, spec.run) or spec.run
+            store = LogStore(place.open_log(of_start(run)), run, retention_ms)
+            self._note_restores(place, store)
         except BaseException as error:
-            store.close()
+            if store is not None:
+                store.close()
             if isinstance(error, IndefiniteError):
                 raise StoreUnavailableError(error.message) from error
             raise
@@ -110,6 +115,14 @@ class LogProcess(Process):
                 return None
             found, stamp = log.stored(ids, brief=request.is_brief), log.last_record
         return [*(msgspec.structs.replace(one, stamp=stamp) for one in found), *asleep]
+
+    def _note_restores(self, place: Place, store: LogStore) -> None:
+        taken_ms = backup_time_ms(place)
+        if taken_ms and store.start_from_backup(taken_ms, self.wall_ms()):
+            message = f"started from a backup of {iso(taken_ms)}: run `raytx reconcile`"
+            log_event("restored", level="WARNING", message=message)
+        unwitnessed = (one.at_ms for one in place.losses() if not one.is_counted)
+        store.restore_ms = max(unwitnessed, default=0)
 
 
 class TransactionLog(Actor):
@@ -144,6 +157,7 @@ class TransactionLog(Actor):
                 "erasure": self.erasure,
                 "move_schedule": self.move_schedule,
                 "waiting_for": self.waiting_for,
+                "follow_reload": self.follow_reload,
             },
             process or LogProcess(),
         )
@@ -159,6 +173,8 @@ class TransactionLog(Actor):
         self._purging: asyncio.Task[None] | None = None
         # The eraser is created only if there is an erasure to complete.
         self._eraser: Eraser | None = None
+        self._erasing: asyncio.Task[None]
+        self._appends, self._following = Gate(), asyncio.Lock()
         self._finished_erasure = 0
 
     def __repr__(self) -> str:
@@ -171,7 +187,34 @@ class TransactionLog(Actor):
         for item in request.records:
             if not is_id(item.record.transaction):
                 raise invalid_input(f"{item.record.transaction!r} is not a transaction id")
-        return msgspec.msgpack.encode(await (await self._serving()).append(request))
+        writer = await self._serving()
+        await self._appends.wait()
+        if is_reload(self._store.run) and self._store.is_replaced(request.shard):
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "a reload has replaced this shard")
+        return msgspec.msgpack.encode(await writer.append(request))
+
+    async def hold(self, lease_ms: int) -> bytes:
+        """Hold appends back for a reload, and return the last record's number; 0 ends the hold."""
+        writer = await self._serving()
+        self._appends.close_for(lease_ms)
+        # A group runs its jobs before its appends, so only a second job follows every append.
+        await writer.call(lambda _: None)
+        return msgspec.msgpack.encode(await writer.call(lambda store: store.last_record))
+
+    async def follow_reload(self, _payload: bytes = b"") -> bytes:
+        """Serve the run that the deployment's record names, and no other run from now on."""
+        await self._serving()
+        spec = self._spec
+        async with self._following:
+            run = await asyncio.to_thread(self._process.current_run, spec.data_dir, spec.run)
+            if run not in ("", self._store.run):
+                self._store.run = run
+                self._appends.close_for(0)
+                if self._eraser is not None:
+                    self._erasing.cancel()
+                    self._finished_erasure, self._eraser = self._eraser.progress.finished, None
+                    self._start_erasing()
+        return b""
 
     async def take(self, payload: bytes) -> bytes:
         """Answer a `TakeRequest` with a `TakeReply`."""
@@ -227,16 +270,16 @@ class TransactionLog(Actor):
         return reason.encode()
 
     async def pause(self, payload: bytes) -> bytes:
-        """Store an `Act` that pauses or resumes work, and reply whether anything changed."""
+        """Store an `Act` that pauses, resumes, pins or unpins, and reply whether it did."""
         act = _ACT.decode(payload)
-        if act.kind not in (ActKind.PAUSE, ActKind.RESUME) or bool(act.saga) is bool(act.service):
+        if act.kind not in _PAUSE_EVENTS or bool(act.saga) is bool(act.service):
             raise invalid_input("specify either a saga or a service to pause or resume")
         changed = await (await self._serving()).call(
             lambda store: store.pause(act, self._process.wall_ms())
         )
         if changed:
             log_event(
-                "paused" if act.kind is ActKind.PAUSE else "resumed",
+                _PAUSE_EVENTS[act.kind],
                 level="WARNING",
                 service=act.service,
                 saga=act.saga,
@@ -350,15 +393,16 @@ class TransactionLog(Actor):
 
     def _start_erasing(self) -> None:
         if self._eraser is None:
-            spec, transport = self._spec, self._settings.transport
+            spec, transport, run = self._spec, self._settings.transport, self._store.run
+            namespace = spec.deployment.removesuffix(spec.run) + run
             self._eraser = Eraser(
                 self._writer,
                 place_at(spec.data_dir),
-                spec.run,
-                self._process.port_maker(spec.deployment, transport, self._endpoint.refused),
+                run,
+                self._process.port_maker(namespace, transport, self._endpoint.refused),
                 self._finished_erasure,
             )
-            self._spawn(self._eraser.run())
+            self._erasing = self._spawn(self._eraser.run())
         self._eraser.wake()
 
     async def _serving(self) -> LogWriter:

@@ -18,9 +18,11 @@ import msgspec
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
     LABEL_NAMES,
+    PINS,
     StoredAct,
     bound_to,
     decode_label_names,
+    decode_pins,
     decode_record,
     index_terms,
     indexed_rows,
@@ -177,7 +179,8 @@ class LogReader:
         return [stored_act(*row) for row in islice(rows, None if limit < 0 else limit)]
 
     def pauses(self) -> Pauses:
-        return load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
+        pauses = load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
+        return msgspec.structs.replace(pauses, pins=decode_pins(self._sql.meta.get(PINS)))
 
     def resolved(self) -> dict[str, list[Resolved]]:
         """Return, by transaction, the resolved steps that their ledger has not finished yet."""

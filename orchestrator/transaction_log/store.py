@@ -15,7 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.orchestrator.rpc.batching import count_that_fits
-from raytx.orchestrator.storage.log_rows import LABEL_NAMES, TimeIndex, decode_label_names
+from raytx.orchestrator.storage.log_rows import (
+    LABEL_NAMES,
+    PINS,
+    TimeIndex,
+    decode_label_names,
+    decode_pins,
+)
 from raytx.orchestrator.storage.restores import RESTORES, Restore, decode_restores
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
@@ -51,6 +57,7 @@ from raytx.orchestrator.wire.records import (
     EpochRecord,
     Pause,
     Pauses,
+    Pin,
     ScheduleMove,
     ScheduleState,
     Signalled,
@@ -96,7 +103,9 @@ class LogStore:
     def __init__(
         self, tables: LogTables, run: str, retention_ms: int, *, clock: Callable[[], int] = boot_ms
     ) -> None:
-        self.tables, self._run, self._retention_ms = tables, run, retention_ms
+        self.tables, self._retention_ms = tables, retention_ms
+        # The run whose shards may take partitions. A reload changes it.
+        self.run = run
         self._clock = clock
         self.erasures = Erasures(tables)
         self._memory: LogMemory
@@ -155,6 +164,10 @@ class LogStore:
         """The owner of a partition; safe to call from any thread."""
         return self._owners.get(partition)
 
+    def is_replaced(self, shard: int) -> bool:
+        """Whether the shard's last take was in another run; safe to call from any thread."""
+        return self._memory.shards.get(shard, _NO_SHARD).run != self.run
+
     def append(self, requests: Sequence[AppendRequest], now_ms: int) -> list[AppendReply]:
         """Store the records of several requests, in order, with one fsync.
 
@@ -176,7 +189,7 @@ class LogStore:
         gets no partitions, because it was started by an earlier `raytx up`, perhaps with a
         different number of shards.
         """
-        if request.deployment_run != self._run:
+        if request.deployment_run != self.run:
             return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
         return self._on_reserved_space(lambda: self._take(request, now_ms))
 
@@ -248,8 +261,11 @@ class LogStore:
         return ""
 
     def pause(self, act: Act, now_ms: int) -> bool:
-        """Durably pause or resume a saga or a service; returns whether anything changed."""
-        return self._on_reserved_space(lambda: self._change_pause(act, now_ms))
+        """Durably pause, resume, pin or unpin; returns whether anything changed."""
+        change = (
+            self._change_pin if act.kind in (ActKind.PIN, ActKind.UNPIN) else self._change_pause
+        )
+        return self._on_reserved_space(lambda: change(act, now_ms))
 
     def move_schedule(self, move: ScheduleMove, now_ms: int) -> ScheduleState | None:
         """Durably move a schedule, and return its state; None if it is not deployed."""
@@ -446,7 +462,9 @@ class LogStore:
             ) from error
 
     def _load(self) -> None:
-        self._memory = memory = self.tables.recover()
+        memory = self.tables.recover()
+        pins = decode_pins(self.tables.meta(PINS))
+        self._memory = memory._replace(pauses=replace(memory.pauses, pins=pins))
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
@@ -499,7 +517,21 @@ class LogStore:
                 changes.paused.append((*key, encode(paused[key])))
             changes.acts.append(act_row(self._memory.last_act + 1, act, now_ms))
             changes.meta.append(("pauses_version", version))
-        pauses = Pauses(version, [paused[key] for key in sorted(paused)])
+        pauses = Pauses(version, [paused[key] for key in sorted(paused)], self.pauses.pins)
+        self._memory = self._memory._replace(pauses=pauses)
+        return True
+
+    def _change_pin(self, act: Act, now_ms: int) -> bool:
+        pins = [one for one in self.pauses.pins if one.saga != act.saga]
+        before = [one.version for one in self.pauses.pins if one.saga == act.saga]
+        if before == ([act.version] if act.kind is ActKind.PIN else []):
+            return False
+        if act.kind is ActKind.PIN:
+            pins.append(Pin(act.saga, act.version, act.who, act.reason, act.at_ms))
+        pauses = replace(self.pauses, version=self.pauses.version + 1, pins=pins)
+        with self._writing() as changes:
+            changes.acts.append(act_row(self._memory.last_act + 1, act, now_ms))
+            changes.meta.extend([("pauses_version", pauses.version), (PINS, encode(pins))])
         self._memory = self._memory._replace(pauses=pauses)
         return True
 
