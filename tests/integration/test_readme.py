@@ -17,11 +17,12 @@ from raytx import Operator, RefusedForNowError, connect
 
 RUN_S_MAX = 150
 RAYTX = ("-m", "raytx.cli.main")
-# The server's lifespan starts the deployment, which the other examples then share
+# The server and the other examples share the deployment that this program starts
 TRIPS = """
 import asyncio, runpy
 import httpx2
 from place import place
+from raytx import connect
 from report import free_seats
 from web import api
 
@@ -34,7 +35,8 @@ async def main():
         print((await asyncio.to_thread(place, api.state.client, "trip", trip, "again")).code)
         print(await asyncio.to_thread(free_seats, api.state.client))
 
-asyncio.run(main())
+with connect("trip-data", app="trips:app"):
+    asyncio.run(main())
 """
 SHOP = """
 import asyncio
@@ -88,7 +90,7 @@ def test_the_readme_example_prints_the_same_output_twice(tmp_path: Path) -> None
 @pytest.mark.slow
 def test_the_tutorial_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    # The server runs the deployment here, so the script connects to it as the tutorial describes.
+    # Another program runs the deployment here, so the script connects to it as the tutorial describes.
     (tmp_path / "travel.py").write_text(EXAMPLES["travel"].replace(", in_process=True", ""))
     booked = "{'booked': True, 'code': ''}"
     assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]
