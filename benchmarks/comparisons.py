@@ -23,12 +23,13 @@ from raytx.actors import shop
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.engines import place_at
+from raytx.testing.disk.sync_shim import temporary_shim
 from raytx.testing.postgres_server import PostgresServer, find_programs
 
 STDERR = Console(stderr=True)
 THROUGHPUT = (
     *("orders_per_s", "latency_ms.p50", "latency_ms.p99", "cpu_us_per_order.total"),
-    *("ray_cpu_us_per_order", "repeats_per_order"),
+    *("ray_cpu_us_per_order", "repeats_per_order", "syncs_per_order"),
 )
 OTHERS = (*FLOWS, System.PLAIN_RAY, *sorted(ON_DBOS))
 FEW_IN_FLIGHT = 16
@@ -89,6 +90,10 @@ class BenchmarkOptions:
             "--dir", metavar="DIR", help="Directory for temporary data; use a real disk, not tmpfs."
         ),
     ] = ""
+    sync_delay_ms: Annotated[
+        float | None,
+        Option(min=0, max=1_000, help="Add this time to every sync; systems, latency: count them."),
+    ] = None
     only: Annotated[
         list[System] | None, Option(help="systems, smallbank: compare raytx only with these.")
     ] = None
@@ -133,6 +138,7 @@ class BenchmarkOptions:
             seed=self.seed,
             settings=self.setting or [],
             scratch=self.scratch,
+            sync_delay_ms=self.sync_delay_ms,
             customers=self.customers,
             zipf=self.zipf,
         )
@@ -199,7 +205,7 @@ def latency(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
         f"open loop, {rate:,.0f}/s": replace(plan, rate_per_s=rate),
     }
     latencies = (f"latency_ms.{name}" for name in ("mean", "p50", "p90", "p99", "p999"))
-    return Comparison(sides, "", ("orders_per_s", *latencies, "lateness_ms.p99"))
+    return Comparison(sides, "", ("orders_per_s", *latencies, "lateness_ms.p99", "syncs_per_order"))
 
 
 def memory(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
@@ -321,6 +327,9 @@ def _directory(asked: BenchmarkOptions, undo: ExitStack) -> Path:
 def _location(asked: BenchmarkOptions, undo: ExitStack) -> str:
     if not asked.on_postgres:
         return str(_directory(asked, undo))
-    url = undo.enter_context(PostgresServer(asked.scratch)).url
+    slowed = None
+    if asked.sync_delay_ms is not None:
+        slowed = undo.enter_context(temporary_shim()).environment(delay_ms=asked.sync_delay_ms)
+    url = undo.enter_context(PostgresServer(asked.scratch, environment=slowed)).url
     undo.callback(shutil.rmtree, place_at(url).path, ignore_errors=True)
     return url

@@ -22,7 +22,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
 SAMPLE_EVERY_S = 0.25
-_WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'place_order'"
+ORDERS_WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'place_order'"
 
 
 class Run(NamedTuple):
@@ -50,7 +50,7 @@ def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -
     if load.returncode:
         raise typer.Exit(load.returncode)
     with closing(place_at(data).read_log()) as log:
-        ((first_ms, last_ms),) = log.rows(_WINDOW)
+        ((first_ms, last_ms),) = log.rows(ORDERS_WINDOW)
     before_s = [cpu_s for at_ms, cpu_s in samples if at_ms <= first_ms][-1]
     after_s = next(cpu_s for at_ms, cpu_s in samples if at_ms >= last_ms)
     result = json.loads(output)

@@ -11,6 +11,7 @@ from raytx.loadgen.clients.measurements import Progress, Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import Feed, ShopWorkload, Work, new_run
+from raytx.testing.disk.sync_shim import count_recorded
 
 PATIENCE_S = 120.0
 SEED_CONCURRENCY = 8
@@ -56,6 +57,12 @@ def measure(
     if plan.rate_per_s:
         return OpenLoop(port, feed, [_arrivals(plan)], **common).run()
     return Driver(port, feed, concurrency=plan.concurrency, **common).run()
+
+
+def note_syncs(measured: Measured, before: int | None) -> None:
+    """Add the syncs since an earlier `count_recorded`, if they are recorded."""
+    if before is not None and (after := count_recorded()) is not None:
+        measured.figures["syncs_per_order"] = (after - before) / max(measured.orders, 1)
 
 
 def expected_outcomes(plan: Plan, tally: Tally) -> int:

@@ -6,10 +6,12 @@ cancels out.
 """
 
 import importlib
+import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 from tempfile import NamedTemporaryFile, TemporaryFile
@@ -18,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from benchmarks.run_plan import ON_DBOS, LoadKind, Measured, Plan, System
+from raytx.testing.disk.sync_shim import temporary_shim
 
 # The time limit for one run.
 TIMEOUT_S = 4 * 3_600.0
@@ -105,12 +108,18 @@ def all_ok(rounds: Rounds) -> bool:
 
 def execute(plan: Plan) -> Measured:
     """Run a plan in a new process, which inherits no memory, threads or Ray connection."""
-    with NamedTemporaryFile() as result, TemporaryFile("w+", errors="replace") as output:
+    with (
+        NamedTemporaryFile() as result,
+        TemporaryFile("w+", errors="replace") as output,
+        _environment(plan) as environment,
+    ):
         asked = msgspec.json.encode(plan).decode()
         command = [sys.executable, "-m", __spec__.name, asked, result.name]
         # Start a new session, so that the child is interrupted only when this process forwards the
         # signal.
-        process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)  # noqa: S603
+        process = subprocess.Popen(  # noqa: S603 - this module
+            command, stdout=output, stderr=output, env=environment, start_new_session=True
+        )
         try:
             code = process.wait(TIMEOUT_S)
         except BaseException:
@@ -123,6 +132,15 @@ def execute(plan: Plan) -> Measured:
             tail = "".join(output.readlines()[-_TAIL_LINES:])
             raise FailedRunError(f"{plan.system} exited with code {code}:\n{tail}")
         return msgspec.json.decode(encoded, type=Measured)
+
+
+@contextmanager
+def _environment(plan: Plan) -> Iterator[Mapping[str, str]]:
+    if plan.sync_delay_ms is None:
+        yield os.environ
+        return
+    with temporary_shim() as shim:
+        yield os.environ | shim.environment(delay_ms=plan.sync_delay_ms, records=True)
 
 
 def run(plan: Plan) -> Measured:

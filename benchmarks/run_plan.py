@@ -53,6 +53,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         history: a data location from which the run continues. By default, the run uses a temporary
             directory.
         scratch: where to create that temporary directory.
+        sync_delay_ms: if set, this time is added to every sync, and the syncs are counted.
     """
 
     system: System = System.RAYTX
@@ -67,6 +68,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     kill: bool = False
     further: int = 0
     scratch: str = ""
+    sync_delay_ms: float | None = None
     scenario: LoadKind = LoadKind.SHOP
     # These fields are for SmallBank. `zipf` is the skew of the customers' popularity, and 0 means
     # uniform.

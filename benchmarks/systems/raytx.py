@@ -25,6 +25,7 @@ from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.testing.disk.sync_shim import count_recorded
 
 APPS = {
     System.RAYTX: SHOP,
@@ -102,7 +103,7 @@ class _Run:
 
     def measure_load(self) -> Measured:
         plan, client = self._plan, self._client
-        before, meter = self._look(), Meter(self._statuses)
+        syncs, before, meter = count_recorded(), self._look(), Meter(self._statuses)
         daemons = inspection.daemons(client.deployment.server_pids().values())
         of_ray = Meter(lambda: daemons)
         tally = orders.measure(client, self._workload, plan, lambda *_: meter.sample())
@@ -112,6 +113,7 @@ class _Run:
         meter.end_clients()
         self._wait_until_ended()
         measured = summary(tally, meter.stop())
+        orders.note_syncs(measured, syncs)
         self.committed += measured.committed
         inspection.check_outcomes(measured, orders.expected_outcomes(plan, tally))
         after = self._look()

@@ -17,6 +17,7 @@ from benchmarks.run_plan import Measured, Plan
 from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import unreachable_error
+from raytx.testing.disk.sync_shim import count_recorded
 
 REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
 # These functions run one order, given its key and input. They return the abort code, or "" for a
@@ -92,9 +93,10 @@ def measure(
     workload = orders.workload_of(plan)
     with closing(port):
         warm = orders.warm_up(port, workload, plan)
-        stop_meter = start_meter()
+        syncs, stop_meter = count_recorded(), start_meter()
         tally = orders.measure(port, workload, plan)
         measured = orders.summarize(tally, stop_meter().us_per_order(tally.orders.decided))
+        orders.note_syncs(measured, syncs)
     measured.require(adds_up(warm + measured.committed), "the services' balances do not add up")
     check_outcomes(measured, orders.expected_outcomes(plan, tally))
     return measured

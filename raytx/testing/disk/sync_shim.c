@@ -70,8 +70,8 @@ static void append_record(int fd) {
   int out = open(record, O_WRONLY | O_APPEND | O_CLOEXEC);
   if (out < 0) return;
   path_of(fd, path);
-  clock_gettime(CLOCK_MONOTONIC, &now);
-  dprintf(out, "%lld %s\n", now.tv_sec * 1000000000LL + now.tv_nsec, path);
+  clock_gettime(CLOCK_REALTIME, &now);
+  dprintf(out, "%lld %s\n", now.tv_sec * 1000LL + now.tv_nsec / 1000000, path);
   close(out);
 }
 

@@ -9,23 +9,33 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from raytx.orchestrator.errors import config_error
 
 _SOURCE = Path(__file__).with_suffix(".c")
+_RECORD = "SYNC_SHIM_RECORD"
 
 
 class Sync(NamedTuple):
-    """One call of fsync or fdatasync; `at_ns` is its start on the machine's monotonic clock."""
+    """One call of fsync or fdatasync; `at_ms` is its start in Unix ms."""
 
-    at_ns: int
+    at_ms: int
     path: str
 
 
 def can_build() -> bool:
     return sys.platform == "linux" and shutil.which("cc") is not None
+
+
+def count_recorded() -> int | None:
+    """Count the syncs of all processes that share this one's record; None if it has no record."""
+    record = os.environ.get(_RECORD)
+    return Path(record).read_bytes().count(b"\n") if record else None
 
 
 class SyncShim:
@@ -39,7 +49,8 @@ class SyncShim:
             raise config_error(
                 "slow syncs and lost writes need Linux and a C compiler: install gcc or clang"
             )
-        self._library = directory.resolve() / "sync_shim.so"
+        self.directory = directory = directory.resolve()
+        self._library = directory / "sync_shim.so"
         self._notes, self._record = directory / "unsynced", directory / "syncs"
         command = ["cc", "-O2", "-shared", "-fPIC", "-o", str(self._library), str(_SOURCE), "-ldl"]
         built = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
@@ -47,6 +58,9 @@ class SyncShim:
             raise config_error(f"cannot build {_SOURCE.name}: {built.stderr.strip()[-500:]}")
         self._notes.mkdir()
         self._record.touch()
+        # A PostgreSQL server that root has started runs as another user.
+        for path, mode in ((directory, 0o711), (self._library, 0o755), (self._record, 0o622)):
+            path.chmod(mode)
 
     def environment(
         self, *, delay_ms: float = 0, records: bool = False, tracks: bool = False
@@ -61,21 +75,16 @@ class SyncShim:
         return {
             "LD_PRELOAD": f"{self._library} {os.environ.get('LD_PRELOAD', '')}".strip(),
             "SYNC_SHIM_DELAY_US": str(round(delay_ms * 1_000)),
-            "SYNC_SHIM_RECORD": str(self._record) if records else "",
+            _RECORD: str(self._record) if records else "",
             "SYNC_SHIM_NOTES": str(self._notes) if tracks else "",
         }
-
-    def share_with(self, uid: int) -> None:
-        """Let the processes of another user load the library and record their syncs."""
-        for path in (self._library.parent, self._library, self._record):
-            os.chown(path, uid, -1)
 
     def is_loaded_by(self, pid: int) -> bool:
         return str(self._library) in Path(f"/proc/{pid}/maps").read_text(errors="replace")
 
     def syncs(self) -> list[Sync]:
         lines = (line.partition(" ") for line in self._record.read_text().splitlines())
-        return [Sync(int(at_ns), path) for at_ns, _, path in lines]
+        return [Sync(int(at_ms), path) for at_ms, _, path in lines]
 
     def lose_unsynced(self, database: Path) -> bool:
         """Discard the unsynced end of a database's write-ahead log; return whether it had one.
@@ -93,3 +102,9 @@ class SyncShim:
         # The log's index is shared memory, which no power failure leaves intact.
         database.with_name(database.name + "-shm").unlink(missing_ok=True)
         return True
+
+
+@contextmanager
+def temporary_shim() -> Iterator[SyncShim]:
+    with TemporaryDirectory(prefix="raytx-syncs-") as directory:
+        yield SyncShim(Path(directory))
