@@ -33,11 +33,12 @@ from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.state_migrations import pending_migrations
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.unsynced import commits_to_redo
 from raytx.actors.runtime.views import Stamps, UndoLog, View
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
-from raytx.orchestrator.rpc.transport import RemoteOwners, service_actor
+from raytx.orchestrator.rpc.transport import RemoteOwners, call_until_answered, service_actor
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
@@ -273,6 +274,7 @@ class ServiceActor(Actor):
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
         self._make_background_jobs()
         await self._register()
+        await self._redo_commits(held)
         await self._open_quarantine()
         self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
         self._watchdog.watch("external calls", thread.progress, lambda: thread.ident)
@@ -331,6 +333,17 @@ class ServiceActor(Actor):
         if isinstance(runner, SerializableRunner):
             self._locking = runner
         return first_open_steps(self._store, runner)
+
+    async def _redo_commits(self, held: list[Key]) -> None:
+        """Apply the decided lock rows, whose commits may have been reported and then lost."""
+        if self._locking is None or not held:
+            return
+        position = await call_until_answered(self._owner.position)
+        commits = commits_to_redo(self._runner.still_open(held).values(), position)
+        if works := [Work(command, "") for command in commits]:
+            await self._writer.result(partial(self._run, works, self._retention, None, 0))
+            for work in works:
+                self._in_doubt.remove((work.command.transaction, work.command.step))
 
     async def _open_quarantine(self) -> None:
         opening = partial(self._process.open_quarantine, self._spec, self._store)
@@ -457,7 +470,7 @@ class ServiceActor(Actor):
             answers[reply.kind][status] += 1
             if status is Status.YES or (reply.ticket and status is Status.NO):
                 self._in_doubt.refresh(key, now_ms)
-            elif status is Status.ACK:
+            elif status is Status.ACK or status is Status.APPLIED:
                 self._in_doubt.remove(key)
                 self._async_calls.finished(key)
             elif status is Status.VIOLATION:

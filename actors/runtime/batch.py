@@ -22,6 +22,7 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.unsynced import may_skip_sync, not_yet_durable
 from raytx.actors.runtime.views import Before, UndoLog
 from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -164,13 +165,17 @@ class BatchRunner:
 
         Commits and rollbacks run first, but the messages of one step keep their order. `now_ms` is
         Unix time. `admitting` is False when the disk is full. Prepares are then refused, and
-        performs are retried later.
+        performs are retried later. A batch that skips its sync answers APPLIED; see `unsynced`.
 
         Raises:
             SupersededError: another process owns the store; nothing was done.
             DefiniteError: E_STORE_REFUSED if the store is damaged. Nothing was done.
             StoreError: the outcome is unknown; the process must exit without replying.
         """
+        works, tables = list(works), self._store.tables
+        skips_sync = self.locks is not None and may_skip_sync(
+            [work.command for work in works], self.locks
+        )
         self._store.begin()
         try:
             retained = self._store.retain(retention)
@@ -183,15 +188,19 @@ class BatchRunner:
             self._store.rollback()
             raise
         if retained or batch.changed or epochs or batch.locks:
-            self._store.commit(batch.changed, batch.state.writes)
+            # A lock row that changes without a ledger row belongs to a vote, which must be durable.
+            skips_sync = skips_sync and not epochs and batch.locks.keys() <= batch.changed.keys()
+            self._store.commit(batch.changed, batch.state.writes, sync=not skips_sync)
         else:
             self._store.rollback()
             # The replies are based on caches, which are valid only while this process owns the
-            # store.
-            self._store.tables.confirm()
+            # store. A ledger row that is found there may not be durable yet.
+            (tables.confirm if skips_sync else tables.sync)()
         if self.quarantine is not None:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
-        return outcomes
+        if tables.is_synced:
+            return outcomes
+        return [Handled(one.work, not_yet_durable(one.reply)) for one in outcomes]
 
     def open_keys(self, limit: int) -> list[Key]:
         """Return the oldest steps that await a decision. Newer ones can be read from the store."""

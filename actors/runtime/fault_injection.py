@@ -134,7 +134,8 @@ class FaultyService:
         The process may also crash here, when the effects are durable but not yet reported.
         """
         if any(
-            reply.status in (Status.YES, Status.ACK) and self._draws.hits("crash_after", reply)
+            reply.status in (Status.YES, Status.ACK, Status.APPLIED)
+            and self._draws.hits("crash_after", reply)
             for reply in replies
         ):
             self._die()

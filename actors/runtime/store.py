@@ -282,13 +282,15 @@ class Store:
         self._open_change = self.open_rows.change(rows, was)
         self.tables.write(changes)
 
-    def commit(self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None]) -> None:
-        """Make the batch durable, and update the caches.
+    def commit(
+        self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None], *, sync: bool = True
+    ) -> None:
+        """Commit the batch, and update the caches. See `Tables.commit` for `sync`.
 
         Raises:
             StoreError, SupersededError: the outcome is unknown; the process must exit.
         """
-        self.tables.commit()
+        self.tables.commit(sync=sync)
         self._stored_retention = self.retention
         self.open_rows.count += self._open_change
         self._values.update(values)

@@ -49,9 +49,11 @@ class Delivery:
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
         caution, is_speculative, restarts = _NO_CAUTION, False, 0
+        may_skip_sync = False
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
             self._call.effects.urgent.add(step.service)
+            may_skip_sync = txn.may_skip_sync and not (progress.is_applied or step.is_performed)
             if kind is _PREPARE and (execution := txn.execution) is not None:
                 caution, restarts = execution.caution, execution.restarts
                 is_speculative = bool(execution.unsettled) or execution.has_changed
@@ -76,6 +78,7 @@ class Delivery:
                 progress.vote.position,
                 is_speculative,
                 restarts,
+                may_skip_sync=may_skip_sync,
             )
         )
 

@@ -2,6 +2,10 @@
 
 Each message is retried until it is acknowledged. A step that keeps failing is parked for an
 operator, and retried slowly.
+
+A serializable service may first answer APPLIED, which is enough for the outcome. The message is
+then repeated, and the service syncs before it acknowledges. An ended transaction is thus durable
+at every service.
 """
 
 from __future__ import annotations
@@ -26,6 +30,9 @@ from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import Ended, Sent, TransactionState
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
+# Applied messages are repeated at multiples of this time, so that they share one sync. It is a
+# multiple of `timers.BUCKET_MS`.
+SYNC_EVERY_MS = 240
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _COMMITTING, _ABORTING = (
     TransactionState.PREPARING,
@@ -36,7 +43,7 @@ _WAITING, _FINISHING = Phase.WAITING, Phase.FINISHING
 _RUNNING = RunState.RUNNING
 _SUSPECT, _QUARANTINED = Trust.SUSPECT, Trust.QUARANTINED
 _COMMIT, _ROLLBACK, _PERFORM = Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
-_ACK = Status.ACK
+_ACK, _APPLIED = Status.ACK, Status.APPLIED
 _SEND_FINISH, _ACKNOWLEDGE = StepEvent.SEND_FINISH, StepEvent.ACKNOWLEDGE
 
 
@@ -69,6 +76,7 @@ class Finishing:
         # A flow's COMMIT names the steps to commit. Every other step is rolled back, even if it was
         # refused.
         named = None if txn.decided.commits is None else set(txn.decided.commits)
+        txn.may_skip_sync = self._may_skip_sync(txn)
         for progress in txn.steps.values():
             if progress.phase >= _FINISHING or progress.step.is_performed:
                 continue
@@ -215,8 +223,30 @@ class Finishing:
         txn.driver.stop(txn)
         self._open.forget(txn)
 
+    def _may_skip_sync(self, txn: Transaction) -> bool:
+        """Whether a caller gains from early answers, and no other rollback waits for an ACK."""
+        if not (self._serializable and txn.callers) or txn.ended:
+            return False
+        return txn.state is _COMMITTING or all(
+            one.step.is_performed or one.step.service in self._serializable
+            for one in txn.steps.values()
+        )
+
+    def _on_applied(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        now_ms = self._call.now_ms
+        self._service_limits.on_answer(progress, reply.attempt, now_ms)
+        txn.note_applied(progress)
+        self._delivery.retry_at(txn, progress, SYNC_EVERY_MS - now_ms % SYNC_EVERY_MS)
+        if progress.result is None:
+            txn.set_result(progress, reply.result)
+        if not txn.unapplied or txn.run_state is not _RUNNING:
+            self.report_outcome(txn)
+        self.perform_ready(txn, progress.step)
+
     def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        if reply.status is Status.VIOLATION and txn.decided is not None:
+        if reply.status is _APPLIED:
+            self._on_applied(txn, progress, reply)
+        elif reply.status is Status.VIOLATION and txn.decided is not None:
             # Retrying the step would not help.
             progress.stop_timer()
             self._service_limits.on_transient(progress, self._call.now_ms)

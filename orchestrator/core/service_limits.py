@@ -94,7 +94,8 @@ class ServiceLimits:
         if histogram is None:
             histogram = answers[progress.step.label] = Histogram()
         took_ms = now_ms - progress.first_sent_ms
-        histogram.observe(took_ms)
+        if not progress.is_applied:
+            histogram.observe(took_ms)
         # Time spent in an external call or a lock wait says nothing about the service's speed.
         if attempt == 1 and not progress.outside_calls and not progress.awaits_outside:
             load.answer_ms += (took_ms - load.answer_ms) / 8

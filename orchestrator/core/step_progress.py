@@ -81,6 +81,8 @@ class StepProgress(msgspec.Struct, eq=False):
     earlier_tries: int = 0
     # Whether the service's latest reply was `NotYet`.
     waits: bool = False
+    # Whether the service has applied the commit or rollback without making it durable.
+    is_applied: bool = False
     parked: bool = False
     # Whether an operator has resolved the step. A resolved step counts as acknowledged even before
     # the service's ledger agrees.
@@ -135,6 +137,11 @@ class StepProgress(msgspec.Struct, eq=False):
         self.kind, self.request, self.execution = kind, request, execution
         self.attempt = self.answered_attempt = self.polls = 0
         self.outside_calls = self.earlier_tries = 0
+
+    def note_applied(self) -> None:
+        """Record the answer APPLIED. The repeat is no retry, so its attempts start afresh."""
+        self.is_applied = True
+        self.begin_finish(self.kind, self.request, self.execution)
 
     def join_entry(self, execution: int, position: int = 0) -> None:
         """Make this a locking step of the given execution."""

@@ -103,8 +103,10 @@ class Transaction(msgspec.Struct, eq=False):
     performs_waiting: int = 0
     # The number of steps that have not been acknowledged.
     unfinished: int = 0
-    # The number of steps whose commit or rollback has not been acknowledged.
+    # The number of steps whose commit or rollback has been neither applied nor acknowledged.
     unapplied: int = 0
+    # Whether serializable services may apply the decision before they make it durable.
+    may_skip_sync: bool = False
     # The outcome waits for unapplied steps until this time, on the shard's clock.
     apply_until_ms: int = 0
     # For each step that an operator resolved, whether the service's ledger still disagrees. This is
@@ -151,7 +153,11 @@ class Transaction(msgspec.Struct, eq=False):
             self.performs_waiting -= 1
         if following is _DONE:
             self.unfinished -= 1
-            self.unapplied -= not progress.step.is_performed
+            self.unapplied -= not (progress.step.is_performed or progress.is_applied)
+
+    def note_applied(self, progress: StepProgress) -> None:
+        self.unapplied -= not progress.is_applied
+        progress.note_applied()
 
     def set_result(self, progress: StepProgress, result: bytes | None) -> None:
         """Store a step's result, or clear it if the result is None."""
@@ -415,10 +421,13 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def is_rolled_back(self) -> bool:
-        """Whether every rollback of an abort is acknowledged or parked."""
+        """Whether every rollback of an abort is applied or parked."""
         if not self.may_be_parked:
             return not self.unapplied
-        return all(p.phase is _DONE or p.parked or p.step.is_performed for p in self.steps.values())
+        return all(
+            p.phase is _DONE or p.is_applied or p.parked or p.step.is_performed
+            for p in self.steps.values()
+        )
 
     def outcome(self, number: int) -> OutcomeMessage:
         """The outcome of a decided transaction, as the answer to a client's request `number`."""
@@ -513,7 +522,7 @@ def _counted(steps: Collection[StepProgress]) -> tuple[int, int, int, int]:
             performs_waiting += progress.phase is _WAITING
         else:
             votes_missing += progress.result is None
-            unapplied += progress.phase is not _DONE
+            unapplied += progress.phase is not _DONE and not progress.is_applied
     return votes_missing, performs_waiting, unfinished, unapplied
 
 

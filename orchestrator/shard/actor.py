@@ -94,7 +94,7 @@ _REJECTED = OutcomeStatus.REJECTED
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.
 _PREPARE, _WORKING = Kind.PREPARE, Status.WORKING
-_FINAL = (Status.YES, Status.NO, Status.ACK, Status.VIOLATION)
+_FINAL = (Status.YES, Status.NO, Status.ACK, Status.APPLIED, Status.VIOLATION)
 
 
 class ShardSpec(msgspec.Struct, frozen=True):

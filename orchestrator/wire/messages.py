@@ -66,6 +66,9 @@ class Status(IntEnum):
     # A locking step failed on values that may be inconsistent, and its entry was dropped. This is
     # not an error: the transaction should run again as STRICT.
     DOUBTED = 9
+    # A commit or rollback is done and visible, but not durable yet. The command must be sent again,
+    # without `may_skip_sync`.
+    APPLIED = 10
 
 
 class Caution(IntEnum):
@@ -111,6 +114,8 @@ class Command(Wire, frozen=True):
     is_speculative: bool = False
     # How often the transaction has restarted. Each restart shortens the chains that it may join.
     restarts: int = 0
+    # For the commit or final rollback of a locking step, whether the answer may be APPLIED.
+    may_skip_sync: bool = False
 
 
 class LockWait(Wire, frozen=True):

@@ -85,8 +85,8 @@ class WatchedStore(Store):
         super().write(rows, was, values, epochs)
         self._epochs = dict(epochs)
 
-    def commit(self, rows, values):
-        super().commit(rows, values)
+    def commit(self, rows, values, **options):
+        super().commit(rows, values, **options)
         model = self._model
         model.rows |= rows
         model.values = {key: one for key, one in (model.values | values).items() if one is not None}

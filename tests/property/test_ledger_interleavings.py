@@ -100,7 +100,7 @@ class Interleavings(RuleBasedStateMachine):
     @rule(batch=st.lists(MESSAGES, min_size=1, max_size=4))
     def crash_before_the_commit(self, batch):
         """The process dies after it has run the batch and before the commit."""
-        self.store.commit = lambda *_: (_ for _ in ()).throw(InterruptedError)
+        self.store.commit = lambda *_, **__: (_ for _ in ()).throw(InterruptedError)
         with contextlib.suppress(InterruptedError):
             self.runner.run([Work(message(*one), "peer") for one in batch], Retention(), 1)
         self.store.close()

@@ -6,5 +6,6 @@ from seeded.bugs_of_core import CORE
 from seeded.bugs_of_log import LOG
 from seeded.bugs_of_services import SERVICES
 from seeded.bugs_of_shards import SHARDS
+from seeded.bugs_of_syncs import SYNCS
 
-BUGS: Final = (*CORE, *SHARDS, *LOG, *SERVICES)
+BUGS: Final = (*CORE, *SHARDS, *LOG, *SERVICES, *SYNCS)

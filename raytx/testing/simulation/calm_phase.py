@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.core.finishing import SYNC_EVERY_MS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import (
     ClientBatch,
@@ -83,6 +84,8 @@ class CalmPhase:
         self._waiting: set[Step] = set()
         self._slow: set[Step] = set()
         self._locked_out: set[Step] = set()
+        # The steps that are applied, and wait for the shard to repeat their message.
+        self._applied: set[Step] = set()
         self._progress_ms = now_ms()
         # When the coordinator last queued a command for each step.
         self._queued_ms: dict[Step, int] = {}
@@ -169,7 +172,8 @@ class CalmPhase:
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is Kind.COMMIT else 0
             execution = (command.execution,) if command.execution else ()
-            self._once((command.kind.name, *step, attempt, *execution), more)
+            repeat = ("repeat",) if step in self._applied else ()
+            self._once((command.kind.name, *step, attempt, *execution, *repeat), more)
 
     def _replies(self, body: bytes) -> None:
         for reply in REPLIES.decode(body).replies:
@@ -184,8 +188,12 @@ class CalmPhase:
             elif status in (Status.NOT_YET, Status.WORKING):
                 self._waiting.add(step)
                 self._slow.add(step)
+            elif status is Status.APPLIED:
+                self._waiting.discard(step)
+                self._applied.add(step)
             elif status is Status.ACK or reply.kind is Kind.PREPARE:
                 self._waiting.discard(step)
+                self._applied.discard(step)
 
     def _once(self, message: Hashable, more: int = 0) -> None:
         self._messages += 1
@@ -196,7 +204,9 @@ class CalmPhase:
     def _progress(self, what: str) -> None:
         now_ms = self._now_ms()
         silent_ms, self._progress_ms = now_ms - self._progress_ms, now_ms
-        if silent_ms > SILENCE_MS_MAX and (self._callers or self._open) and not self._waiting:
+        awaits_sync = self._applied and not self._callers
+        allowed_ms = SILENCE_MS_MAX + (SYNC_EVERY_MS if awaits_sync else 0)
+        if silent_ms > allowed_ms and (self._callers or self._open) and not self._waiting:
             self._needless(f"work was left undone for {silent_ms} ms, until {what}")
 
     def _needless(self, text: str) -> None:

@@ -35,6 +35,9 @@ class Options:
         late_ms: the delay of a late message.
         crash: the probability of a crash at each point where a process may crash.
         power: the probability that a crash is a power loss, which drops unsynced data.
+        losses: the probability that unsynced writes are lost soon after a service has replied. The
+            service or the whole machine loses power, or a database server crashes while the
+            processes keep running.
         disk_error: the probability that a commit fails with an unknown result.
         disk_full_ms: how long the disk of one role is full.
         slow_disk_ms: the longest time that a commit takes.
@@ -135,6 +138,7 @@ class Options:
     ticks: bool = True
     migrations: int = 0
     erasures: int = 0
+    losses: float = 0.0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -150,6 +154,7 @@ _FAULTS = (
     "double",
     "late",
     "crash",
+    "losses",
     "disk_error",
     "disk_full_ms",
     "kills",
@@ -195,6 +200,7 @@ def draw(rng: SeededRandom) -> Options:
         late_ms=number("late_ms", 1_200, 4_000, 12_000),
         crash=maybe("crash", 0.4, 0.003, 0.01, 0.03),
         power=maybe("power", 0.5, 0.3, 1.0),
+        losses=maybe("losses", 0.2, 0.03, 0.15),
         disk_error=maybe("disk_error", 0.15, 0.02, 0.1),
         disk_full_ms=number("disk_full", 0, 0, 0, 0, 0, 800, 3_000),
         slow_disk_ms=number("slow_disk", 0, 0, 0, 5, 100, 1_500),

@@ -23,6 +23,7 @@ from raytx.orchestrator.transaction_log.actor import (
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.erasure import ForgetRequest
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import (
     AppendReply,
     AppendStatus,
@@ -173,4 +174,15 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                 self.cluster.undecided_at.setdefault(stored.begun.transaction, self._position)
                 self.cluster.decided(stored.begun.transaction, stored.decided)
             if stored.ended_ms:
+                if stored.begun.transaction not in self.cluster.ended and not stored.resolved:
+                    self._check_durable(stored.begun.transaction)
                 self.cluster.ended[stored.begun.transaction] = stored
+
+    def _check_durable(self, transaction: str) -> None:
+        """Check that an ended transaction has synced rows; audits, erasure and purges need them."""
+        cluster = self.cluster
+        for (service, step), kind in cluster.applied.get(transaction, {}).items():
+            if kind is Kind.COMMIT and cluster.stores.lacks_synced_row(service, transaction, step):
+                text = f"{transaction} has ended, but {service} has no synced row for {step}"
+                # Report from the loop, because a writer's job would swallow the violation.
+                self.loop.call_soon(cluster.violation, Guarantee.KEPT, text)

@@ -30,6 +30,7 @@ from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import AppendResult, Record
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.testing.simulation.event_loop import SimulatedLoop
@@ -353,6 +354,9 @@ class Network(World):
             # Ignore tombstones, because another execution of a flow may have left one under the
             # same step name at another service.
             states |= {step: state for step, state in last.items() if state != "ROLLED_BACK"}
+        # A crash may have lost these commits since. The service must redo them before it serves.
+        applied = self.applied.get(transaction, {})
+        states |= {step: "COMMITTED" for (_, step), kind in applied.items() if kind is Kind.COMMIT}
         wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
         # Only a journal still has the rows that were purged.
         if self.stores.log_journal is not None:
@@ -364,6 +368,19 @@ class Network(World):
             self.violation(
                 Guarantee.KEPT, f"{transaction} is reported as applied, but ledgers have {wrong}"
             )
+
+    def lose_writes(self, service: str) -> None:
+        """Lose the unsynced writes of one service, of the machine, or of a database server."""
+        scope = self.rng.pick("lost by", ("service", "service", "machine", "server"))
+        self.note("loses writes", service if scope == "service" else f"the {scope}")
+        if scope == "server":
+            self.stores.crash_server()
+            return
+        before, self.power_fails = self.power_fails, True
+        for process in list(self.processes.values()):
+            if process.role == service or (scope == "machine" and process.role != "client"):
+                self.crash(process, "lost power")
+        self.power_fails = before
 
     def has_refused_zombie(self) -> bool:
         """Whether the log has refused a superseded service, whose successor registered first."""

@@ -25,7 +25,8 @@ from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
-from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.storage.tables import ALL_ROWS
+from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
@@ -43,6 +44,8 @@ DELAYS_MS = 50
 # The number of inquiries allowed about a sleeping flow. One inquiry is normally enough, but a shard
 # that is still recovering gives empty answers.
 INQUIRIES_ASLEEP_MAX = 4
+# The delays between a reply and a loss of writes. The longer ones race with the repeated commit.
+LOSS_AFTER_MS = (0, 0, 3, 30, 150, 300)
 _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition.
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
@@ -150,6 +153,23 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.fire("service_rebuilt")
+        self._check_redone()
+
+    def _check_redone(self) -> None:
+        """Check that queries will see every commit that a predecessor has reported as applied."""
+        for txn, step in self.actor._runner.open_keys(ALL_ROWS) if self.cluster.applied else ():  # noqa: SLF001
+            if self.cluster.applied.get(txn, {}).get(
+                (self.role, step)
+            ) is Kind.COMMIT and not self._has_row(txn, step):
+                text = f"{self.role} serves without the commit of {txn} {step}, which was applied"
+                self.loop.call_soon(self.cluster.violation, Guarantee.KEPT, text)
+
+    def _has_row(self, transaction: str, step: str) -> bool:
+        """Whether a step has a ledger row, or may have had one that was purged."""
+        store = self.actor._store  # noqa: SLF001
+        is_old = began_ms_of(transaction) < store.retention.watermark_ms
+        is_purged = is_old and transaction not in store.retention.exempt
+        return is_purged or any(row[1] == step for row in store.tables.ledger_rows([transaction]))
 
     def _not_isolated(self, text: str) -> None:
         # Report from the loop, because the runner would mistake a violation for a handler's error.
@@ -309,7 +329,27 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 cluster.violation(Guarantee.LEGAL, f"{self.role}: {what}: {reply.message}")
             if reply.status is Status.ERROR:
                 self._note_error(reply)
+            self._check_durability(reply)
         put(peer, replies)
+        if cluster.faulty and cluster.rng.hits("loss", cluster.options.losses):
+            after_ms = cluster.rng.pick("lost after", LOSS_AFTER_MS)
+            cluster.after(after_ms, None, self._lose_writes)
+
+    def _lose_writes(self) -> None:
+        if self.cluster.faulty:
+            self.cluster.lose_writes(self.role)
+
+    def _check_durability(self, reply: Reply) -> None:
+        """Check that APPLIED follows a ledger row, and that an ACK follows a sync."""
+        cluster, txn, key = self.cluster, reply.transaction, (self.role, reply.step)
+        if reply.status is Status.APPLIED:
+            if reply.kind is Kind.COMMIT and not self._has_row(txn, reply.step):
+                text = f"{self.role} reports {txn} {reply.step} as applied, but has no row"
+                cluster.violation(Guarantee.KEPT, text)
+            cluster.applied.setdefault(txn, {})[key] = reply.kind
+        elif reply.status is Status.ACK and not self.actor._store.tables.is_synced:  # noqa: SLF001
+            text = f"{self.role} acknowledges {txn} {reply.step} without a sync"
+            cluster.violation(Guarantee.KEPT, text)
 
     def _note_error(self, reply: Reply) -> None:
         if reply.code != ErrorCode.DISK_FULL and reply.message != SIMULATED_FAILURE:
@@ -336,7 +376,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             # call.
             if key not in self.actor._async_calls:  # noqa: SLF001
                 self._held[key] = self.cluster.now_ms
-        elif reply.status is Status.ACK:
+        elif reply.status in (Status.ACK, Status.APPLIED):
             self._held.pop(key, None)
         return True
 

@@ -24,7 +24,11 @@ from raytx.orchestrator.storage.log_rows import (
 )
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
+from raytx.orchestrator.storage.memory.service_tables import (
+    MemoryServiceTables,
+    ServiceContents,
+    ledger_history,
+)
 from raytx.orchestrator.storage.tables import (
     LogTables,
     ServiceTables,
@@ -120,6 +124,13 @@ class Stores(ABC):
     def died(self, role: str) -> None:  # noqa: B027 - a server keeps what was committed
         """Handle the death of a process, possibly with a loss of power."""
 
+    def crash_server(self) -> None:  # noqa: B027 - files have no server
+        """Lose unsynced commits of every store, without ending the processes that own them."""
+
+    def lacks_synced_row(self, name: str, transaction: str, step: str) -> bool:  # noqa: ARG002 - only a journal shows it
+        """Return whether a service is known never to have synced a step's ledger row."""
+        return False
+
     def fill(self, name: str) -> None:
         self.full.add(name)
 
@@ -203,6 +214,19 @@ class JournalStores(Stores):
             world.coverage.power_failed(journal, journal.lose_unsynced(kept))
         elif world.power_fails:
             world.coverage.power_failed(journal, journal.lose_unsynced(0))
+
+    def crash_server(self) -> None:
+        for journal in self.journals.values():
+            journal.lose_unsynced(
+                self._world.rng.between("kept", 0, len(journal.entries) - journal.synced)
+            )
+
+    def lacks_synced_row(self, name: str, transaction: str, step: str) -> bool:
+        journal = self.journals[name]
+        rows = ledger_history(
+            Journal(name, journal.entries[len(journal.beginning) : journal.synced])
+        )
+        return all(row[:2] != (transaction, step) for row in rows)
 
     def fill(self, name: str) -> None:
         super().fill(name)

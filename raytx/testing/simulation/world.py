@@ -14,7 +14,7 @@ from typing import NoReturn
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
 from raytx.testing.simulation.erasures import Erasures
@@ -98,6 +98,9 @@ class World(ABC):
         self.parked: set[tuple[str, str]] = set()
         # The code of each refused start or signal that the simulator has resolved, by step.
         self.resolved_sends: dict[tuple[str, str], str] = {}
+        # The commits and rollbacks that were answered with APPLIED: by transaction, the kind of
+        # message for each service and step.
+        self.applied: dict[str, dict[tuple[str, str], Kind]] = {}
         # Services that have replied to a command.
         self.worked: set[str] = set()
         self.trace: list[tuple[int, str, str]] = []

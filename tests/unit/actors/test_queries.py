@@ -149,9 +149,9 @@ async def test_a_query_does_not_see_the_writes_of_an_uncommitted_batch(
     order: list[str] = []
     commit = actor._store.commit
 
-    def slow_commit(*changes: Any) -> None:
+    def slow_commit(*changes: Any, sync: bool) -> None:
         order.append("commit begins")
-        commit(*changes)
+        commit(*changes, sync=sync)
         order.append("durable")
 
     value = actor._store.value_for_query

@@ -383,7 +383,7 @@ def test_a_batch_that_runs_again_on_a_full_disk_counts_once(rig, monkeypatch) ->
     rig.send(prepare(4, "get b"))
     tables = rig.store.tables
 
-    def full() -> None:
+    def full(**_) -> None:
         monkeypatch.delattr(tables, "commit")
         raise StoreFullError("no room")
 

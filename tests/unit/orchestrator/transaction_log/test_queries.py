@@ -272,7 +272,7 @@ def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> N
         assert [one.transaction for one in reader.find(TransactionQuery(saga="order"))] == [txn]
 
 
-def _fails() -> None:
+def _fails(**_) -> None:
     raise sqlite3.OperationalError("the disk fails")
 
 

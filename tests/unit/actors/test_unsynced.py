@@ -1,0 +1,92 @@
+"""Which batches of a serializable service skip their sync, on every engine."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from conformance.engines import MemoryEngine
+from raytx.actors.runtime.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.wire.messages import Caution, Committing, Position
+from unit.actors.scripted_services import commit, prepare, rollback, txn
+from unit.actors.test_serializable import Rig, any_rig  # noqa: F401 - a fixture
+
+
+def first(command, **changes):
+    return replace(command, may_skip_sync=True, **changes)
+
+
+@pytest.fixture
+def rig():
+    return Rig(MemoryEngine())
+
+
+def lose_power(rig):
+    assert rig.engine._service.lose_unsynced(0)
+    rig.open()
+
+
+@pytest.mark.parametrize(("finish", "state"), [(commit, {"a": 2}), (rollback, {"a": 1})])
+def test_a_first_finish_is_applied_and_its_repeat_is_acknowledged(any_rig, finish, state):  # noqa: F811
+    rig = any_rig
+    # This commit creates the day's partitions in PostgreSQL, and changes SQLite's mode.
+    rig.send(prepare(0, "put a 1"))
+    rig.send(first(commit(0)))
+    rig.send(prepare(1, "add a 1"))
+    assert rig.send(first(finish(1))) == [(1, "applied")]
+    assert (rig.state, rig.store.tables.is_synced) == (state, False)
+    assert rig.send(first(finish(1))) == [(1, "applied")]
+    assert rig.send(finish(1)) == [(1, "ack")]
+    assert rig.store.tables.is_synced
+    assert rig.send(first(finish(1))) == [(1, "ack")]
+
+
+def test_a_vote_in_the_batch_syncs_its_commits_too(rig):
+    rig.send(prepare(1, "put a 1"))
+    assert rig.send(first(commit(1)), prepare(2, "get a")) == [(1, "ack"), (2, "yes", 1)]
+    assert rig.store.tables.is_synced
+
+
+def test_a_commit_that_lets_a_waiter_vote_is_synced(rig):
+    rig.send(prepare(1, "put a 1"))
+    assert rig.send(prepare(2, "get a")) == [(2, "waits", "a", 1)]
+    assert rig.send(first(commit(1))) == [(1, "ack"), (2, "yes", 1)]
+
+
+def test_a_new_epoch_is_synced(rig):
+    rig.send(prepare(1, "put a 1"))
+    assert rig.send(first(commit(1), epoch=2)) == [(1, "ack")]
+
+
+def test_a_rollback_with_an_entry_behind_it_is_synced(rig):
+    rig.send(prepare(1, "get a", caution=Caution.NONE), prepare(2, "put a 1", caution=Caution.NONE))
+    assert rig.send(first(rollback(1)))[0] == (1, "ack")
+
+
+@pytest.mark.parametrize(("more", "answer"), [(0, "applied"), (1, "ack")])
+def test_a_large_batch_is_synced(rig, more, answer):
+    numbers = range(UNSYNCED_MESSAGES_MAX + more)
+    rig.send(*(prepare(number, f"put k{number} 1") for number in numbers))
+    replies = rig.send(*(first(commit(number)) for number in numbers))
+    assert replies == [(number, answer) for number in numbers]
+
+
+def test_a_replaced_service_cannot_acknowledge(rig):
+    rig.send(prepare(1, "put a 1"))
+    rig.send(first(commit(1)))
+    rig.engine.open_service()
+    with pytest.raises(SupersededError):
+        rig.send(commit(1))
+
+
+def test_a_lost_chain_is_redone_in_order_and_an_undecided_entry_keeps_its_locks(rig):
+    rig.send(*(prepare(number, "add a 1", caution=Caution.NONE) for number in (1, 2, 3)))
+    assert rig.send(first(commit(1)), first(commit(2))) == [(1, "applied"), (2, "applied")]
+    lose_power(rig)
+    assert rig.state == {}
+    held = rig.runner.still_open(reversed(rig.runner.open_keys(10))).values()
+    committing = [Committing(txn(1), 1, None), Committing(txn(2), 1, None)]
+    rig.send(*commits_to_redo(held, Position(9, 0, committing)))
+    assert rig.state == {"a": 2}
+    assert rig.runner.open_keys(10) == [(txn(3), "s")]
