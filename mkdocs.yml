@@ -79,6 +79,7 @@ nav:
           - how-to/sql-service.md
           - how-to/use-an-orm.md
           - how-to/serve-http.md
+          - how-to/follow-changes.md
           - how-to/in-process.md
           - how-to/test.md
       - Operate:

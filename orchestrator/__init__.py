@@ -26,6 +26,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 from raytx.orchestrator.runtime.schedule import Schedule
 
 if TYPE_CHECKING:
+    from raytx.orchestrator.client.changes import Change, Changes
     from raytx.orchestrator.client.client import Client, connect
     from raytx.orchestrator.client.handle import (
         AnswerHandle,
@@ -42,6 +43,8 @@ __all__ = [
     "AbortReason",
     "AnswerHandle",
     "App",
+    "Change",
+    "Changes",
     "Client",
     "Context",
     "DefiniteError",
@@ -83,6 +86,10 @@ def __getattr__(name: str) -> object:
         from raytx.orchestrator.client import client  # noqa: PLC0415
 
         return getattr(client, name)
+    if name in {"Change", "Changes"}:
+        from raytx.orchestrator.client import changes  # noqa: PLC0415
+
+        return getattr(changes, name)
     if name in {
         "AnswerHandle",
         "Handle",

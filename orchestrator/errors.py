@@ -136,6 +136,8 @@ class ErrorCode(StrEnum):
     DISK_FULL = "E_DISK_FULL"
     TRACE_ROW = "E_TRACE_ROW"
     PAUSED = "E_PAUSED"
+    POSITION_EXPIRED = "E_POSITION_EXPIRED"
+    POSITION_LOST = "E_POSITION_LOST"
     NOT_RESOLVABLE = "E_NOT_RESOLVABLE"
     TOO_LATE = "E_TOO_LATE"
     STILL_OPEN = "E_STILL_OPEN"
@@ -370,6 +372,17 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "retry with the same key once it is resumed; `raytx status` shows who paused it",
         aborted_remedy=f"wait until it is resumed, {_NEW_KEY}",
         parked_remedy="run `raytx resume`; the step is retried automatically",
+    ),
+    ErrorCode.POSITION_EXPIRED: CatalogueEntry(
+        "commits after this position of the change feed are older than the retention period",
+        "rebuild the consumer's data from `raytx export`, and continue at the export's position",
+        field="after",
+    ),
+    ErrorCode.POSITION_LOST: CatalogueEntry(
+        "a failover or restore has cut this position off the change feed",
+        "undo the changes after the position that the message names and continue there, or "
+        "rebuild the consumer's data from `raytx export`",
+        field="after",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
         "only a parked step of a decided transaction can be resolved",

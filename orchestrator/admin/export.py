@@ -35,6 +35,7 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import unknown_name
+from raytx.orchestrator.transaction_log.positions import Positions
 from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import Committing
 from raytx.orchestrator.wire.records import Decision
@@ -62,7 +63,8 @@ class Export(msgspec.Struct, frozen=True):
     """The manifest of an export.
 
     `position` is the sequence number in the transaction log at which all files were read.
-    `left_out` has the reason why each other service has no file.
+    `left_out` has the reason why each other service has no file. The change feed continues at
+    `changes_after`.
     """
 
     source: str
@@ -70,6 +72,7 @@ class Export(msgspec.Struct, frozen=True):
     position: int
     services: dict[str, ExportedService]
     left_out: dict[str, str]
+    changes_after: str = ""
 
 
 def export(
@@ -96,6 +99,7 @@ def export(
         taken, log = iso(time.time_ns() // 1_000_000), stores[LOG_KIND]
         chosen, left_out = _choose(app, stores, services)
         committing, position = _committing(log), log.meta["last_record"]
+        changes_after = str(Positions(log).at(position))
         # A snapshot makes its database's write-ahead log grow, so release each one early.
         for kind in stores.keys() - map(service_kind, chosen):
             stores[kind].close()
@@ -108,7 +112,7 @@ def export(
                     settle_copy(app.by_service[name], store, committing, copy)
                 values = JsonValues(reveal_secrets=reveal_secrets)
                 files[name] = _write(copy, draft / f"{name}.jsonl", values, progress)
-        made = Export(place.data, taken, position, files, left_out)
+        made = Export(place.data, taken, position, files, left_out, changes_after)
         (draft / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(made)) + b"\n")
     return made
 

@@ -6,6 +6,7 @@ import decimal
 import logging
 import operator
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping
@@ -19,6 +20,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Refused
 from raytx.actors.runtime.query import query_named_by
+from raytx.orchestrator.client.changes import Changes
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
 from raytx.orchestrator.client.green_threads import refuse_green_threads
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
@@ -151,6 +153,7 @@ class Client:
 
             self._current_traceparent = current_traceparent
         self._used: dict[str, _Used] = {}
+        self._closed = threading.Event()
         self._connection: Connection | InheritedConnection = self._open()
         _CLIENTS.add(self)
 
@@ -339,6 +342,27 @@ class Client:
         refuse_green_threads(needs_workers=True)
         checked = check_query(TransactionQuery() if query is None else query)
         return self._connection.follower.start(partial(asyncio.to_thread, self._find, checked))
+
+    def changes(self, after: str | int | None = None, *, follow: bool = True) -> Changes:
+        """Iterate over the committed transactions in the log's order, with `for` or `async for`.
+
+        The feed reads the stored data directly, so it delays no transaction.
+
+        Args:
+            after: the `position` of the last change that was handled, or the `changes_after` of an
+                export. By default, the feed begins with the oldest commit that has not expired.
+            follow: whether to wait for new commits, and for a database that is unavailable.
+                Otherwise the iteration ends at the newest commit.
+
+        Returns:
+            An iterator of `Change`. It raises DefiniteError with E_POSITION_EXPIRED or
+            E_POSITION_LOST instead of skipping a commit, and IndefiniteError with E_UNREACHABLE
+            once the client is closed.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT if `after` is not a position.
+        """
+        return Changes(self.deployment.place, after, follow=follow, closed=self._closed)
 
     @overload
     def query(
@@ -593,6 +617,7 @@ class Client:
         the decisions and the deployment has stopped.
         """
         _CLIENTS.discard(self)
+        self._closed.set()
         if self._connection.close():
             self.deployment.wait_for_end()
         self.deployment.detach()
@@ -605,14 +630,18 @@ class Client:
         if isinstance(before, Connection):
             before.leave_to_parent()
         self.deployment = self.deployment.for_child_process()
+        # Another thread of the parent may have held the event's lock at the fork.
+        self._closed = threading.Event()
         self._standby = self._standby and self._standby.for_child_process()
         self._connection = InheritedConnection(before, self._reopen)
 
     def _open(self) -> Connection:
         if self._standby is not None:
             return open_connection(self.deployment, self._standby.take_over)
-        # A client that only joins waits for whichever program starts the deployment again.
-        return open_connection(self.deployment, (lambda _: None) if self._only_joins else None)
+        if self._only_joins:
+            # Wait for whichever program starts the deployment again.
+            return open_connection(self.deployment, lambda _: None)
+        return open_connection(self.deployment)
 
     def _reopen(self) -> Connection:
         connection = self._connection = self._open()

@@ -28,6 +28,7 @@ from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.commits import FeedCommit
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import (
@@ -41,7 +42,12 @@ from raytx.orchestrator.values.plain import decode_plain, encode_in_order
 from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.schemas import is_plain_in_json
-from raytx.orchestrator.wire.records import LoggedStep, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    FlowRecords,
+    LoggedStep,
+    StoredTransaction,
+    TransactionState,
+)
 
 # Maps each label to a service, a query and a request.
 Queries = Mapping[str, tuple[str, str, Any]]
@@ -77,6 +83,32 @@ def json_outcome(
         "status": found.status.value,
         "results": results if found.has_results else None,
         "value": value,
+    }
+
+
+def json_commit(app: App, commit: FeedCommit) -> dict[str, Any]:
+    """Convert a commit of the change feed to JSON; see `json_value`."""
+    begun, decided, is_erased = commit.begun, commit.decided, commit.is_erased
+    records = FlowRecords(list(commit.stages)) if begun.is_flow else None
+    stored = StoredTransaction(begun, TransactionState.COMMITTED, decided, flow=records)
+    sagas, steps = _candidates(app, begun.saga, stored), _logged_steps(stored)
+    value = decided.flow.value if decided.flow and not is_erased else b""
+    return {
+        "position": str(commit.position),
+        "transaction": begun.transaction,
+        "key": begun.key,
+        "saga": begun.saga,
+        "version": begun.version,
+        "at": iso(decided.at_ms),
+        "labels": {} if is_erased else dict(begun.labels),
+        "input": None if is_erased else json_value((one.input for one in sagas), begun.input),
+        "results": {
+            step: json_value(_result_models(app, sagas, step, steps.get(step)), result)
+            for step, result in ({} if is_erased else commit.results).items()
+        },
+        "value": json_value(_value_models(sagas), value) if value else None,
+        "results_missing": is_erased or commit.results_missing,
+        "erased": is_erased,
     }
 
 

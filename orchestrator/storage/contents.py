@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.storage.log_rows import BRANCHES, EXPIRED_COMMIT
 from raytx.orchestrator.storage.restores import RESTORES
 from raytx.orchestrator.storage.tables import (
     FLOW_RECORD_COLUMNS,
@@ -77,6 +78,8 @@ _META: Final = (
     "pins",
     "retention",
     RESTORES,
+    BRANCHES,
+    EXPIRED_COMMIT,
     LAST_VERSION,
     STATE_MIGRATIONS,
     PURGED,

@@ -63,6 +63,9 @@ _FLOW_SIZES = (
 )
 # The meta value with every label name that was ever stored, one per line.
 LABEL_NAMES = "label_names"
+# The meta values of the change feed: the log's branches (see `transaction_log.positions`), and the
+# sequence of the latest COMMIT that has been purged.
+BRANCHES, EXPIRED_COMMIT = "branches", "expired_commit"
 # The meta value with the pinned sagas, as msgpack.
 PINS = "pins"
 
@@ -115,6 +118,12 @@ def is_whole(sequence: int, crc: object, data: object) -> bool:
 def crc_of(sequence: int, data: bytes) -> int:
     """Return a checksum that covers the sequence too, so that a misplaced record is detected."""
     return zlib.crc32(data, sequence & 0xFFFFFFFF)
+
+
+def expired_commit(meta: Callable[[str], Any]) -> int:
+    """Return the meta value `EXPIRED_COMMIT`, or a bound for it if only older releases purged."""
+    found = meta(EXPIRED_COMMIT)
+    return int(meta("base_sequence") - 1 if found is None else found)
 
 
 def flow_kind(record: FlowRecord) -> int:

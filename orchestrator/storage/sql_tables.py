@@ -39,7 +39,14 @@ from raytx.orchestrator.storage.tables import (
     Sql,
     key_range,
 )
-from raytx.orchestrator.wire.records import WAKE_CANCELLED, Act, Sent, StoredTransaction, Woken
+from raytx.orchestrator.wire.records import (
+    WAKE_CANCELLED,
+    Act,
+    Sent,
+    StoredTransaction,
+    TransactionState,
+    Woken,
+)
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
@@ -49,6 +56,7 @@ FORGET_ACTS: Final = (
     "DELETE FROM acts WHERE number IN (SELECT number FROM acts WHERE at_ms < ? "
     "AND number < (SELECT MAX(number) FROM acts) ORDER BY number LIMIT ?)"
 )
+COMMITS: Final = f"FROM transactions WHERE state = {TransactionState.COMMITTED.value}"
 UNSETTLED: Final = "SELECT txn FROM resolutions WHERE awaited > 0"
 _NUMBERS = ("base_sequence", "last_record", "watermark_ms")
 _HELD = (

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from secrets import token_hex
 from typing import Any
 
 import msgspec
@@ -89,7 +90,7 @@ class LogProcess(Process):
         place, store = place_at(spec.data_dir), None
         try:
             run = self.current_run(spec.data_dir, spec.run) or spec.run
-            store = LogStore(place.open_log(of_start(run)), run, retention_ms)
+            store = LogStore(place.open_log(of_start(run)), run, retention_ms, branch=token_hex(4))
             self._note_restores(place, store)
         except BaseException as error:
             if store is not None:

@@ -37,6 +37,7 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
+from raytx.orchestrator.transaction_log.positions import OwnBranch
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
 from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
@@ -92,8 +93,9 @@ class StaleMemoryError(Exception):
 class LogStore:
     """The transaction log, open for its only writer; use it from one thread.
 
-    The store owns and closes `tables`. `clock` returns elapsed real time in ms. Opening raises
-    E_STORE_REFUSED, or a `StoreError` if the opening can be retried.
+    The store owns and closes `tables`. `clock` returns elapsed real time in ms. `branch` is a
+    random name for this opening; see `positions`. Opening raises E_STORE_REFUSED, or a `StoreError`
+    if the opening can be retried.
 
     After a `StoreFullError` nothing was stored, and the call can be retried. After any other
     `StoreError`, a `StaleMemoryError` or a `SupersededError`, the process must exit without
@@ -101,12 +103,18 @@ class LogStore:
     """
 
     def __init__(
-        self, tables: LogTables, run: str, retention_ms: int, *, clock: Callable[[], int] = boot_ms
+        self,
+        tables: LogTables,
+        run: str,
+        retention_ms: int,
+        *,
+        clock: Callable[[], int] = boot_ms,
+        branch: str = "",
     ) -> None:
         self.tables, self._retention_ms = tables, retention_ms
         # The run whose shards may take partitions. A reload changes it.
         self.run = run
-        self._clock = clock
+        self._clock, self._branch_name = clock, branch
         self.erasures = Erasures(tables)
         self._memory: LogMemory
         self._watermark: Watermark
@@ -432,6 +440,7 @@ class LogStore:
             self._sleepers.save(changes)
             self._schedules.save(changes)
             self.undone.save(changes)
+            self._branch.save(changes)
             self._remember_label_names(changes)
             self.tables.write(changes)
             self.tables.commit()
@@ -470,6 +479,7 @@ class LogStore:
         self._first_wake_ms = self.tables.first_wake_ms()
         self._sleepers = SleeperCounts(self.tables)
         self.undone = UndoneWork(self.tables)
+        self._branch = OwnBranch(self.tables, self._branch_name)
         self._label_names = decode_label_names(self.tables.meta(LABEL_NAMES))
         self._schedules = ScheduleStates(self.tables, self.undone)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
@@ -531,7 +541,9 @@ class LogStore:
         pauses = replace(self.pauses, version=self.pauses.version + 1, pins=pins)
         with self._writing() as changes:
             changes.acts.append(act_row(self._memory.last_act + 1, act, now_ms))
-            changes.meta.extend([("pauses_version", pauses.version), (PINS, encode(pins))])
+            changes.meta.extend(
+                [("pauses_version", pauses.version), (PINS, msgspec.msgpack.encode(pins))]
+            )
         self._memory = self._memory._replace(pauses=pauses)
         return True
 

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from raytx.cli.backup import backup, copy
+from raytx.cli.changes import changes
 from raytx.cli.doctor import doctor
 from raytx.cli.export import export
 from raytx.cli.lifecycle import down, parse_settings, reload, up
@@ -91,6 +92,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "acts": acts,
         "query": query,
         "export": export,
+        "changes": changes,
         "audit": audit,
         "reconcile": reconcile,
         "metrics": metrics,

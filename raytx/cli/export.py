@@ -61,4 +61,5 @@ def _text(made: Export, out: Path) -> Text:
         redacted = f", {plural(one.redacted, 'secret')} redacted" if one.redacted else ""
         lines.append(f"{one.file}: {plural(one.keys, 'key')}{redacted}")
     lines += [f"left out: {name}, because {why}" for name, why in made.left_out.items()]
+    lines.append(f"later commits: raytx changes --after {made.changes_after}")
     return Text("\n".join(lines))

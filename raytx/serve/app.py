@@ -47,6 +47,7 @@ from raytx.orchestrator.wire.ids import input_fingerprint
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.serve import requests
 from raytx.serve.access import HttpAccess, prefix_middleware
+from raytx.serve.changes import change_page
 from raytx.serve.documents import (
     COMMITTED,
     KEY_HEADER,
@@ -215,6 +216,7 @@ class HttpApi:
                 self._route("POST", "/v1/transactions/{transaction}/events/{event}", self._signal),
                 self._route("POST", "/v1/services/{service}/queries/{query}", self._query),
                 self._route("POST", "/v1/snapshots", self._snapshot),
+                self._route("GET", "/v1/changes", self._changes),
                 self._route("POST", "/v1/transactions/cancel", self._cancel),
                 self._route("GET", "/v1/transactions/{transaction}", self._look_up),
                 self._route("POST", "/v1/transactions/{transaction}/cancel", self._cancel),
@@ -307,6 +309,10 @@ class HttpApi:
         caller.require("search", query.saga or "", "" if query.saga else "all sagas: give ?saga=")
         found = await self._client.transactions(replace(query, limit=query.limit + 1))
         return _data_response(as_page(found, query.limit))
+
+    async def _changes(self, request: Request, caller: Caller) -> Response:
+        deployment = self._client.deployment
+        return _data_response(await change_page(deployment, request, caller, lambda: self._ending))
 
     async def _cancel(self, request: Request, caller: Caller) -> Response:
         await self._require_for_transaction(request, caller, "cancel")

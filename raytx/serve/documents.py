@@ -65,6 +65,8 @@ _STATUS_OF: Final = {
     ErrorCode.KEY_CONFLICT: HTTPStatus.CONFLICT,
     ErrorCode.EVENT_CONFLICT: HTTPStatus.CONFLICT,
     ErrorCode.TOO_LATE: HTTPStatus.GONE,
+    ErrorCode.POSITION_EXPIRED: HTTPStatus.GONE,
+    ErrorCode.POSITION_LOST: HTTPStatus.GONE,
     ErrorCode.RESULTS_MISSING: HTTPStatus.GONE,
     ErrorCode.TOO_LARGE: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     ErrorCode.OVERLOADED: HTTPStatus.TOO_MANY_REQUESTS,
@@ -119,6 +121,31 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     waiting: Annotated[
         Wait | None, Meta(description="Set while the status is OPEN because a flow sleeps.")
     ] = None
+
+
+class ChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A committed transaction in the change feed."""
+
+    position: Annotated[str, Meta(description="The `after` that continues behind this change.")]
+    transaction: Annotated[str, Meta(description="The id.")]
+    key: str
+    saga: str
+    version: int
+    at: Annotated[str, Meta(description="The time of the commit (ISO 8601, UTC).")]
+    labels: dict[str, str]
+    input: Any
+    results: Annotated[dict[str, Any], Meta(description="The result of each step, by name.")]
+    value: Annotated[Any, Meta(description="What the flow returned.")]
+    results_missing: Annotated[bool, Meta(description="A result is erased or has expired.")]
+    erased: Annotated[bool, Meta(description="An operator has erased the transaction's content.")]
+
+
+class ChangePage(msgspec.Struct, frozen=True, kw_only=True):
+    """The next changes, oldest first."""
+
+    changes: list[ChangeDocument]
+    position: Annotated[str, Meta(description="The `after` of the next request.")]
+    more: Annotated[bool, Meta(description="The log has more records, so ask again at once.")]
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER
-from raytx.serve.requests import SEARCH_LIMIT, SEARCH_LIMIT_MAX, WAIT_S, WAIT_S_MAX
+from raytx.serve.requests import CHANGES_LIMIT, SEARCH_LIMIT, SEARCH_LIMIT_MAX, WAIT_S, WAIT_S_MAX
 from raytx.web.pages import HEADERS, templates_of
 
 Json = dict[str, Any]
@@ -111,6 +111,7 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
         documents.Event,
         documents.AcceptedEvent,
         documents.Page,
+        documents.ChangePage,
         documents.Problem,
     )
     _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
@@ -169,7 +170,24 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
             schema = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
             signal = _signal(f"Send the event {name} to a flow {how}", parameters, schema)
             paths[f"{path}/events/{name}"] = {"post": signal}
-    return paths | {"/v1/transactions/search": {"get": _search()}}
+    return paths | {
+        "/v1/transactions/search": {"get": _search()},
+        "/v1/changes": {"get": _changes()},
+    }
+
+
+def _changes() -> Json:
+    statuses = {"200": "One page.", "410": "The position has expired, or a restore has lost it."}
+    return {
+        "summary": "Read committed transactions in the log's order",
+        "description": "The page has only the sagas that the token's right `changes` lists.",
+        "parameters": [
+            _parameter("after", "query", "The last `position`; omit it for the oldest commit."),
+            _integer("limit", f"The page size; {CHANGES_LIMIT} by default.", 1, SEARCH_LIMIT_MAX),
+            _wait("How many seconds to wait for a change", 0),
+        ],
+        "responses": _responses("ChangePage", statuses),
+    }
 
 
 def _search() -> Json:

@@ -39,6 +39,7 @@ _BARE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _CANCEL_PARAMETERS: Final = ("key", "wait")
 EVENT_PARAMETERS: Final = ("key", "item", "wait")
 SEARCH_LIMIT: Final = 50
+CHANGES_LIMIT: Final = 100
 SEARCH_LIMIT_MAX: Final = 1_000
 _SEARCH_TEXTS: Final = ("saga", "state", "after")
 _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
@@ -133,12 +134,28 @@ def search_of(request: Request) -> TransactionQuery:
     """
     if unknown := request.query_params.keys() - {"label", "limit", *_SEARCH_TEXTS}:
         raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
-    limit = _whole_number("limit", _single_text(request, "limit") or str(SEARCH_LIMIT))
-    if not 1 <= limit <= SEARCH_LIMIT_MAX:
-        raise _invalid_parameter("limit", f"must be 1 to {SEARCH_LIMIT_MAX}")
+    limit = _limit_of(request, SEARCH_LIMIT)
     texts: dict[str, Any] = {name: _single_text(request, name) or None for name in _SEARCH_TEXTS}
     labels = parse_labels(_texts(request, "label"), "label")
     return TransactionQuery(labels=labels, limit=limit, **texts)
+
+
+def changes_of(request: Request) -> tuple[str | None, int]:
+    """Return the position and the page size of a request for changes.
+
+    A misspelt or empty `after` is rejected, because the feed would otherwise begin again.
+    """
+    if unknown := request.query_params.keys() - {"after", "limit", "wait"}:
+        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
+    after = _single_text(request, "after") if "after" in request.query_params else None
+    return after, _limit_of(request, CHANGES_LIMIT)
+
+
+def _limit_of(request: Request, default: int) -> int:
+    limit = _whole_number("limit", _single_text(request, "limit") or str(default))
+    if not 1 <= limit <= SEARCH_LIMIT_MAX:
+        raise _invalid_parameter("limit", f"must be 1 to {SEARCH_LIMIT_MAX}")
+    return limit
 
 
 def _single_text(request: Request, name: str) -> str:

@@ -16,7 +16,7 @@ from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 from raytx.serve.documents import RequestError
 
-Right = Literal["submit", "look_up", "search", "cancel", "events", "queries"]
+Right = Literal["submit", "look_up", "search", "cancel", "events", "queries", "changes"]
 
 TOKEN_CHARS_MIN: Final = 32
 ALL: Final = "*"
@@ -27,6 +27,7 @@ _VERBS: Final[dict[Right, str]] = {
     "cancel": "cancel",
     "events": "send",
     "queries": "run",
+    "changes": "follow the changes of",
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9 _.@-]{0,63}")
 
@@ -49,6 +50,7 @@ class Token:
         events: the events that callers may send, to any flow that has such an event.
         queries: the queries that callers may run, also in snapshots, as "service.query" or
             "service.*".
+        changes: the sagas whose commits callers get from the change feed, with all their content.
 
     Raises:
         DefiniteError: E_CONFIG, naming the token and the field.
@@ -62,6 +64,7 @@ class Token:
     cancel: Collection[str] = ()
     events: Collection[str] = ()
     queries: Collection[str] = ()
+    changes: Collection[str] = ()
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):

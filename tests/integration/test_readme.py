@@ -90,7 +90,7 @@ def test_the_readme_example_prints_the_same_output_twice(tmp_path: Path) -> None
 @pytest.mark.slow
 def test_the_tutorial_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    # Another program runs the deployment here, so the script connects to it as the tutorial describes.
+    # The deployment is running already, so the script connects to it as the tutorial describes.
     (tmp_path / "travel.py").write_text(EXAMPLES["travel"].replace(", in_process=True", ""))
     booked = "{'booked': True, 'code': ''}"
     assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]

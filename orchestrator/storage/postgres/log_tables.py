@@ -2,7 +2,13 @@
 
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
-from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, digest_of_key, other_sequences
+from raytx.orchestrator.storage.log_rows import (
+    BUCKET_DIGITS,
+    EXPIRED_COMMIT,
+    digest_of_key,
+    expired_commit,
+    other_sequences,
+)
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.days import (
     Kept,
@@ -16,7 +22,7 @@ from raytx.orchestrator.storage.postgres.days import (
 from raytx.orchestrator.storage.postgres.histories import last_loss
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
-from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, UNSETTLED, SqlLogTables
+from raytx.orchestrator.storage.sql_tables import COMMITS, FORGET_ACTS, UNSETTLED, SqlLogTables
 from raytx.orchestrator.storage.tables import CUTS, LogChanges
 
 CUTS_MAX = 1_000
@@ -82,6 +88,9 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             f"SELECT sequence FROM records WHERE {others} ORDER BY sequence DESC LIMIT 1", values
         )
         base = max(self.meta("base_sequence"), (newest or 0) + 1)
+        commit = connection.value(f"SELECT max(decided_sequence) {COMMITS} AND {others}", values)
+        commit = max(commit or 0, expired_commit(self.meta))
+        write_meta(connection, self._store, EXPIRED_COMMIT, commit)
         write_meta(connection, self._store, "base_sequence", base)
         for table in ("parkings", "resolutions"):
             connection.rows(f"DELETE FROM {table} WHERE {others}", values)

@@ -18,12 +18,19 @@ from raytx.orchestrator.storage.erasure import Rewrites
 from raytx.orchestrator.storage.log_rows import (
     AFTER_HEX,
     BUCKET_DIGITS,
+    EXPIRED_COMMIT,
     decode_record,
     digest_of_key,
+    expired_commit,
     index_terms,
     other_sequences,
 )
-from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables, SqlServiceTables
+from raytx.orchestrator.storage.sql_tables import (
+    COMMITS,
+    FORGET_ACTS,
+    SqlLogTables,
+    SqlServiceTables,
+)
 from raytx.orchestrator.storage.sqlite.compaction import Compaction
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk_failure import is_full, lacks_index, name_cause
@@ -310,6 +317,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         ]
         passed = [txn for txn, _, begun_sequence, *_ in rows if begun_sequence < base]
         kept += [(sequence,) for sequence in other_sequences(self.sql, passed) if sequence < base]
+        self._note_expired_commits([txn for txn, *_ in rows])
         self._execute("DELETE FROM records WHERE sequence = ?", kept)
         for table in ("transactions", "parkings", "flow_records", "resolutions", "raytx_labels"):
             self._execute(f"DELETE FROM {table} WHERE txn = ?", forgotten)
@@ -318,6 +326,12 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
             "DELETE FROM keys WHERE digest = ?", [(digest_of_key(key),) for _, key, *_ in rows]
         )
         return len(forgotten)
+
+    def _note_expired_commits(self, forgotten: Sequence[str]) -> None:
+        commits = self.sql.rows_in(f"SELECT decided_sequence {COMMITS} AND txn IN", forgotten)
+        latest = max([expired_commit(self.meta), *(sequence for (sequence,) in commits)])
+        if latest != self.meta(EXPIRED_COMMIT):
+            self._execute(_SET_META, [(EXPIRED_COMMIT, latest)])
 
     def _forget_buckets(self, forgotten: Sequence[str]) -> None:
         query = "SELECT 1 FROM transactions WHERE txn >= ? AND txn < ? LIMIT 1"

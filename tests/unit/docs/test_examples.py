@@ -46,6 +46,7 @@ RUN_ELSEWHERE = {
         "freeze",
     },
     "integration/test_sql_service_on_ray.py": {"warehouse", "sell"},
+    "integration/test_changes.py": {"index_trips"},
     "postgres/test_orms.py": {"orm_warehouse"},
     "postgres/test_django_recipe.py": {"django_step"},
     "unit/test_pytest_plugin.py": {"test_last_seat"},

@@ -1,0 +1,183 @@
+"""The change feed: every committed transaction, in the order of the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import deque
+from datetime import UTC, datetime
+from typing import Any, Final, Self
+
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.transaction_log.commits import (
+    RECORDS_MAX,
+    CommitPage,
+    FeedCommit,
+    read_commits,
+)
+from raytx.orchestrator.transaction_log.positions import FeedPosition, parse_position
+from raytx.orchestrator.values.plain import decode_for_caller
+
+# The feed polls, because the log's writer must not have to tell anybody.
+POLL_S: Final = 0.1
+
+
+class Change:
+    """A committed transaction. Its input, results and value are plain data."""
+
+    __slots__ = ("_commit",)
+
+    def __init__(self, commit: FeedCommit) -> None:
+        self._commit = commit
+
+    def __repr__(self) -> str:
+        return f"Change({self.position!r}, saga={self.saga!r}, transaction={self.transaction!r})"
+
+    @property
+    def position(self) -> str:
+        """The `after` that continues behind this change. Later changes have greater texts."""
+        return str(self._commit.position)
+
+    @property
+    def transaction(self) -> str:
+        """The transaction's id."""
+        return self._commit.begun.transaction
+
+    @property
+    def key(self) -> str:
+        """The idempotency key."""
+        return self._commit.begun.key
+
+    @property
+    def saga(self) -> str:
+        """The name of the saga or flow."""
+        return self._commit.begun.saga
+
+    @property
+    def version(self) -> int:
+        """The saga's version."""
+        return self._commit.begun.version
+
+    @property
+    def at(self) -> datetime:
+        """The time of the commit in UTC, by its shard's clock."""
+        return datetime.fromtimestamp(self._commit.decided.at_ms / 1_000, UTC)
+
+    @property
+    def erased(self) -> bool:
+        """Whether `raytx forget` has erased the labels, the input, the results and the value."""
+        return self._commit.is_erased
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The transaction's labels."""
+        return {} if self.erased else dict(self._commit.begun.labels)
+
+    @property
+    def input(self) -> Any:
+        """The transaction's input; None if it is erased."""
+        return None if self.erased else decode_for_caller(self._commit.begun.input)
+
+    @property
+    def results(self) -> dict[str, Any]:
+        """The result of each committed step, by step name."""
+        results = {} if self.erased else self._commit.results
+        return {step: decode_for_caller(result) for step, result in results.items()}
+
+    @property
+    def results_missing(self) -> bool:
+        """Whether `results` lacks a step, because its result is erased or has expired."""
+        return self.erased or self._commit.results_missing
+
+    @property
+    def value(self) -> Any:
+        """What the flow returned; None for a `Saga`, or if it is erased."""
+        end = None if self.erased else self._commit.decided.flow
+        return decode_for_caller(end.value) if end and end.value else None
+
+
+class Changes:
+    """An iterator of `Change`s for `for` and `async for`; use it from one thread or task."""
+
+    def __init__(
+        self, place: Place, after: object, *, follow: bool, closed: threading.Event | None = None
+    ) -> None:
+        self._place, self._follows, self._closed = place, follow, closed or threading.Event()
+        self._read_to = self._position = parse_position(after)
+        self._commits: deque[FeedCommit] = deque()
+        self._has_more, self._is_failing = True, False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        while not self._commits:
+            if not self._has_more:
+                if not self._follows:
+                    raise StopIteration
+                self._closed.wait(POLL_S)
+            self._add(self._read())
+        return self._take()
+
+    async def __anext__(self) -> Change:
+        while not self._commits:
+            if not self._has_more:
+                if not self._follows:
+                    raise StopAsyncIteration
+                await asyncio.sleep(POLL_S)
+            # Nothing changes until the page has arrived, so a cancelled call loses no change.
+            self._add(await asyncio.to_thread(self._read))
+        return self._take()
+
+    @property
+    def position(self) -> str | None:
+        """The `after` that continues behind the changes returned so far; None before any read."""
+        position = self._position if self._commits else self._read_to
+        return None if position is None else str(position)
+
+    def _take(self) -> Change:
+        commit = self._commits.popleft()
+        self._position = commit.position
+        return Change(commit)
+
+    def _read(self) -> CommitPage | IndefiniteError:
+        if self._closed.is_set():
+            raise unreachable_error("this client is closed")
+        try:
+            return read_page(self._place, self._read_to)
+        except IndefiniteError as error:
+            if not self._follows:
+                raise
+            return error
+
+    def _add(self, page: CommitPage | IndefiniteError) -> None:
+        if isinstance(page, CommitPage):
+            self._commits.extend(page.commits)
+            self._read_to, self._has_more, self._is_failing = page.position, page.has_more, False
+            return
+        if not self._is_failing:
+            tell_program(logging.WARNING, "the change feed waits for its database: %s", page)
+        self._has_more, self._is_failing = False, True
+
+
+def read_page(place: Place, after: FeedPosition | None, limit: int = RECORDS_MAX) -> CommitPage:
+    """Like `read_commits`, but a database that fails raises E_UNREACHABLE."""
+    try:
+        with FORK_GATE:
+            return read_commits(place, after, limit)
+    except StoreError as error:
+        raise IndefiniteError(
+            ErrorCode.UNREACHABLE, f"the transaction log cannot be read: {error}"
+        ) from error
+
+
+def commit_of(change: Change) -> FeedCommit:
+    return change._commit  # noqa: SLF001 - the encoded values are not public

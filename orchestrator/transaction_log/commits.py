@@ -1,0 +1,185 @@
+"""Reads the committed transactions in the order of their decisions, for the change feed.
+
+The reader takes short snapshots of the stores, and asks no actor, so it never delays a writer. The
+log has a flow's results, whereas a saga's results are only in the ledgers.
+"""
+
+# ruff: noqa: S608 - queries are made of constants and the names of tables
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.rpc.batching import count_that_fits
+from raytx.orchestrator.storage.log_rows import decode_record, load_stored, stored_sizes
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.tables import StoreSnapshot
+from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions, expired_error
+from raytx.orchestrator.wire.erasure import ERASED
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Staged
+
+RECORDS_MAX: Final = 4_096
+# The size limit for the records of one page; a larger record is read alone.
+PAGE_BYTES_MAX: Final = 16 << 20
+_AFTER: Final = "FROM records WHERE sequence > ? ORDER BY sequence LIMIT ?"
+
+
+class FeedCommit(msgspec.Struct, gc=False):
+    """A committed transaction; `results` has the encoded result of each step that is available."""
+
+    position: FeedPosition
+    begun: Begun
+    decided: Decided
+    stages: Sequence[Staged]
+    results: dict[str, bytes] = {}
+    results_missing: bool = False
+
+    @property
+    def is_erased(self) -> bool:
+        # The ledgers are read later than the log, so they may show an erasure first.
+        return self.begun.input == ERASED or ERASED in self.results.values()
+
+
+class CommitPage(NamedTuple):
+    """The next commits, and the position after them. `has_more` if more can be read at once."""
+
+    commits: list[FeedCommit]
+    position: FeedPosition
+    has_more: bool
+
+
+def read_commits(place: Place, after: FeedPosition | None, limit: int = RECORDS_MAX) -> CommitPage:
+    """Read up to `limit` commits that follow a position, or the oldest ones.
+
+    The page ends before a saga whose serializable service has yet to store its result.
+
+    Raises:
+        DefiniteError: E_POSITION_EXPIRED, E_POSITION_LOST, E_STORE_REFUSED.
+        IndefiniteError: E_UNREACHABLE if the database does not answer.
+        StoreError: if a database fails while it is read.
+    """
+    with closing(place.read_log()) as log:
+        positions = Positions(log)
+        positions.check(start := after or positions.oldest)
+        if not start.branch and start.sequence and place.losses():
+            raise DefiniteError(
+                ErrorCode.POSITION_LOST,
+                f"after: the number {start.sequence} may predate a failover or restore: give the "
+                "position of a change, or the `changes_after` of an export",
+            )
+        commits, end = _scan(log, positions, start.sequence, limit)
+        has_more = end < log.meta["last_record"]
+        _add_results(place, commits)
+        if (count := _count_ready(log, commits)) < len(commits):
+            commits, end, has_more = commits[:count], commits[count].position.sequence - 1, False
+    return CommitPage(commits, positions.at(end), has_more)
+
+
+def _scan(
+    log: StoreSnapshot, positions: Positions, after: int, limit: int
+) -> tuple[list[FeedCommit], int]:
+    """Return the commits among the next records, and the last sequence that they cover."""
+    begun: dict[str, Begun] = {}
+    stages: defaultdict[str, list[Staged]] = defaultdict(list)
+    decisions: list[tuple[int, Decided]] = []
+    end = log.meta["last_record"]
+    for end, data in _next_records(log, after):
+        record = decode_record(data).record
+        if type(record) is Begun:
+            begun[record.transaction] = record
+        elif type(record) is Staged:
+            stages[record.transaction].append(record)
+        elif type(record) is Decided and record.decision is Decision.COMMIT:
+            decisions.append((end, record))
+            if len(decisions) == limit:
+                break
+    older = [one.transaction for _, one in decisions if one.transaction not in begun]
+    sizes = stored_sizes(log, older)
+    count = count_that_fits(decisions, lambda one: sizes[one[1].transaction], PAGE_BYTES_MAX)
+    if count < len(decisions):
+        decisions, end = decisions[:count], decisions[count][0] - 1
+        older = [one.transaction for _, one in decisions if one.transaction not in begun]
+    for stored in load_stored(log, older) if older else ():
+        txn = stored.begun.transaction
+        begun[txn], stages[txn] = stored.begun, stored.flow.stages if stored.flow else []
+    if gone := [sequence for sequence, one in decisions if one.transaction not in begun]:
+        # Only a purge by an earlier release leaves this to be found out here.
+        raise expired_error(positions.at(after), positions.at(gone[-1]))
+    return [
+        FeedCommit(
+            positions.at(sequence), begun[one.transaction], one, stages.get(one.transaction, ())
+        )
+        for sequence, one in decisions
+    ], end
+
+
+def _next_records(log: StoreSnapshot, after: int) -> list[tuple[int, bytes]]:
+    if after == log.meta["last_record"]:
+        return []
+    sizes = log.rows(f"SELECT length(data) {_AFTER}", (after, RECORDS_MAX))
+    count = count_that_fits(sizes, lambda row: row[0], PAGE_BYTES_MAX)
+    return log.rows(f"SELECT sequence, data {_AFTER}", (after, count))
+
+
+def _add_results(place: Place, commits: list[FeedCommit]) -> None:
+    sagas = [one for one in commits if one.decided.flow is None and one.begun.input != ERASED]
+    stored = _ledger_results(place, sagas)
+    for commit in commits:
+        decided, txn = commit.decided, commit.decided.transaction
+        if decided.flow is not None:
+            commit.results = dict(_logged_results(commit))
+            continue
+        steps = _steps_of(decided.outline)
+        commit.results = {step: stored[txn, step] for step in steps if (txn, step) in stored}
+        # The first releases did not log the steps.
+        commit.results_missing = not steps or len(commit.results) < len(steps)
+
+
+def _logged_results(commit: FeedCommit) -> Iterator[tuple[str, bytes]]:
+    decided = commit.decided
+    assert decided.flow is not None
+    committed = None if decided.commits is None else set(decided.commits)
+    for answers in (*(stage.answers for stage in commit.stages), decided.flow.answers):
+        for answer in answers:
+            if committed is None or answer.step in committed:
+                yield answer.step, answer.result
+
+
+def _ledger_results(place: Place, sagas: list[FeedCommit]) -> dict[tuple[str, str], bytes]:
+    by_outline: defaultdict[str, list[str]] = defaultdict(list)
+    for one in sagas:
+        by_outline[one.decided.outline].append(one.decided.transaction)
+    by_service: defaultdict[str, list[str]] = defaultdict(list)
+    for outline, ids in by_outline.items():
+        for service in set(_steps_of(outline).values()):
+            by_service[service] += ids
+    found: dict[tuple[str, str], bytes] = {}
+    for service, ids in by_service.items():
+        with closing(place.read_service(service)) as store:
+            query = f"SELECT txn, step, result FROM {store.prefix}ledger WHERE txn IN"
+            found |= {(txn, step): one for txn, step, one in store.rows_in(query, ids) if one}
+    return found
+
+
+def _count_ready(log: StoreSnapshot, commits: list[FeedCommit]) -> int:
+    """Count the commits before the first one whose missing results are still to come."""
+    for index, commit in enumerate(commits):
+        txn = commit.decided.transaction
+        if not commit.results_missing or began_ms_of(txn) < log.meta["watermark_ms"]:
+            continue
+        is_open = not log.value("SELECT ended_sequence FROM transactions WHERE txn = ?", (txn,))
+        if is_open and commit.decided.execution:
+            return index
+    return len(commits)
+
+
+@lru_cache(maxsize=256)
+def _steps_of(outline: str) -> dict[str, str]:
+    """Return the service of each step in a `Saga.outline`."""
+    return dict(item.split("@") for item in outline.split())

@@ -1,0 +1,48 @@
+"""`raytx changes`: prints the change feed as JSON Lines."""
+
+import contextlib
+import json
+from typing import Annotated
+
+import msgspec
+import typer
+
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
+from raytx.cli.output import print_plain
+from raytx.orchestrator.admin.deployed import app_or_outline, existing
+from raytx.orchestrator.client.changes import Changes, commit_of
+from raytx.orchestrator.client.json_forms import json_commit
+from raytx.orchestrator.values.redaction import REDACTED
+from raytx.orchestrator.values.value_types import Secret
+
+_ENCODER = msgspec.json.Encoder(
+    enc_hook=lambda one: REDACTED if isinstance(one, Secret) else str(one)
+)
+
+
+def changes(
+    *,
+    data: Data = DATA_DEFAULT,
+    after: Annotated[
+        str | None, option("POSITION", "Continue after this position of a change or an export.")
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Wait for new commits until Ctrl-C.")
+    ] = False,
+    app: AppPath = None,
+    as_json: Json = False,  # noqa: ARG001 - it selects the format of errors
+) -> None:
+    """Print committed transactions in the log's order, as one JSON object per line.
+
+    The deployment need not be running. Without --after, the oldest commit comes first.
+
+    Example: raytx changes --follow --data orders
+    """
+    place = existing(data)
+    feed = Changes(place, after, follow=follow)
+    deployed = app_or_outline(place, app_path(place, app, ""))
+    with contextlib.suppress(KeyboardInterrupt):
+        for change in feed:
+            encoded = _ENCODER.encode(json_commit(deployed, commit_of(change)))
+            # Escape all non-ASCII characters, since some readers end a line at U+2028.
+            print_plain(json.dumps(json.loads(encoded)))

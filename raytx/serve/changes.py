@@ -1,0 +1,36 @@
+"""`GET /v1/changes`: one page of the change feed."""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from starlette.requests import Request
+
+from raytx.orchestrator.client.changes import POLL_S, read_page
+from raytx.orchestrator.client.json_forms import json_commit
+from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.orchestrator.transaction_log.positions import FeedPosition, parse_position
+from raytx.serve import requests
+from raytx.serve.documents import ChangeDocument, ChangePage
+from raytx.serve.tokens import Caller
+
+
+async def change_page(
+    deployment: Deployment, request: Request, caller: Caller, is_ending: Callable[[], bool]
+) -> ChangePage:
+    """Return the next changes of the sagas that the caller may follow, waiting for one if asked."""
+    caller.require_any("changes")
+    after, limit = requests.changes_of(request)
+    position, until_s = parse_position(after), time.monotonic() + requests.wait_of(request, 0)
+
+    def read(start: FeedPosition | None) -> tuple[list[ChangeDocument], FeedPosition, bool]:
+        page = read_page(deployment.place, start, limit)
+        allowed = (one for one in page.commits if caller.has("changes", one.begun.saga))
+        changes = [ChangeDocument(**json_commit(deployment.app, one)) for one in allowed]
+        return changes, page.position, page.has_more
+
+    while True:
+        changes, position, has_more = await asyncio.to_thread(read, position)
+        if changes or is_ending() or time.monotonic() >= until_s:
+            return ChangePage(changes=changes, position=str(position), more=has_more)
+        await asyncio.sleep(0 if has_more else POLL_S)
